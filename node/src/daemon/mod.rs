@@ -73,7 +73,7 @@ async fn run_tasks(
     result
 }
 
-/// Waits until the disk of a director that has started without its store can be written again.
+/// If this director has started without its store, waits until the disk is writable again. Otherwise it never returns.
 async fn disk_recovered(node: &Node) {
     let Some(cause) = node.store.offline_cause() else { return std::future::pending().await };
     tracing::error!(
@@ -106,7 +106,8 @@ struct Tasks {
 }
 
 impl Tasks {
-    /// Creates a marker for a task or thread that must not end before the daemon has begun to stop.
+    /// Creates the marker that an essential task or thread holds. If the holder ends before the shutdown has begun, the
+    /// daemon fails.
     fn essential(&self, name: &'static str) -> Essential {
         let node = self.daemon.features.api.node.clone();
         Essential::new(name, move || node.has_begun(Shutdown::HandingOver), self.fail.clone())

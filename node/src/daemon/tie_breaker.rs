@@ -120,8 +120,8 @@ pub fn run(
         !address.ip().is_unspecified() && address.port() != 0,
         "the directors cannot reach {address}: give this machine's own address and a port"
     );
-    // Test now that the address can be bound, because a join records the address in the cluster before the store
-    // listens on it.
+    // Fail early if the address cannot be bound. A join records the address in the cluster before the store listens on
+    // it, so a later failure would leave an unusable address recorded.
     UdpSocket::bind(address).with_context(|| format!("cannot listen on {address}"))?;
     let inbox = Arc::new(Inbox::default());
     let mut config = StoreConfig::new(data_dir, name, address, inbox.clone());
@@ -143,7 +143,8 @@ pub fn run(
             store.shutdown().await;
             let Some(cause) = failure else { return result };
             tracing::error!(cause, "restarting");
-            // The pause limits the rate of restarts, and lets a signal end the process.
+            // Pause before the restart, to limit the rate of restarts and to give a stop signal time to end the
+            // process.
             tokio::select! {
                             _ = terminate.recv() => Ok(()),
                             _ = interrupt.recv() => Ok(()),

@@ -26,7 +26,7 @@ pub fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_millis() as u64)
 }
 
-/// The period of the work that an idle daemon repeats.
+/// The interval at which an idle daemon runs its periodic tasks.
 pub const TICK: Duration = Duration::from_secs(1);
 
 /// Sleeps until the monotonic clock reaches the next multiple of `period`. Periodic tasks then wake together, which

@@ -49,8 +49,8 @@ impl Disk {
         }
     }
 
-    /// Whether a store that could not run can start now. This requires more than the minimum free space, to prevent a
-    /// series of restarts.
+    /// Whether the disk is usable enough to restart the store. The threshold is well above `MIN_FREE_BYTES`, so that a
+    /// nearly full disk does not cause repeated restarts.
     pub fn has_recovered(self) -> bool {
         !self.is_read_only && self.free_bytes >= 4 * MIN_FREE_BYTES
     }

@@ -13,7 +13,7 @@ use crate::os::clock::mono_ns;
 use crate::os::shm::SharedPage;
 use crate::os::sys;
 
-/// The longest interval between heartbeats. It is short compared with a stall.
+/// The longest interval between heartbeats. It is much shorter than `STALL_MS`.
 const MAX_INTERVAL: Duration = Duration::from_millis(40);
 
 /// A gap of more than this many milliseconds between heartbeats is a stall. After such a gap, the other directors may
@@ -32,8 +32,8 @@ pub fn interval(guard_timeout_ms: u32) -> Duration {
     (Duration::from_millis(guard_timeout_ms.into()) / 4).min(MAX_INTERVAL)
 }
 
-/// The age of the last heartbeat at which the daemon has certainly been paused for longer than `guard-timeout`. It
-/// exceeds that timeout, because a pause can begin just before the next heartbeat is due.
+/// The heartbeat age at which the daemon counts as hung: `guard-timeout` plus one heartbeat interval. The interval is
+/// added because the daemon may have run normally for that long after its last heartbeat.
 pub fn deadline_ms(guard_timeout_ms: u32) -> u64 {
     u64::from(guard_timeout_ms) + interval(guard_timeout_ms).as_micros().div_ceil(1_000) as u64
 }
@@ -54,7 +54,8 @@ impl Heartbeat {
     }
 }
 
-/// Starts the thread that notifies the service manager's watchdog and calls `attend`, each time it is unparked.
+/// Starts the thread for work that may block. Each time it is unparked, it calls `attend` and notifies the service
+/// manager's watchdog.
 fn start_attendant(
     stop_flag: Arc<AtomicBool>,
     attend: impl Fn() + Send + 'static,

@@ -84,7 +84,7 @@ pub fn nice_thread(nice: i32) -> io::Result<()> {
     }
 }
 
-/// Keeps the threads and processes that the calling thread starts from inheriting a negative nice value.
+/// Ensures that new threads and child processes do not inherit the calling thread's negative nice value.
 pub fn reset_priority_on_fork() -> io::Result<()> {
     let param = libc::sched_param { sched_priority: 0 };
     // SAFETY: `param` is a valid sched_param that lives across the call; pid 0 is the calling thread.
@@ -160,7 +160,7 @@ pub fn take_down(socket: &socket2::Socket, name: &str) {
     let room = request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut();
     room.zip(name.bytes()).for_each(|(to, from)| *to = from as libc::c_char);
     request.ifr_ifru.ifru_flags = libc::IFF_NOARP as libc::c_short;
-    // SAFETY: the kernel only reads the request, which has a terminated name.
+    // SAFETY: the kernel only reads the request, and the interface name in it is NUL-terminated.
     unsafe {
         libc::ioctl(
             std::os::fd::AsRawFd::as_raw_fd(socket),

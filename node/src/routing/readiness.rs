@@ -52,8 +52,8 @@ impl Readiness {
                 if tables.revision != revision {
                     problems.push(format!("configuration revision {revision} is being applied"));
                 }
-                // A lack of local ports makes this director unready only if another active director has ports. Any
-                // director that has caught up has them.
+                // A lack of local ports makes this director unready only if another active director has ports. Another
+                // director is assumed to have ports if its store has caught up.
                 let has_ports = |other: &Member| {
                     Some(other.id) != self.node.me()
                         && other.state == MemberState::Active
@@ -138,7 +138,8 @@ impl Readiness {
             }
             tokio::select! {
                 Ok(()) = changed.changed() => {}
-                // The pause limits the rate of reads while BIRD installs many routes.
+                // Pause after a notification, so that the kernel's state is not reread for every route that BIRD
+                // installs.
                 () = async { routing.notified().await; next_tick(TICK).await } => {}
                 () = next_tick(TICK), if failed => {}
             }

@@ -223,9 +223,9 @@ fn routes_are_withdrawn_on_command_or_when_guard_is_killed() {
     assert_eq!(daemon.next_release_reason(), "guard-failed");
 }
 
-/// With this timeout, the guard checks the heartbeats only every 500 ms. After a package upgrade, a running daemon of
-/// release 0.3.0 may start the new guard. That daemon passes /dev/null as the standard input and does not wake the
-/// guard.
+/// With a timeout of 5 s, the guard checks the heartbeats only every 500 ms, but it must obey a command sooner. This
+/// must also work with a daemon of release 0.3.0, which may start the new guard after a package upgrade. That daemon
+/// passes /dev/null as the standard input and does not wake the guard.
 #[test]
 fn command_does_not_wait_for_next_check() {
     if !root() {

@@ -82,13 +82,13 @@ fn imports(source: &str, module: &Module) -> Vec<Module> {
     paths
 }
 
-/// Describes the imports of a module that point upwards.
+/// Describes each import by `module` of a module that comes later in `order`.
 fn violations(order: &[Module], module: &Module, source: &str) -> Vec<String> {
     let rank = |path: &Module| order.iter().position(|listed| path.starts_with(listed));
     let has_modules = |layer: &Module| order.iter().any(|m| m != layer && m.starts_with(layer));
     let own = rank(module).filter(|own| order[*own] == *module || !has_modules(&order[*own]));
     let Some(own) = own else { return vec![format!("{} is not listed", module.join("::"))] };
-    // An import from the enclosing folder's `mod.rs` does not count as upward, although that file ranks higher.
+    // Permit imports from the `mod.rs` of the module's own folder, although that file comes later in `order`.
     let is_upward = |path: &Module| {
         rank(path).is_some_and(|target| target > own && !module.starts_with(&order[target]))
     };

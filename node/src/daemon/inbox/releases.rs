@@ -248,7 +248,7 @@ fn files_of_release_0_4_0_are_read() {
     assert!(cluster.revision == 5 && cluster.groups["db"].spec.single_active);
 }
 
-/// The JSON names of an enum's variants, which the error for an unknown variant lists.
+/// Returns the JSON names of an enum's variants. They are extracted from serde's error message for an unknown variant.
 fn names<T: DeserializeOwned + Debug>() -> Vec<String> {
     let error = serde_json::from_str::<T>(r#""?""#).unwrap_err().to_string();
     error.split('`').skip(3).step_by(2).map(str::to_owned).collect()

@@ -92,8 +92,8 @@ pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup 
     let ramp = &health.transitions.ramp;
     let tier = group.serving_tier(&healthy, &health.transitions);
     let has_ramp = group.backends.values().any(|backend| ramp.contains_key(&backend.id));
-    // Order the other tiers for retries: first the tiers after the serving tier, then the better tiers that
-    // `min-healthy` or `failback-delay` keeps from serving.
+    // Rank the tiers that are not serving, in the order in which retries use them. Tiers of lower priority than the
+    // serving tier come first. Tiers of higher priority, which `min-healthy` or `failback-delay` holds back, come last.
     let place = |backend: &Backend| {
         let own = backend.tier(&health.transitions);
         (own != tier && backend.is_available(&healthy)).then_some((own < tier, own))

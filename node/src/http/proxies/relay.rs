@@ -10,14 +10,14 @@ use tokio::sync::broadcast::{self, error::RecvError};
 
 use super::snapshot::line;
 
-/// A connection that is this many messages behind misses the oldest ones.
+/// The capacity of each queue. A receiver that falls further behind loses the oldest messages.
 const QUEUE_LENGTH: usize = 128;
-/// How long a question waits for a proxy that has the configuration, and then for its answer.
+/// The time limit of `Relay::explain`. It includes the wait for a proxy to receive the required configuration.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The queues between the connections of the proxies.
 pub struct Relay {
-    /// Encoded messages, each with the connection that must not receive it.
+    /// The encoded messages for all proxies. Each message may name one connection to skip.
     pub(super) outgoing: broadcast::Sender<(Option<u64>, Bytes)>,
     pub(super) answers: broadcast::Sender<(u64, Box<RequestExplanation>)>,
 }

@@ -1,5 +1,5 @@
-//! Evaluates the proxies' reports of backends that they cannot use. Such a backend may pass the directors' health
-//! checks, which verify no certificate and take another path.
+//! Evaluates the proxies' reports of backends that they cannot use. Such a backend may still pass the directors' health
+//! checks, because those checks do not verify certificates and take a different network path.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ pub struct Unusable {
     files: BTreeMap<String, Shortfall>,
 }
 
-/// The state of a group at the proxy that can use the fewest of its backends.
+/// The state of a group as seen by the worst-affected proxy, which is the proxy with the fewest usable backends.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Shortfall {
     /// The number of backends that receive requests and are usable.
@@ -28,7 +28,8 @@ pub struct Shortfall {
     pub problem: Option<String>,
 }
 
-/// The unusable password files, and the groups in which a proxy cannot use a backend that should receive requests.
+/// The shortfalls by group and by unusable password file. A group is listed if any proxy cannot use one of the group's
+/// serving backends.
 #[derive(Default)]
 pub struct Shortfalls<'c> {
     groups: BTreeMap<&'c str, Shortfall>,
@@ -80,8 +81,8 @@ impl Unusable {
         status.reason = Some(format!("{subject} cannot use it: {cause}{of_check}"));
     }
 
-    /// Evaluates each group at the proxy that can use the fewest of its backends, because a single proxy without a
-    /// usable backend already fails its share of the clients.
+    /// Evaluates each group from the view of the proxy with the fewest usable backends. The worst proxy decides,
+    /// because a proxy without a usable backend fails its clients even if all other proxies work.
     pub fn shortfalls<'c>(
         &self,
         cluster: &'c ClusterState,

@@ -1,4 +1,5 @@
-//! Finds the clients that the stored certificates do not serve, now or after a replacement. This module does no I/O.
+//! Finds the host names that the stored certificates do not cover, now or after a certificate is replaced. This module
+//! does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ fn content<'c>(cluster: &'c ClusterState, name: &str) -> Option<&'c CertificateC
     Some(&cluster.certificates.items.get(name)?.content)
 }
 
-/// The names that a certificate has now, or else those that ACME is to certify.
+/// The names that a certificate covers now. If ACME has not issued it yet, these are the requested names.
 pub fn current_names(content: &CertificateContent) -> Option<&[String]> {
     content.chain().map(|chain| &chain.names[..]).or_else(|| planned_names(content))
 }
@@ -61,8 +62,8 @@ pub fn losses(
     if old.is_authority() {
         return lost_authority(cluster, name, chain, new_names);
     }
-    // Another certificate is a substitute only if the old certificate's clients accept it. Some clients support only
-    // RSA, so an RSA certificate needs an RSA substitute.
+    // Clients can fall back to another certificate of the listener only if they accept it. That substitute must not
+    // have expired. If the old certificate uses RSA, the substitute must too, because some clients support only RSA.
     let is_rsa = |chain: &Chain| chain.key_type.starts_with("RSA");
     let substitute = |other: &str| {
         content(cluster, other).filter(|other| {
@@ -98,7 +99,8 @@ pub fn losses(
     })
 }
 
-/// Describes a replacement that keeps none of the CAs in use. A rotation adds the new CA before it removes the old CA.
+/// Describes the harm if the CA bundle `name` is in use and its replacement contains none of the old CAs. A proper
+/// rotation is not reported, because it adds the new CA in one change and removes the old CA in a later change.
 fn lost_authority(
     cluster: &ClusterState,
     name: &str,

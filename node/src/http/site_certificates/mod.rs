@@ -28,7 +28,7 @@ use crate::cluster::Node;
 use crate::cluster::text::printable;
 use crate::os::clock::unix_ms;
 
-/// The purpose under which the key of an external account binding is sealed.
+/// The `purpose` argument that the keyring needs to encrypt and decrypt the key of an external account binding.
 pub const EAB_KEY: &str = "EAB key";
 
 /// The purpose with which the credentials of ACME accounts are sealed.

@@ -25,8 +25,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Polling interval while a change is expected.
 const FAST_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The interval at which just the states of the BGP sessions are polled, while another router could take over. Polling
-/// is necessary because BIRD sends no notifications.
+/// The interval of the quick poll that detects a lost BGP session. This poll runs only while at least two sessions are
+/// established, so that another router could take over. Polling is necessary because BIRD sends no notifications.
 const SESSION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The reason why BIRD's state could not be read.
@@ -172,7 +172,8 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
     }
 }
 
-/// Waits until one of these sessions has gone down. Returns `None` if BIRD fails, or if there is no second session.
+/// Waits until one of the `established` sessions has gone down. Returns `None` if a request to BIRD fails, or if fewer
+/// than two sessions are given.
 async fn session_lost(path: &Path, established: &[String]) -> Option<()> {
     established.get(1)?;
     let mut client = Client::connect(path).await.ok()?;
@@ -196,7 +197,7 @@ pub struct BirdWatch {
 }
 
 impl BirdWatch {
-    /// Starts the polling task, which also reports the sessions to the network's watcher.
+    /// Starts the task that polls BIRD. The task also passes the states of the BGP sessions to `network`.
     pub fn start(path: PathBuf, network: ResolutionRequests) -> BirdWatch {
         let unknown = socket_error(&path, &"not polled yet");
         let (sender, view) = watch::channel(Arc::new(Err(unknown)));

@@ -19,7 +19,8 @@ pub struct Exported {
     pub routes: BTreeMap<IpAddr, u32>,
     /// BGP sessions that are not established.
     pub down: Vec<DownSession>,
-    /// Whether a BGP session with each router is established. A link-local address comes with its interface.
+    /// Whether a BGP session with each router is established. A router with a link-local address is identified by that
+    /// address and its interface.
     pub routers: RouterSessions,
     /// All BFD sessions.
     pub bfd: Vec<BfdSession>,

@@ -26,7 +26,7 @@ use crate::os::sys;
 /// How long a new guard may take to open its TUN device.
 const START_DEADLINE: Duration = Duration::from_secs(3);
 
-/// A guard whose heartbeat is this old is frozen.
+/// The age of the guard's own heartbeat at which the daemon considers the guard frozen.
 const FROZEN_AFTER_NS: u64 = 2_000_000_000;
 
 /// The reason why a guard could not be started.
@@ -167,7 +167,8 @@ impl Guard {
         }
     }
 
-    /// Makes the guard ignore missing heartbeats for the next `ms` milliseconds, because no other director serves.
+    /// Makes the guard ignore missing heartbeats for the next `ms` milliseconds. This is for the last serving director,
+    /// whose traffic no other director could take over.
     pub fn set_last_for(&self, ms: u64) {
         self.page.last_until_ns.store(mono_ns() + ms * 1_000_000, Ordering::Relaxed);
     }
@@ -260,7 +261,7 @@ impl Guard {
     /// Commands the guard to release the routes. Does not block; [`Guard::poll`] reports the release.
     pub fn command_release(&self) {
         self.page.command.store(Command::Release as u64, Ordering::Release);
-        // The write fails only if the counter is full, in which case the guard wakes anyway.
+        // Ignore the result. The write fails only if the eventfd's counter is full, and then the guard wakes anyway.
         let _ = self.wake.write(1);
     }
 

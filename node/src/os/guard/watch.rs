@@ -6,11 +6,12 @@ use crate::os::shm::SLOTS;
 /// The interval between checks while a heartbeat is late.
 pub const POLL_NS: u64 = 5_000_000;
 
-/// A check that is this late indicates that the whole machine was paused. The daemon could not write heartbeats during
-/// the pause, so only this much of the time since the previous check counts towards the timeout.
+/// The threshold for detecting that the whole machine was paused, which shows as a late check. The daemon cannot write
+/// heartbeats during such a pause, so the pause adds only `PAUSE_NS` to a heartbeat's age.
 const PAUSE_NS: u64 = 20_000_000;
 
-/// The longest sleep. The daemon kills a guard that has not run for two seconds.
+/// The longest time that the guard sleeps. It must stay well below two seconds, after which the daemon considers the
+/// guard frozen and kills it.
 const MAX_SLEEP_NS: u64 = 500_000_000;
 
 #[derive(Clone, Copy, Default)]
@@ -33,9 +34,10 @@ impl Watch {
         Watch { timeout_ns, checked_ns: now_ns, slots: [SlotState::default(); SLOTS] }
     }
 
-    /// The time from the last check to the next. The guard can miss a pause of the whole machine during a long sleep,
-    /// and would count that pause against the daemon. It therefore sleeps only briefly in the last two fifths of the
-    /// timeout, so the daemon still has that long to write a heartbeat after a missed pause.
+    /// How long the guard sleeps before its next check. If the whole machine pauses during a long sleep, the guard may
+    /// not notice, and would blame the daemon for the late heartbeat. Long sleeps therefore end when the oldest
+    /// heartbeat reaches three fifths of the timeout. The daemon then has the remaining two fifths to write a
+    /// heartbeat.
     pub fn sleep_ns(&self) -> u64 {
         let oldest_ns = self.slots.iter().map(|slot| slot.age_ns).max().unwrap_or(0);
         (self.timeout_ns * 3 / 5).saturating_sub(oldest_ns).clamp(POLL_NS, MAX_SLEEP_NS)

@@ -1,5 +1,5 @@
-//! Receives the kernel's netlink notifications. `rtnetlink`'s own connection is not used, because it discards the
-//! notifications about next-hop objects and sysctls, which it cannot parse, and queues the others without a limit.
+//! Receives the kernel's netlink notifications. `rtnetlink`'s own connection is unsuitable for two reasons: it discards
+//! notifications that it cannot parse (next-hop objects and sysctls), and its queue is unbounded.
 
 use std::io;
 
@@ -18,11 +18,11 @@ pub(super) enum Event {
     Link(u32),
     /// A route of the main table has changed.
     Route(Edit, KernelRoute),
-    /// An address or a rule has changed, but no route of the main table.
+    /// An address or a rule has changed. The routes of the main table are unaffected.
     Machine,
     /// A route of another table has changed.
     OtherTable,
-    /// Notifications were lost, or the kernel may have changed routes without sending any.
+    /// Notifications were lost, or the kernel may have changed routes without sending a notification.
     Unknown,
 }
 
@@ -67,7 +67,7 @@ impl Events {
         Ok(Events(socket))
     }
 
-    /// Waits for notifications. Cancelling the call loses none.
+    /// Waits for notifications. This method is cancel-safe.
     pub async fn receive(&self) -> Vec<Event> {
         let Ok((bytes, _)) = self.0.recv_from_full().await else { return vec![Event::Unknown] };
         let (mut events, mut rest) = (Vec::new(), &bytes[..]);

@@ -18,7 +18,7 @@ pub struct Via {
     pub is_dead: bool,
 }
 
-/// A property of a route that directors cannot follow.
+/// The reason why a director cannot forward packets along a kernel route.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Unsupported {
     /// The route applies only to some sources, or to a type of service.
@@ -71,8 +71,8 @@ impl Fib {
         routes.sort_by_key(|route| (route.metric, -route.preference));
     }
 
-    /// Applies a notification. Returns false if the table must be read again. That happens for routes with the same
-    /// prefix and metric, because notifications do not show how the kernel orders, merges and splits them.
+    /// Applies a notification. Returns false if the table must be read again. This is necessary if several routes share
+    /// a prefix and metric, because notifications do not show how the kernel orders, merges and splits such routes.
     #[must_use]
     pub fn apply(&mut self, edit: Edit, prefix: Prefix, route: RouteEntry) -> bool {
         let all = self.routes.get(&prefix).map_or(&[][..], Vec::as_slice);
@@ -100,7 +100,8 @@ impl Fib {
         self.routes.values().flatten().flat_map(|route| &route.via).any(|v| v.ifindex == ifindex)
     }
 
-    /// Describes one route for each reason why routes through these interfaces cannot be followed.
+    /// Returns warnings about unsupported routes on the data interfaces. There is one warning for each kind of
+    /// `Unsupported`, and it names one route as an example.
     pub fn warnings(&self, is_data: impl Fn(u32) -> bool) -> Vec<String> {
         let mut examples = BTreeMap::new();
         for (prefix, routes) in self.routes.iter().rev() {
@@ -124,8 +125,8 @@ impl Fib {
         examples.into_iter().map(describe).collect()
     }
 
-    /// The routes that the kernel may use. A prefix is omitted if the next shorter one has the same gateways, so a
-    /// fabric's routes mostly collapse into the default route.
+    /// The routes that the kernel may use. A prefix is omitted if the closest prefix that contains it has the same
+    /// routes. In a data-centre fabric, this leaves little more than the default route.
     pub fn routes(&self) -> Routes {
         let mut kept: BTreeMap<Prefix, Vec<RouteEntry>> = BTreeMap::new();
         let mut covering: Vec<Prefix> = Vec::new();

@@ -48,7 +48,7 @@ fn add_hop(route: &mut RouteEntry, mut via: Via, attributes: &[RouteAttribute]) 
 }
 
 impl KernelRoute {
-    /// Returns `None` for other families, and for the entries of the kernel's cache.
+    /// Parses an IPv4 or IPv6 route. Returns `None` for other address families and for cached (cloned) routes.
     pub fn parse(message: RouteMessage) -> Option<KernelRoute> {
         let header = &message.header;
         let mut destination: IpAddr = match header.address_family {

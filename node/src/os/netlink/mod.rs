@@ -161,9 +161,9 @@ impl Netlink {
         self.visit_routes(table, |route| routes.push(route)).await.map(|()| routes)
     }
 
-    /// Waits until the kernel has finished its current network change. Until then, a route dump can still list the
-    /// routes of a link or address that the kernel has reported as lost. To wait, this function sends an empty change
-    /// of `lo`, which blocks on the kernel's lock for network changes. A dump does not take that lock.
+    /// Waits until the kernel has finished its current network change. A route dump does not wait by itself, so it
+    /// could still list the routes of a link or address that was just reported as lost. This function therefore sends
+    /// an empty change of `lo`, which blocks until the kernel releases its lock for network changes.
     async fn settle(&self) {
         let _ = self.handle.link().set(LinkUnspec::new_with_index(1).build()).execute().await;
     }

@@ -22,7 +22,7 @@ pub struct Network {
     pub hops: Arc<Hops>,
     /// The subnets and addresses of this machine; see [`Netlink::connected`](super::Netlink::connected).
     pub connected: Vec<Prefix>,
-    /// Descriptions of routes that cannot be followed.
+    /// Warnings about kernel routes that the director does not support.
     pub unfollowed: Vec<String>,
     /// The rules that take precedence over the main table.
     pub rules: Vec<PolicyRule>,
@@ -30,10 +30,12 @@ pub struct Network {
     pub demand: ResolutionRequests,
 }
 
-/// Whether the BGP session with each router is established. A link-local address comes with its interface.
+/// Whether the BGP session with each router is established. A router with a link-local address is identified by that
+/// address and its interface.
 pub type RouterSessions = BTreeMap<(IpAddr, Option<String>), bool>;
 
-/// The neighbours that the watcher follows. Clones refer to the same watcher.
+/// A handle for passing the watcher the neighbours to resolve and the states of the BGP sessions. Clones refer to the
+/// same watcher.
 #[derive(Clone, Debug, Default)]
 pub struct ResolutionRequests {
     /// Addresses that workers have sent packets to.
@@ -91,7 +93,7 @@ impl Network {
         problems
     }
 
-    /// Describes those of the first `required` interfaces that are down or missing.
+    /// Checks the first `required` interfaces, and describes each interface that is down or missing.
     pub fn link_problems(&self, required: usize) -> Vec<String> {
         self.links
             .iter()
@@ -100,7 +102,8 @@ impl Network {
             .collect()
     }
 
-    /// The best condition among the gateways of a family's shortest prefix.
+    /// The condition of the best gateway of an address family's least specific route, which is usually the default
+    /// route.
     pub fn condition(&self, family: usize) -> Option<Condition> {
         self.hops
             .gateways
@@ -124,7 +127,8 @@ impl Network {
             && families.all(|family| self.has_default_route(family))
     }
 
-    /// Describes the routes and rules that are not followed for packets from these sources.
+    /// Returns warnings about unsupported routes. Also warns if a policy rule matches one of `sources`, because the
+    /// director ignores policy rules when it forwards.
     pub fn warnings(&self, sources: &[IpAddr]) -> Vec<String> {
         let rule = self.rules.iter().find(|rule| sources.iter().any(|ip| rule.from.contains(*ip)));
         let rule = rule.map(|PolicyRule { priority, .. }| {

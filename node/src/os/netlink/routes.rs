@@ -16,7 +16,7 @@ const BATCH_PAUSE: Duration = Duration::from_millis(10);
 
 /// Metric of the VIPs and of this director's own LIPs in normal service.
 pub const METRIC_BEST: u32 = 100;
-/// Metric of the VIPs for a short time before they change to [`METRIC_BEST`], and after they leave it.
+/// Metric that the VIPs have briefly on their way to or from [`METRIC_BEST`].
 pub const METRIC_YIELDING: u32 = 150;
 /// Metric of other directors' LIPs. It is higher than the owner's metric, so routers prefer the owner while it is up.
 pub const METRIC_OTHERS: u32 = 200;

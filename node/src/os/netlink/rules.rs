@@ -99,7 +99,7 @@ impl PolicyRule {
 }
 
 impl Netlink {
-    /// Lists the policy rules. A family that the kernel lacks has none.
+    /// Lists the policy rules. An address family that the kernel does not support is skipped.
     pub(super) async fn policy_rules(&self) -> Vec<PolicyRule> {
         let (_dump_lock, mut rules) = (self.dumping.lock().await, Vec::new());
         for (version, any) in [(IpVersion::V4, [0u8; 4].into()), (IpVersion::V6, [0u8; 16].into())]

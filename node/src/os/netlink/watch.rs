@@ -22,8 +22,8 @@ use super::resolver::{Action, Limits, Resolver};
 use super::{Netlink, NetlinkError};
 use crate::os::clock::{mono_ms, until_next_tick};
 
-/// The minimum interval between two reads of the workers' requests to resolve neighbours. It limits the workers' system
-/// calls, because the first request after each read wakes the watcher.
+/// The minimum interval at which the watcher reads the workers' requests to resolve neighbours. After each read, the
+/// next request costs a worker a system call to wake the watcher, so this interval limits those calls.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The kernel's default size of a neighbour table. This value is used outside the initial network namespace, where the
@@ -44,7 +44,7 @@ struct RequestSignal(std::os::unix::net::UnixDatagram);
 
 impl Wake for RequestSignal {
     fn wake(self: Arc<Self>) {
-        // The call fails only if the socket's buffer is full, in which case the watcher wakes anyway.
+        // Ignore the result. Sending fails only if the socket's buffer is full, and then the watcher wakes anyway.
         let _ = self.0.send(&[0]);
     }
 }
@@ -271,7 +271,8 @@ impl Watcher {
         if self.computed.replace(self.inputs.clone()).as_ref() != Some(&self.inputs) {
             self.network.hops = Arc::new(self.inputs.compute(&previous));
         }
-        // A BGP peer on a loopback address is FRR on this machine, which peers with the gateways in BIRD's place.
+        // If BIRD's peer has a loopback address, that peer is FRR on this machine. FRR then holds the BGP sessions with
+        // the gateways, so treat every default gateway as a BGP peer.
         let has_frr = self.sessions.borrow().keys().any(|(router, _)| router.is_loopback());
         let Network { hops, links, uplinks, .. } = &mut self.network;
         for (key, gateway) in &hops.gateways {

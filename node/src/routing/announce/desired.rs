@@ -21,8 +21,8 @@ pub enum Level {
     Draining,
     /// The routes are announced, but routers use them only if no director announces a better route.
     Worse,
-    /// The AS path is longer by one. Distant routers then prefer other racks, while the adjacent router still prefers
-    /// this director.
+    /// The routes are announced with one extra hop in their AS path. Distant routers then prefer other racks, while the
+    /// adjacent router still prefers this director.
     Yielding,
     /// The routes are announced with normal preference.
     Normal,
@@ -89,8 +89,8 @@ impl DesiredLevels {
 }
 
 /// Gives the lowest preference to the standby routes, which are the routes for other directors' LIPs. A director does
-/// this when it is cut off, because it cannot look up the others' sessions. A router might otherwise prefer this
-/// director to a LIP's more distant owner.
+/// this when it is cut off, because it cannot look up the others' sessions. Without the demotion, a router that is
+/// closer to this director than to a LIP's owner might send that LIP's traffic here.
 pub fn demote_standby(routes: &mut DesiredRoutes) {
     routes
         .values_mut()

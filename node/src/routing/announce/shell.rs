@@ -43,7 +43,8 @@ use crate::traffic::sessions::Sessions;
 /// The interval between two steps during a transition, and after a change of the status.
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The interval between two steps while another timer runs.
+/// The interval between two steps while the director is serving or drained but not yet idle, for example because a
+/// timer is running.
 const TIMER_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The time limit for a command that is proposed to the cluster.
@@ -167,8 +168,8 @@ pub async fn run(
             break;
         }
         if interval == BUSY_INTERVAL {
-            // Do not wait for changes here. A status that contains a count can change in every step, and publishing it
-            // would wake this task again at once.
+            // Sleep for the whole interval instead of waking on changes, to avoid a busy loop. Every step may publish a
+            // new status, which itself counts as a change.
             next_tick(interval).await;
             continue;
         }
@@ -253,8 +254,8 @@ impl Shell {
             self.probes = None;
             return Handover::Complete;
         }
-        // Discard the probes while the handover has to wait, because they may have reached a director that has since
-        // left service.
+        // Discard the probe results while this director must wait for the others. The results could be outdated after
+        // the wait, because a director that answered a probe may have left service.
         if inputs.others_serve.is_err() || inputs.others_drain_first {
             self.probes = None;
             return Handover::Starting;
@@ -269,8 +270,8 @@ impl Shell {
             .forwarder
             .get()
             .map_or(0, |f| f.interface_faults(&network, self.shared.bird.is_some()).len());
-        // Make the guard release if the interface was re-created. In LAN mode, the guard announces a release by
-        // broadcasting a frame, which it cannot send on the new interface.
+        // Make the guard release if the interface was re-created, because the guard is still bound to the old
+        // interface. In LAN mode it could then no longer broadcast the frame that reports a failure of the daemon.
         if let (Some(_), Some(guard), Some((_, first))) =
             (&self.shared.lan, &self.shared.guard, network.links.first())
             && guard.is_holding()
@@ -325,8 +326,8 @@ impl Shell {
         let me = node.me().filter(is_current_member);
         let mut local_problems = self.readiness.local_problems();
         local_problems.extend(self.guard_error.clone());
-        // A policy can limit an address to some of the BGP sessions. Ignore such an address while BIRD does not export
-        // it, so that the other addresses do not have to wait for those sessions.
+        // A policy can limit an address to some of the BGP sessions, so BIRD cannot export the address while those
+        // sessions are down. Ignore the address in that case, so that it does not hold up the other addresses.
         let is_limited = |ip| node.spec.announce.as_ref().is_some_and(|a| a.excluded_peers(ip) > 0);
         let levels = match (&self.shared.bird, cluster, node.me()) {
             (Some(bird), Some(cluster), Some(me)) => match &*bird.latest() {
@@ -351,8 +352,9 @@ impl Shell {
             (Some(cluster), Some(me)) => others::all_except(node, cluster, me),
             _ => Vec::new(),
         };
-        // If the shards are placed, count only the vote in the control group, which is the first group. Placed shards
-        // move independently, and moving the traffic does not wait for them.
+        // Choose the Raft groups in which a draining director waits to lose its vote. If each shard is placed on only
+        // some directors, wait only for the control group (the first group), because such shards move independently of
+        // the traffic.
         let awaited = if cluster.is_some_and(|c| c.is_placed()) { 1 } else { usize::MAX };
         // Skip the control group if there is a tie-breaker, because both directors then keep their votes in that group.
         let kept = cluster.is_some_and(|c| c.extensions.tie_breaker.is_some());
@@ -452,7 +454,8 @@ impl Shell {
         if self.applied.as_ref() == Some(&target) && !due {
             return;
         }
-        // The kernel's routes are compared with the desired routes once a second, even if those have not changed.
+        // Compare the kernel's routes with the desired routes again at the next tick, even if the desired routes do not
+        // change.
         self.next_reconcile = Instant::now() + until_next_tick(TICK);
         match announcements.apply(ifindex, &target.1).await {
             Ok(changed) => {

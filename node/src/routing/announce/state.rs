@@ -19,8 +19,8 @@ use crate::traffic::lan::Lan;
 /// The time after a stall within which the other directors must report their own stalls.
 const PEERS_TIMEOUT_MS: u64 = 250;
 
-/// Another director's stall counts as the same stall even if it is this much shorter. That director cannot have taken
-/// over any traffic in so short a time.
+/// How much shorter another director's stall may be and still count as the same stall as this director's. The
+/// difference is too short for the other director to have taken over any traffic.
 const STALL_TOLERANCE_MS: u64 = 150;
 
 /// The status that the announcer last published.

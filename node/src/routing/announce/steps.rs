@@ -15,8 +15,8 @@ use holdfast_schema::cluster::PlannedKind;
 /// continues, and the director remains a voter.
 const VOTER_REPLACEMENT_TIMEOUT_MS: u64 = 5_000;
 
-/// The time that the routers have to react to the lowered preference, once probes show that they have other routes. If
-/// client traffic continues after this time, the VIPs are withdrawn.
+/// How long the routers get to react to the lowered preference. The time starts when probes show that the routers have
+/// routes to other directors. If client traffic still arrives after this time, the VIPs are withdrawn.
 pub(super) const ROUTER_REACTION_TIMEOUT_MS: u64 = 2_000;
 
 /// The `VipsWorse` step can end once no new session has been opened for this long and all sessions are replicated.
@@ -234,7 +234,8 @@ impl Drain {
         levels
     }
 
-    /// Returns true while probes for the addresses of this step reach only this director. The step's timers start afterwards.
+    /// Whether the drain must wait for the routers, because probes for this step's addresses still reach only this
+    /// director. The step's timers start when this wait ends.
     fn awaits_routers(&mut self, inputs: &Inputs) -> bool {
         let path = match (&inputs.handover, self.step) {
             (Handover::Vips(path), DrainStep::VipsWorse)
@@ -313,8 +314,8 @@ impl Drain {
     ) -> bool {
         let traffic_continues = inputs.quiet_clients_ms < QUIET_MS;
         let signal_timed_out = exported_for_ms.is_some_and(|ms| ms >= ROUTER_REACTION_TIMEOUT_MS);
-        // Keep the LIPs announced until probes for the VIPs reach other directors. A lost probe for a VIP is meaningful
-        // only while the probes for the LIPs are answered, which shows that probing works.
+        // Do not move on to the LIPs until probes for the VIPs reach other directors. The answered probes for the LIPs
+        // show that probing works. Without them, a lost probe for a VIP would prove nothing.
         let is_unverified = self.convergence_ms > 0 && matches!(inputs.handover, Handover::Vips(_));
         if signal_timed_out && (traffic_continues || is_unverified) && replicated && !self.withdrawn
         {

@@ -6,12 +6,12 @@ use std::net::IpAddr;
 /// How long this director's own checks must find no healthy backend for a VIP before the VIP counts as unserved.
 const UNSERVED_MS: u64 = 3_000;
 
-/// For each VIP without a healthy backend, the time since which it has had none.
+/// The VIPs without a healthy backend, each with the time at which that condition began.
 #[derive(Default)]
 pub struct Unserved(BTreeMap<IpAddr, u64>);
 
 impl Unserved {
-    /// Records the VIPs that have no healthy backend now, and returns those that have had none for a while.
+    /// Records the VIPs that have no healthy backend now. Returns the VIPs for which this has lasted `UNSERVED_MS`.
     pub fn observe(&mut self, vips: impl Iterator<Item = IpAddr>, now_ms: u64) -> BTreeSet<IpAddr> {
         self.0 = vips.map(|vip| (vip, self.0.get(&vip).copied().unwrap_or(now_ms))).collect();
         self.0

@@ -62,7 +62,8 @@ impl CookieFailures {
     }
 }
 
-/// Reports a failure as an outage if packet drops with the same reason count as an outage, and otherwise as a warning.
+/// Adds a listener's failure to the report. It counts as an outage if `drops::remedy` knows its reason, and as a
+/// warning otherwise.
 pub(super) fn add_to(report: &mut Report, listener: &str, reason: Failure) {
     let message = format!(
         "most connections through listener {listener} are refused after their SYN cookie (`{}`). {}",

@@ -199,8 +199,8 @@ impl Drops {
         let is_fault = FAULTS.iter().any(|(fault, _)| *fault == reason);
         let (kind, in_round, in_window, remedy) = match remedy(&reason) {
             Some(remedy) if is_fault => (OutageKind::Drops, 1, 1, remedy),
-            // Report an exhausted query budget as a flood if queries are not timing out. The only remaining cause is a
-            // flood of packets without sessions.
+            // The query budget runs out either because queries time out or because packets without sessions flood the
+            // director. Report a flood if there are no persistent timeouts.
             Some(remedy) if reason == "ask_budget" && !self.persists("miss_timeout", 1) => {
                 (OutageKind::Flood, 1, MIN_HARMFUL_DROPS, remedy)
             }

@@ -5,11 +5,12 @@ use std::net::IpAddr;
 
 use super::delivery::{Probe, Router, Test};
 
-/// The number of consecutive lost probes after which an address counts as undelivered. They take about a second, which
-/// is longer than routers need to detect that another director has failed.
+/// The number of consecutive lost probes after which an address counts as undelivered. Sending this many probes takes
+/// about a second, which is longer than routers need to detect that another director has failed.
 const LOSSES: u32 = 10;
 
-/// The number of unanswered probes after which the handover begins without evidence for an address.
+/// The number of rounds to wait for each address's first answered probe. After that, the handover begins and ignores
+/// the addresses whose probes were never answered.
 const FIRST_ATTEMPTS: u32 = 3;
 
 /// The progress of moving a director's traffic to the others. Each `String` names an address and a router.
@@ -21,7 +22,8 @@ pub enum Handover {
     Vips(String),
     /// A LIP has reached only this director.
     Lips(String),
-    /// Every address whose probes are answered has reached another director.
+    /// The probes for every address have reached another director. Addresses whose probes were never answered are
+    /// ignored.
     #[default]
     Complete,
     /// The probes for an address used to reach this director, and now reach no director.
@@ -94,8 +96,8 @@ impl Evidence {
             (_, Some(responder)) if *responder == self.me => Seen::Here(0),
             (_, Some(_)) => Seen::Elsewhere,
             (Seen::Here(losses), None) => {
-                // Also accept a later answered probe through the same router as a control. If no other director has
-                // routes, there is no regular control, because only probes that reach this director are answered.
+                // Also accept as a control any answered probe that was sent later through the same router. This is
+                // needed if no other director has routes, because `controls` is then empty.
                 let mut later =
                     answered.range(index..).map(|(later, _)| &self.probes[*later].router);
                 let control = controls.get(&probe.router).is_some_and(|c| answered.contains_key(c))

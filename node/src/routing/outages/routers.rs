@@ -1,7 +1,7 @@
 //! Checks the delivery through each of several routers, and describes the routers. This module does no I/O.
 //!
-//! A *path* consists of one [uplink](Router::is_uplink) for each family, and the other gateways. The other gateways may lead
-//! only to backends, so they count as alternatives.
+//! A *path* consists of one [uplink](Router::is_uplink) for each family, plus the gateways that are not uplinks. Those
+//! gateways might lead only to backends, so they are not checked on their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -40,8 +40,8 @@ impl Paths {
                 |r: &&Router| !r.is_uplink && (n == 0 || uplink(family(r.source), n).is_some());
             let routers =
                 uplinks.iter().chain(targets.routers.iter().filter(is_other)).cloned().collect();
-            // If this director announces an address to no working router, another director must announce it. Such an
-            // address is therefore probed through all routers.
+            // Find the addresses that this director announces to none of its working uplinks. They are probed through
+            // all routers, because another director is expected to announce them.
             let is_unannounced =
                 |ip: &IpAddr| !targets.routers.iter().any(|r| r.is_uplink && r.receives(ip));
             let mut targets = Targets { routers, ..targets.clone() };
@@ -131,7 +131,7 @@ impl Paths {
         self.0.values().any(|path| path.delivery.delivers(address) == Some(true))
     }
 
-    /// Whether an uplink delivers all VIPs and own LIPs.
+    /// Whether an uplink delivers packets for all VIPs and for this director's LIPs.
     fn delivers(&self, gateway: IpAddr, interface: &str) -> Option<bool> {
         let all = self.0.iter().flat_map(|(uplinks, path)| uplinks.iter().map(move |r| (r, path)));
         let own =

@@ -166,8 +166,9 @@ impl Prober {
         Ok(routers)
     }
 
-    /// Sends the probes with the indexes `due`, and waits until `deadline`. Returns the responder for the index of each
-    /// answered probe, and the redirects that were received. A call with the same `first_token` also receives late replies.
+    /// Sends the probes whose indexes are in `due`, and waits until `deadline`. Returns a map from each answered
+    /// probe's index to the responding director, and the ICMP redirects that arrived. Late replies to an earlier call
+    /// count too, if that call used the same `first_token`.
     pub fn exchange(
         &self,
         (probes, first_token): (&[Probe], u64),

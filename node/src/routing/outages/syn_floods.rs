@@ -22,7 +22,8 @@ const MAX_LABEL: usize = 40;
 /// The handling of SYNs, by listener.
 pub type Syns = BTreeMap<ListenerId, SynStatus>;
 
-/// Selects the listeners for a director's report. Failures and floods have priority.
+/// Selects the listeners for a director's report. If there are too many, listeners with failures or floods are kept
+/// first.
 pub fn select(all: Syns) -> Syns {
     let mut all = Vec::from_iter(all);
     all.sort_by_key(|(_, syns)| Reverse((syns.failure.is_some(), syns.flood_rate.is_some())));

@@ -271,8 +271,8 @@ impl Watch {
         let (Ok(bird), Some(announce)) = (&*bird, &context.node.spec.announce) else {
             return report.findings.extend(self.sessions.findings());
         };
-        // If a VIP is announced to only some BGP peers, a session with any other peer does not help. Require that BIRD
-        // exports that VIP's route.
+        // If a VIP is announced to only some BGP peers, one of those peers must have an established session. Test this
+        // by checking that BIRD exports the VIP's route.
         let has_session = |vip| {
             bird.routes.contains_key(&vip)
                 || !(1..announce.peers.len()).contains(&announce.excluded_peers(vip))

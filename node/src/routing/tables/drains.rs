@@ -12,8 +12,8 @@ use crate::cluster::confirmation::timer::record_interval_ms;
 use crate::os::clock::{TICK, mono_ms};
 use crate::traffic::forward::ForwarderCell;
 
-/// How overdue an update of the drains' remaining times must be before a follower stores it. The leader normally stores
-/// the update, but can be late after a restart.
+/// Normally the leader stores the drains' remaining times. A follower does so only when the update is this much
+/// overdue, which can happen after the leader has restarted.
 const FOLLOWER_DELAY_MS: u64 = 2_000;
 
 fn running(tables: &ForwardingTables) -> impl Iterator<Item = (Drain, u64)> {
@@ -47,7 +47,7 @@ pub async fn record(node: &Node, forwarder: &ForwarderCell) {
     }
 }
 
-/// Stores the remaining times whenever a record is due, and at most once a second.
+/// Stores the remaining times whenever an update is due, but at most once a second.
 pub async fn run(node: Arc<Node>, forwarder: ForwarderCell) {
     let mut changes = node.changes();
     loop {

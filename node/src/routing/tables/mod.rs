@@ -30,7 +30,7 @@ use crate::traffic::lan::Lan;
 /// The delay before a rebuild. Changes often come in quick succession, and the delay lets one rebuild cover several.
 const REBUILD_DELAY: Duration = Duration::from_millis(2);
 
-/// The interval between two steps without a leader, and the delay after a failed installation.
+/// How soon the tables' inputs are checked again if there is no leader, or if installing the tables has failed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// After this many milliseconds without a leader, the results of this director's own health checks are used.
@@ -73,7 +73,8 @@ fn build_with(
     hops: NextHops,
     previous: Option<&ForwardingTables>,
 ) -> ForwardingTables {
-    // The build looks up each backend several times, which is faster in a sorted array than in a tree.
+    // Collect the healthy backends into a sorted array. Building the tables looks up each backend several times, and a
+    // binary search is faster than a tree lookup.
     let passed: Vec<_> = health.healthy.iter().filter(|(_, ok)| **ok).map(|(id, _)| *id).collect();
     let healthy = |id| passed.binary_search(&id).is_ok();
     let inputs = TableInputs {

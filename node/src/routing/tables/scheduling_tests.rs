@@ -242,7 +242,7 @@ fn check_proxies(leader: &Leader, model: &Model) -> Result<(), String> {
     }
 }
 
-/// The situations that the seeds must reach, and whether the model is in each of them.
+/// The situations that the random runs must cover, each with a flag that is true if the model is in that situation now.
 fn situations(model: &Model) -> [(&'static str, bool); 6] {
     let weights = model.weights();
     let serving = || model.servers.iter().zip(&weights).filter(|(_, weight)| **weight > 0);

@@ -24,8 +24,9 @@ const REPEATS_MS: [u64; 6] = [30, 100, 300, 1_100, 2_200, 5_200];
 /// The minimum time between two announcements that answer a foreign host's claim (RFC 5227, section 2.4).
 const DEFEND_INTERVAL_MS: u64 = 10_000;
 
-/// How often a new holder announces its address again in response to an announcement by a director that counts as dead.
-/// Without a limit, two directors that regard each other as dead would respond to each other forever.
+/// How many times a new holder re-announces its address when a director that it considers dead announces the same
+/// address. Without this limit, two directors that consider each other dead would answer each other's announcements
+/// forever.
 const CORRECTIONS: u8 = 3;
 
 /// The state of one address.
@@ -38,7 +39,7 @@ pub struct Address {
     unanswered: u8,
     probe_ms: u64,
     announced: usize,
-    /// The time of the first announcement, while it is repeated according to `REPEATS_MS`.
+    /// The time of the first announcement, from which `REPEATS_MS` counts. `None` if those repeats are not scheduled.
     first_ms: Option<u64>,
     /// Whether the next announcement is urgent, because hosts send to another MAC address until they receive it.
     urgent: bool,
@@ -88,7 +89,8 @@ impl Address {
         self.takes
     }
 
-    /// How often this director has remained the only holder after another director had taken the address too.
+    /// The number of conflicts that this director has won: another director also took the address, and later no longer
+    /// claimed it.
     pub fn reclaims(&self) -> u8 {
         self.reclaims
     }
@@ -211,8 +213,8 @@ impl Address {
         true
     }
 
-    /// Returns the form of the announcement that must be sent now, if any. The forms alternate. After the first few,
-    /// the announcement is repeated every `refresh_ms`.
+    /// If an announcement is due, returns its form, which alternates between request and reply. Announcements follow
+    /// the schedule in `REPEATS_MS`, and are then repeated every `refresh_ms`.
     pub fn poll_announcement(&mut self, now_ms: u64, refresh_ms: u64) -> Option<Form> {
         if !self.held || now_ms < self.announce_ms {
             return None;
@@ -221,7 +223,8 @@ impl Address {
         if self.announced == 0 {
             self.first_ms = Some(now_ms);
         }
-        // A repeat that the rate limit has delayed replaces the other overdue repeats, and does not delay the later ones.
+        // Schedule the next repeat that is still in the future. If the rate limit has delayed this announcement, the
+        // overdue repeats are skipped and the later repeats keep their times.
         let repeats = self.first_ms.into_iter().flat_map(|first| REPEATS_MS.map(|ms| first + ms));
         self.announce_ms = repeats.filter(|ms| *ms > now_ms).fold(now_ms + refresh_ms, u64::min);
         (self.announced, self.urgent) = (self.announced.saturating_add(1), false);

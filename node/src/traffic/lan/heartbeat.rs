@@ -304,7 +304,8 @@ mod tests {
         for at in 0..frame.len() {
             let mut changed = frame.clone();
             changed[at] ^= 1;
-            // Damage after the first tag discards only the peer address.
+            // If the damage lies after the first authentication tag, the heartbeat is still accepted, but without its
+            // peer address.
             let expected = Some(&plain).filter(|plain| at >= key.seal(plain).len());
             assert_eq!(key.open(&changed).ok().as_ref(), expected, "byte {at}");
             assert_eq!(key.open(&frame[..at]).ok().as_ref(), expected, "length {at}");

@@ -37,7 +37,7 @@ pub struct Kernel {
 
 /// Changes a strict reverse-path filter to loose. Every director sends from the VIPs and LIPs, so packets from these
 /// addresses can arrive on both the local link and the LAN. A strict filter would accept them only on the interface
-/// that the route back uses.
+/// through which the kernel routes to their source address.
 fn loosen_filter(interface: &str) -> io::Result<()> {
     let path = |name: &str| format!("/proc/sys/net/ipv4/conf/{name}/rp_filter");
     let read = |name| std::fs::read_to_string(path(name)).unwrap_or_default();

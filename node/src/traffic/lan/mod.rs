@@ -49,7 +49,7 @@ pub struct Settings {
     pub config: machine::Config,
     /// The key of the heartbeats.
     pub key: Key,
-    /// The data interfaces, without the extra ones that are unusable. Heartbeats use the first.
+    /// The data interfaces, except for extra interfaces that are unusable. Heartbeats are sent on the first interface.
     pub interfaces: Vec<Interface>,
     /// For each interface, the hosts whose replies show that its link works.
     pub neighbours: Vec<Vec<IpAddr>>,

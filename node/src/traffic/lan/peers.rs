@@ -20,12 +20,12 @@ const OVERDUE_MS: u64 = 150;
 /// After this silence a director is dead.
 pub const DEAD_MS: u64 = 350;
 
-/// How long this director still reports that it receives a director that has gone silent. A director that can send but
-/// not receive is declared dead after this time plus [`DEAD_MS`].
+/// How long this director's heartbeats list another director as received after that director's last heartbeat. If this
+/// director can send but not receive, the others therefore declare it dead after this time plus [`DEAD_MS`].
 const LISTED_MS: u64 = 400;
 
-/// The silence after which a director's last stamp may be forgotten. If the director had died, the store would have
-/// noticed by then.
+/// How long a director must be silent before its last `Stamp` may be forgotten. This is long enough for the store to
+/// detect whether that director has died.
 const STAMP_MS: u64 = 2_000;
 
 /// Another director.
@@ -125,9 +125,9 @@ impl Peers {
         Some(effect)
     }
 
-    /// Forgets a silent director's last stamp, so that its next heartbeat is accepted. Call this for a director that
-    /// the store still reaches. That director is running, so the stored stamp must be from a clone, or from before the
-    /// director was reverted to a snapshot.
+    /// Forgets a silent director's last `Stamp`, so that its next heartbeat is accepted even with an older stamp. Call
+    /// this only if the store can still reach that director. It is then running, but its heartbeats may be rejected as
+    /// outdated, because its machine was cloned or reverted to a snapshot.
     pub fn forget_stamp_if_silent(&mut self, id: DirectorId, now_ms: u64) {
         if let Some(peer) =
             self.all.get_mut(&id).filter(|p| now_ms >= p.received_ms + STAMP_MS + self.slack_ms)

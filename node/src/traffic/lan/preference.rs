@@ -27,7 +27,8 @@ pub fn apply(
         let preferred = group.preferred.first().and_then(|name| cluster.member_named(name));
         let first = match preferred.and_then(|member| position(member.id)) {
             Some(first) => first,
-            // A single VIP needs no ranking, because the assignment of holders already spreads such VIPs.
+            // Skip a group with one VIP and no preferred holder, because the normal assignment already spreads single
+            // VIPs over the directors.
             None if group.vips.len() == 1 => continue,
             None => {
                 turn += 1;

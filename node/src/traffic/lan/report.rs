@@ -43,7 +43,8 @@ pub fn unsettled(lan: &Lan) -> Vec<String> {
     };
     let view = lan.view();
     if view.is_detached() {
-        // Report nothing, because a detached director does not know which addresses the others hold.
+        // Report nothing, because a director that is cut off from the LAN does not know which addresses the others
+        // hold.
         return Vec::new();
     }
     let moving = view.addresses.iter().filter(|(_, view)| view.moving && view.holder.is_some());

@@ -28,7 +28,7 @@ impl SecondLink {
         self.unanswered_ms = None;
     }
 
-    /// Returns `None` unless a check is due. The value states whether the previous check went unanswered.
+    /// Returns `Some` if a check is due. The contained flag is true if the previous check went unanswered.
     pub fn poll(&mut self, now_ms: u64, slack_ms: u64) -> Option<bool> {
         let interval_ms = match self.unanswered_ms {
             None => CHECK_MS,

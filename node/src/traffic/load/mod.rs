@@ -27,7 +27,8 @@ pub const REPORT_INTERVAL: Duration = Duration::from_millis(50);
 pub enum Message {
     /// The sender's counts of sessions that are not replicated yet.
     Load(LoadReport),
-    /// The counts of the sender's share. Only a cluster with placed shards sends them.
+    /// The session counts for which the sender is responsible. This message is used only if some directors do not store
+    /// every shard.
     Share(ShareReport),
 }
 

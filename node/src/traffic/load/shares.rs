@@ -1,7 +1,7 @@
 //! Divides the counting of sessions among directors that do not store every shard. This module does no I/O.
 //!
-//! A director's *share* consists of the sessions that it owns, so neither the replication of a session nor the move of
-//! a replica changes a count. If a session's owner is down or removed, the session is counted by the first of its
+//! Each director counts the sessions that it owns, which form its *share*. Replicating a session or moving a replica
+//! therefore changes no count. If a session's owner is down or removed, the session is counted by the first of its
 //! shard's replicas that currently stores the shard.
 
 use std::collections::BTreeMap;
@@ -14,8 +14,8 @@ use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use serde::{Deserialize, Serialize};
 
-/// An unchanged report is repeated after this time. It is just under a second, because an idle exchange takes one turn
-/// per second.
+/// An unchanged report is repeated after this time. An idle director calls `turn` once a second, so a value just under
+/// a second makes every call send a report.
 const REPEAT_MS: u64 = 900;
 /// A director counts as silent after this time without a report.
 const SILENT_MS: u64 = 3_000;
@@ -34,10 +34,10 @@ pub struct ShareReport {
     started_ms: u64,
     /// The shards that the sender does not store.
     lacking: Vec<ShardId>,
-    /// The owners whose sessions the sender's reports may omit.
+    /// The directors that the sender expects to count their own sessions. The sender's reports may omit those sessions.
     owners: Vec<DirectorId>,
     lines: Vec<ShareLine>,
-    /// The client cells for which `lines` is complete.
+    /// The range of client counters (*cells*) that `lines` repeats in full, whether or not they have changed.
     repeated: Range<u64>,
 }
 
@@ -54,16 +54,17 @@ struct Peer {
 /// One director's side of the exchange of shares.
 #[derive(Default)]
 pub struct ShareExchange {
-    /// The exchange ends at this time, unless a director still lacks a shard.
+    /// The time at which this director stops exchanging shares. It is postponed as long as some director does not store
+    /// every shard.
     until_ms: u64,
     rule: ShareRule,
-    /// The directors that have not reported since they were down.
+    /// The directors that were declared down and have sent no report since.
     absent: Vec<DirectorId>,
     peers: BTreeMap<DirectorId, Peer>,
     passes_left: u8,
     next_slot: u32,
     clients: SentClients,
-    /// The number of reports that must still repeat a range of client cells.
+    /// The number of reports still needed to resend all client counters. Each report carries one range of them.
     repeats_left: usize,
     repeated_ms: u64,
     /// The last report without its client cells.
@@ -91,7 +92,8 @@ impl ShareExchange {
 
     /// Updates this director's share, and returns the report to broadcast, if one is due.
     ///
-    /// The first report waits for `has_caught_up`, because it replaces the counts of this director's previous process.
+    /// No report is sent until `has_caught_up` returns true. The first report replaces the counts from before this
+    /// director's restart, so it must be complete.
     pub fn turn(
         &mut self,
         (table, tables): (&SessionTable, &ForwardingTables),
@@ -153,8 +155,8 @@ impl ShareExchange {
     fn recount(&mut self, table: &SessionTable, rule: ShareRule) {
         if rule != self.rule {
             table.load().set_share_rule(&rule);
-            // Finish a pass in progress as an extra pass. If each change restarted the pass, frequent changes could
-            // keep it from reaching the last slots.
+            // If a pass over the table is in progress, let it finish and run the full passes afterwards. Restarting it
+            // on every rule change could keep it from ever reaching the last slots.
             (self.rule, self.passes_left) = (rule, RECOUNT_PASSES + u8::from(self.next_slot > 0));
         }
         if self.passes_left > 0 {

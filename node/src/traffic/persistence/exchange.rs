@@ -21,8 +21,8 @@ const BATCH: usize = 512;
 const MAX_USES: usize = 16_384;
 /// The maximum number of bindings that wait for an update.
 const MAX_QUEUED: usize = 65_536;
-/// An empty update is sent after this many milliseconds, so that the loss of the last update is noticed. It is just
-/// under a second, because an idle broadcast topic takes one turn per second.
+/// An empty update is sent after this many milliseconds, so that the loss of the last update is noticed. An idle
+/// exchange is polled once a second, so a value just under a second makes every poll send an update.
 const HEARTBEAT_MS: u64 = 900;
 /// The minimum time between two copies from one director, in milliseconds.
 const COPY_INTERVAL_MS: u64 = 2_000;

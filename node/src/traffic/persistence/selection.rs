@@ -28,8 +28,8 @@ impl Selection {
 
     /// Removes the selected bindings, and returns their number. Blocks.
     pub fn clear(&self, table: &Bindings, now_ms: u64) -> u64 {
-        // A new connection queues a use of its binding. Discard the queued uses of the selected bindings, because they
-        // would re-create those bindings.
+        // Each new connection queues a notice that it has used its binding. Discard the queued notices for the selected
+        // bindings, because processing them would re-create those bindings.
         let queued = Vec::from_iter(std::iter::from_fn(|| table.take_use()));
         for session in queued
             .into_iter()

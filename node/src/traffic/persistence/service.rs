@@ -107,7 +107,7 @@ impl Persistence {
         }
     }
 
-    /// Changes the exchange, and wakes the broadcast if the change gives it work.
+    /// Applies `change` to the exchange. Wakes the broadcast task if the exchange was idle and now has work to do.
     fn update<T>(&self, exchange: &Mutex<Exchange>, change: impl FnOnce(&mut Exchange) -> T) -> T {
         let live = self.node.live_others();
         let mut exchange = exchange.lock();

@@ -1,4 +1,4 @@
-//! Keeps the blocks of local ports that may be in use in a file.
+//! Reads and writes the file that records which blocks of local ports may be in use.
 //!
 //! The file is one line of fixed length, which is overwritten in place. A disk writes a single sector atomically, and
 //! the write needs no free space.

@@ -1,8 +1,9 @@
 //! Decides which blocks of local ports new sessions may use. This module does no I/O.
 //!
-//! A block is recorded on disk before its first port is allocated, and stays recorded until it has no session. A
-//! director that has started therefore knows that the other blocks are free, even without the store. It keeps a reserve
-//! of such blocks by using only the *common* blocks, unless it runs short of ports.
+//! A block is recorded on disk before its first port is allocated, and stays recorded until it has no session. After a
+//! restart, a director therefore knows that all unrecorded blocks are free, even without the store. To leave free
+//! blocks for the next start, a director normally uses only the *common* blocks. The other blocks form the *reserve*,
+//! which is also used if ports run short.
 
 use holdfast_director::session::SessionTable;
 use holdfast_director::tables::{ALL_BLOCKS, PortBlocks, PortCursors, PortGrant, block_of};
@@ -53,9 +54,9 @@ pub struct Record {
 }
 
 impl Record {
-    /// Splits a set into single blocks, in allocation order. If the record is not durable, a later run of the daemon
-    /// may not learn which blocks this run used. The order is then reversed, so that this run uses the blocks that a
-    /// later run would allocate last.
+    /// Splits a set into single blocks, in allocation order. The order is reversed if the record is not durable,
+    /// because a later run of the daemon may then not know which blocks this run used. Allocating from opposite ends
+    /// makes a collision between the two runs unlikely.
     fn in_order(self, blocks: PortBlocks) -> impl Iterator<Item = PortBlocks> {
         let nth = move |n: u32| 1_u64 << if self.is_durable { n } else { PortBlocks::BITS - 1 - n };
         (0..PortBlocks::BITS).map(nth).filter(move |block| blocks & block != 0)
@@ -108,13 +109,13 @@ impl Ledger {
         Ledger { me, incarnation, started_ms: now_ms, record, pools }
     }
 
-    /// Whether a step has seen that the table has caught up.
+    /// Whether `step` has been called with `caught_up` set.
     pub fn has_caught_up(&self) -> bool {
         self.pools[0].review_ms.is_some()
     }
 
-    /// Updates the grants, and returns the milliseconds until the next step is due. `write` must store the given blocks
-    /// on disk, and return false if it cannot.
+    /// Updates the blocks that the forwarder may use, and returns the milliseconds until the next step is due. `write`
+    /// must store the given blocks on disk, and return false if it cannot.
     pub fn step(&mut self, inputs: &Inputs<'_>, write: impl FnOnce(Blocks) -> bool) -> u64 {
         let Inputs { now_ms, cluster, table, ports, .. } = *inputs;
         let (period_ms, up_ms) = (confinement_ms(cluster), now_ms - self.started_ms);
@@ -133,7 +134,8 @@ impl Ledger {
         for ((pool, used), protocol) in self.pools.iter_mut().zip(&mut used).zip(PROTOCOLS) {
             let is_due = pool.review_ms.is_some_and(|at_ms| now_ms >= at_ms);
             if is_due {
-                // The blocks that were usable until now stay recorded, because a worker may be allocating from them.
+                // Remove the reserve blocks without sessions from the record. Keep any block that was usable until now,
+                // because a worker may still be allocating a port from it.
                 if *used & !COMMON & !pool.wanted() != 0 {
                     *used = COMMON | pool.wanted() | occupied(inputs, self.me, protocol);
                 }

@@ -40,8 +40,9 @@ pub fn recorded(node: &Node) -> Record {
 /// Creates this process's ledger. `known` lists the blocks whose sessions are all in the session table already.
 pub fn start(node: &Node, cluster: &ClusterState, me: DirectorId, mut known: Blocks) -> Ledger {
     let (record, tcp) = (recorded(node), protocol_index(Protocol::Tcp));
-    // If a sole director's store is offline and no TCP block is known to be free, use all blocks. Waiting would not
-    // help, because the director never catches up. No other director can be forwarding its older connections.
+    // If the store of a cluster's only director is offline, the director will never learn which ports are in use. If no
+    // TCP block is known to be free, use all blocks anyway. This is safe, because no other director can be forwarding
+    // the older connections.
     let is_stranded = cluster.members.len() == 1 && node.store.offline_cause().is_some();
     if is_stranded && record.blocks[tcp] & !known[tcp] == ALL_BLOCKS {
         known[tcp] = ALL_BLOCKS;
@@ -62,12 +63,13 @@ fn record(node: &Node, blocks: Blocks) -> bool {
     let ([stored, substitute], incarnation) = (paths(node), node.store.incarnation());
     let Err(error) = file::write(&stored, incarnation, blocks) else { return true };
     tracing::warn!(%error, "cannot record the local ports in use in the data directory");
-    // If the store is offline, fall back to the runtime directory. A reboot loses that record, but also all sessions,
-    // because this director shares none of them.
+    // If the store is offline, fall back to the runtime directory. It does not matter that a reboot erases this record:
+    // without the store no session is replicated, so the reboot ends the sessions too.
     node.store.offline_cause().is_some() && file::write(&substitute, incarnation, blocks).is_ok()
 }
 
-/// Updates the grants, and returns the time until the next update. This function can block on the disk.
+/// Updates the blocks that the forwarder may use, and returns the time until the next update. This function can block
+/// on the disk.
 pub fn step(
     node: &Node,
     ledger: &mut Ledger,
@@ -79,7 +81,7 @@ pub fn step(
     Some(Duration::from_millis(ledger.step(&inputs, |blocks| record(node, blocks))))
 }
 
-/// Keeps the grants up to date. The forwarder must have started.
+/// Keeps the forwarder's usable port blocks up to date. Call this only after the forwarder has started.
 pub async fn run(node: Arc<Node>, forwarder: ForwarderCell, mut ledger: Ledger) {
     let Some(forwarder) = forwarder.get() else { return };
     let (mut changes, shortage) = (node.changes(), Arc::new(Notify::new()));

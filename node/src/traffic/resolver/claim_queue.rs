@@ -1,4 +1,5 @@
-//! Collects the claims of cookies for one arbiter while its previous request is unanswered.
+//! Queues the claims of SYN cookies for one arbiter (a director that votes on claims) while the previous request to
+//! that arbiter is unanswered.
 //!
 //! Claims are batched because each request costs much more CPU time than an additional claim in a request.
 
@@ -9,7 +10,8 @@ use crate::traffic::syn_cookies::claims::CookieClaim;
 #[derive(Default)]
 pub(super) struct ClaimQueue {
     claims: Vec<CookieClaim>,
-    /// The last claim that was sent, and the time until which later claims wait for its vote.
+    /// The last claim that was sent, and a deadline. Later claims stay queued until the vote on that claim arrives or
+    /// the deadline passes.
     awaited: Option<(u64, u64)>,
 }
 

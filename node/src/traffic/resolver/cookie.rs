@@ -70,13 +70,13 @@ impl Tally {
         }
         let votes: Vec<Vote> = arbiters.iter().filter_map(|id| self.vote(id)).collect();
         let first = votes.iter().filter(|vote| vote.is_first()).count();
-        // The *regular* arbiters are the directors that would vote if no member were down. Count only their `First`
-        // votes as reliable. A substitute arbiter may not know of an earlier claim, and neither may an arbiter that has
-        // just started, which votes `FirstSinceStart`.
+        // Count the reliable `First` votes. They come from the *regular* arbiters, which are the directors that would
+        // vote if no member were down. A substitute arbiter's vote is unreliable, because it may have missed an earlier
+        // claim. The same holds for `FirstSinceStart`, the vote of an arbiter that has just started.
         let regular = WitnessTable::ranking(bucket, cluster.members.keys().copied());
         let reliable = regular.iter().filter(|id| self.vote(id) == Some(Vote::First)).count();
-        // Count the regular arbiters whose ledgers could show an earlier grant. Such a grant is in the ledgers of two
-        // regular arbiters or, in a pair, in every complete ledger.
+        // Count the regular arbiters that have voted and whose ledgers are complete. If the cookie was granted before,
+        // two regular arbiters have recorded that grant. In a cluster of two, every complete ledger has it.
         let informed = regular.iter().filter_map(|id| self.vote(id));
         let informed = informed.filter(|vote| *vote != Vote::FirstSinceStart).count();
         let is_granted = match () {
@@ -84,15 +84,15 @@ impl Tally {
             () if votes.contains(&Vote::Reserved) => return Some(ClaimResult::Reserved),
             () if running().any(|id| self.vote(&id).is_none()) => return None,
             () if 2 * reliable > regular.len() => true,
-            // A contested claim is refused if the missing votes take too long. The rival may have won with the vote of
-            // an arbiter that has failed since.
+            // Refuse a contested claim if the missing votes take too long. A silent arbiter may have voted for the
+            // rival claim before it failed, so the rival may already have won.
             () if first < votes.len() && now_ns >= self.0.get(&me)?.0 + LIFETIME_NS / 2 => false,
             () if votes.len() < arbiters.len() => return None,
             () if 2 * informed < regular.len() && cluster.format >= Format::TENTH => {
                 return Some(ClaimResult::Undecided);
             }
-            // Refuse the claim if any arbiter has a rival. If the rival lacks a majority too, both claims are
-            // withdrawn, and the client's next segment claims the cookie again.
+            // Refuse the claim if any arbiter has seen a rival claim. If the rival lacks a majority too, both claims
+            // are withdrawn, and the client's next segment claims the cookie again.
             () if cluster.format >= Format::TENTH => first == votes.len(),
             // Leave a contested claim undecided while a regular arbiter is declared down. That arbiter may still be
             // running, and its vote may have given the rival claim a majority.

@@ -19,8 +19,8 @@ use crate::traffic::syn_cookies::claims::commits;
 enum State {
     Pending,
     Found(Incarnation),
-    /// The recipient has no such session. The flag states whether that answer is authoritative in each role that the
-    /// recipient has, as a witness or as the confirmed leader.
+    /// The recipient has no such session. The flag is true if this answer is authoritative. A recipient that was asked
+    /// both as a witness and as the leader must be authoritative in both roles.
     Absent(bool),
     Unknown,
 }
@@ -107,7 +107,7 @@ impl Lookup {
         true
     }
 
-    /// The best record so far, if the packet was waiting for such a record.
+    /// The best record so far, or `None` if that record does not satisfy the query.
     pub(super) fn wanted(&self) -> Option<&SessionRecord> {
         self.best.as_deref().filter(|record| match self.query {
             MissQuery { kind: MissKind::Expiry, .. } => false,
@@ -133,7 +133,7 @@ impl Lookup {
             && replicas.all(|(_, state)| matches!(state, State::Pending | State::Unknown))
     }
 
-    /// The time for which a recipient with this timeout is awaited.
+    /// How long to wait for a recipient's answer. `timeout_ns` is that recipient's timeout for a single request.
     pub(super) fn patience_ns(&self, timeout_ns: u64, is_silent: bool) -> u64 {
         let found = self
             .wanted()
@@ -188,9 +188,10 @@ impl Lookup {
                 && !witnesses.is_empty()
                 && all(|s| *s == State::Absent(true))
         };
-        // Deny a challenge if all members have answered and none has the wanted record. This is safe because a director
-        // that receives the backend's SYN-ACK registers the session before it commits the cookie. A witness would
-        // therefore have returned the record even if that director had failed since.
+        // Answer a `Challenge` lookup with `Denied` if all members have answered and none has the wanted record. A
+        // committed session cannot be overlooked: the director that receives the backend's SYN-ACK registers the
+        // session with the witnesses before it commits the cookie. A witness would therefore have the record even if
+        // that director has failed since.
         let has_all_answers =
             || is_complete && commits(cluster) && live(cluster).count() == cluster.members.len();
         match &self.best {

@@ -2,7 +2,8 @@
 //! has its result. `docs/internals/queries.md` explains the rules.
 //!
 //! This module does no I/O, and both the daemon and the simulation drive it. The caller passes in queries and replies.
-//! After those, and at [`Resolver::wake_ns`], it calls [`Resolver::poll`] and performs the actions.
+//! It then calls [`Resolver::poll`] and performs the returned actions. It must also poll at the time that
+//! [`Resolver::wake_ns`] returns.
 
 mod claim_queue;
 mod cookie;
@@ -42,7 +43,7 @@ pub trait View {
     fn peers(&self) -> Vec<PeerStatus>;
     /// The directors that store or forward the session of a lookup.
     fn holders(&self, query: &MissQuery) -> Recipients;
-    /// The request and the arbiter for the claim of a backend.
+    /// The request that asks to bind a client to a backend, and the director that decides this request.
     fn arbiter(&self, query: &MissQuery) -> Option<(ClaimRequest, DirectorId)>;
     /// Whether neither the members nor their announcements have changed recently.
     fn is_stable(&self) -> bool;
@@ -101,7 +102,7 @@ struct Query {
     submitted_ns: u64,
     sent_ns: u64,
     due_ns: u64,
-    /// Whether the worker has the result, so that the query remains only for late answers.
+    /// Whether the result was passed to the worker. A resolved query is kept only to receive late answers.
     is_resolved: bool,
 }
 
@@ -197,8 +198,9 @@ impl Resolver {
                 if lookup.record(from, answer, self.me) {
                     self.peers.measure(now_ns, from, age_ns);
                 }
-                // If a new record arrives after the query was resolved, still pass it to the worker. Placement queries
-                // are the exception, because their packet has opened its own session by now.
+                // If a new record arrives after the query was resolved, still pass it to the worker. Skip this if the
+                // query only served to choose a backend (`is_placement`), because its packet has opened a new session
+                // by now.
                 if query.is_resolved
                     && !query.miss.kind.is_placement()
                     && let Some(record) =
@@ -293,8 +295,8 @@ impl Resolver {
         if !query.is_resolved {
             match self.next_step(now_ns, id, &mut query, view) {
                 Step::WaitUntil(deadline_ns) => {
-                    // Review the query before its deadline, because a repetition may become due, and a peer may fall
-                    // silent or be declared down.
+                    // Check the query again before its deadline. In the meantime a request may need to be repeated, or
+                    // a peer may fall silent or be declared down.
                     let review_ns =
                         now_ns + MARGIN_NS.max(now_ns.saturating_sub(query.sent_ns) / 8);
                     return self.schedule(id, query, deadline_ns.min(review_ns));
@@ -352,8 +354,8 @@ impl Resolver {
                 let send = |to| claims.entry(to).or_default().push((id, cookie, purpose));
                 let result = tally.advance((now_ns, *me), miss, (cluster, peers), send);
                 let has_failed = result.map_or(age_ns >= CLAIM_NS, |r| r != ClaimResult::Granted);
-                // Withdraw a failed claim, so that the cookie can be claimed again. Never withdraw a commit, because
-                // another director may be committing the same session.
+                // Withdraw a failed claim, so that the cookie can be claimed again. Never withdraw a claim with
+                // `Purpose::Commit`, because another director may be committing the same session.
                 if has_failed
                     && cluster.format >= Format::TENTH
                     && !matches!(purpose, Purpose::Commit(_))

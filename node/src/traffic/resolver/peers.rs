@@ -65,8 +65,9 @@ impl Peers {
         self.0.values().map(|peer| peer.path_ns).max().unwrap_or(0)
     }
 
-    /// Whether a request to the peer may be repeated now, which is allowed once per timeout. One repetition lets QUIC
-    /// detect the loss of any earlier packet, and does not multiply the load on a slow peer.
+    /// Whether a request to the peer may be repeated now, which is allowed once per timeout. A single repeated request
+    /// is enough for QUIC to detect the loss of any earlier packet. More repetitions would only add load to a slow
+    /// peer.
     pub(super) fn take_repetition(&mut self, now_ns: u64, id: DirectorId) -> bool {
         let next_ns = now_ns + self.timeout_ns(now_ns, id);
         let peer =

@@ -26,8 +26,8 @@ pub fn uncovered<'r>(
     cluster: Option<&ClusterState>,
     lacking: impl IntoIterator<Item = &'r Vec<ShardId>>,
 ) -> Option<String> {
-    // Check every cluster that has ever had a placement. Even if all directors are meant to store every shard again,
-    // they may still be copying the shards that they lacked.
+    // Skip the check only if every director has always stored every shard. If the cluster has returned to that layout,
+    // directors may still be copying the shards that they lacked.
     let count = cluster.filter(|c| c.is_placed() || c.placement.version > 0)?.shard_count;
     let mut shards: Vec<ShardId> = (0..count).map(ShardId).collect();
     lacking.into_iter().for_each(|lacking| shards.retain(|shard| lacking.contains(shard)));

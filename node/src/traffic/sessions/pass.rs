@@ -103,8 +103,8 @@ impl Pass {
         let policy =
             SweepPolicy { flush, quorum: inputs.quorum, full, departed, led_shards: inputs.leads };
         let usual = Sweeper::budget(table, inputs.interval_ms);
-        // A flush speeds up the sweep, except during a flood. Each pass visits all half-open sessions, and a flood
-        // leaves too little CPU time for a pass in every step.
+        // Cover more slots per step during a flush, but not during a flood. A flood fills the table with half-open
+        // sessions, and visiting them all in every step would take too much CPU time.
         let budget = if flush && !table.is_flooded() { usual.max(FLUSH_BUDGET) } else { usual };
         // The budget is the number of slots to cover. Subtract the pending changes from it, so that pending and new
         // changes together stay near one step's budget. `MIN_BUDGET` ensures that the sweep still makes progress.

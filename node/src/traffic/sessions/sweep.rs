@@ -14,8 +14,8 @@ use crate::os::clock::mono_ms;
 /// The interval between two steps of the sweep. Each step scans a part of the session table.
 pub const STEP: Duration = Duration::from_millis(10);
 
-/// The thread sleeps once the table has been empty for this long without a flush. The time covers several passes, which
-/// update the statistics and reclaim the freed slots.
+/// The thread sleeps once the table has been empty for this long without a flush. The delay lets several more passes
+/// run first, to update the statistics and reclaim the freed slots.
 const IDLE_AFTER_MS: u64 = 2_000;
 
 /// The longest sleep. A new session or a change of the cluster state ends it sooner.

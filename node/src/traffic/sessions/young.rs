@@ -1,7 +1,7 @@
 //! Runs the thread that empties the queues of the workers. This thread handles the workers' queries about unknown
 //! sessions, and registers new sessions with their witnesses. A query wakes the thread, because a packet is waiting for
-//! the answer. The thread finds new sessions by polling. After a short time without any, it becomes *dormant*: it wakes
-//! only for the heartbeats to the witnesses, and for the next new session.
+//! the answer. The thread finds new sessions by polling. After a short time without new sessions, it becomes *dormant*:
+//! it wakes only for the heartbeats to the witnesses, and for the next new session.
 //!
 //! If a witness may have missed registrations, a *full resync* scans the session table and sends all young sessions
 //! again.

@@ -1,4 +1,5 @@
-//! Defines the votes on the claim of a SYN cookie, and when a director cannot obtain them. This module does no I/O.
+//! Defines the votes on the claim of a SYN cookie, and detects when too few arbiters are available to vote. This module
+//! does no I/O.
 
 use holdfast_director::core::tuning::HOLD_NS;
 use holdfast_director::core::{MissKind, MissQuery};
@@ -7,19 +8,20 @@ use holdfast_schema::format::Format;
 use holdfast_state_store::PeerStatus;
 use serde::{Deserialize, Serialize};
 
-/// The director that has made a claim, and the ID of its query. In a commit, the pair identifies a session instead, by
-/// its creator and counter.
+/// Identifies a claim by the claiming director and the ID of its query. In `Purpose::Commit`, the same type identifies
+/// a session, by the `creator` and `counter` of its incarnation.
 pub type Claimant = (DirectorId, u64);
 
 /// The effect of a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Purpose {
-    /// Spends the cookie at once. Used when no other director could take over a reservation.
+    /// Marks the cookie as used at once, without reserving it first. A reservation is skipped if no other director
+    /// could take it over.
     Spend,
     /// Reserves the cookie.
     Reserve,
-    /// Reserves the cookie in place of a claimant whose session was not found.
+    /// Takes over another claimant's reservation, because no session was found for that reservation.
     TakeOver,
     /// Spends the cookie on this session. Any director that has the session may repeat the commit.
     Commit(Claimant),
@@ -31,7 +33,8 @@ pub fn commits(cluster: &ClusterState) -> bool {
 }
 
 impl Purpose {
-    /// The purpose of a worker's claim. Returns `None` for the commit of a cookie that was spent at once.
+    /// The purpose of a worker's claim. Returns `None` for a commit if the cluster does not reserve cookies, because
+    /// the first claim has then already spent the cookie.
     pub fn of(query: &MissQuery, cluster: &ClusterState) -> Option<Purpose> {
         let reserves = commits(cluster);
         match query.kind {
@@ -82,8 +85,9 @@ pub fn has_majority(
         && 2 * live.clone().filter(|id| !is_silent(*id)).count() > live.count()
 }
 
-/// Whether the claims of new cookies may stay undecided at director `me`. A cookie has three arbiters, of which one may
-/// be unavailable. `has_all_claims` states whether a director is known to have a complete ledger.
+/// Whether director `me` may be unable to collect enough votes to decide new claims. A cookie has three arbiters, and
+/// at most one of them may be unavailable. `has_all_claims` returns whether a director is known to have a complete
+/// ledger.
 pub fn lacks_arbiters(
     cluster: &ClusterState,
     (me, peers): (DirectorId, &[PeerStatus]),

@@ -1,8 +1,8 @@
 //! Records the claims of SYN cookies, so that a cookie opens only one session in the cluster. This module does no I/O.
 //!
-//! A ledger is *complete* if it holds every claim on which its director may have voted, unless the cookie has expired.
-//! A new process completes its ledger by copying the ledgers of all other members. If one of those members has lost
-//! claims too, the process makes all cookies expire instead.
+//! A ledger is *complete* if it holds every unexpired claim on which its director may have voted. A restarted director
+//! has an empty ledger, and *recovers* by copying the ledgers of all other members. If one of those members has lost
+//! claims too, the director makes all cookies expire instead.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ const GENERATION_CAPACITY: usize = 1_800_000;
 /// The most claims in a copy, which must fit into one message.
 const COPY_CAPACITY: usize = 500_000;
 
-/// A claim that is older than this has been decided, at any supported round trip.
+/// The age after which a claim can be assumed to be decided, even with the longest supported round-trip time.
 const DECIDED_MS: u64 = PATIENCE_NS / 1_000_000;
 
 /// The longest time for which a claim is in progress.
@@ -107,7 +107,7 @@ impl Ledger {
         }
     }
 
-    /// Whether the other directors should expect that this director's votes do not count.
+    /// Whether to report this ledger as incomplete, so that the other directors do not rely on this director's votes.
     pub fn lacks_claims(&self) -> bool {
         self.recovery.as_ref().is_some_and(|recovery| !recovery.is_before_copies)
     }
@@ -120,9 +120,9 @@ impl Ledger {
             _ => Use::Spent(by.map(|(by, _)| by)),
         };
         let mut entry = self.current.get_mut(&cookie).or_else(|| self.previous.get_mut(&cookie));
-        // A claim from before format 10 names no claimant, and may be granted even if the vote is tied. Overwrite the
-        // earlier claimant's entry, because that claimant could otherwise withdraw its claim and erase the only record
-        // of the cookie.
+        // If the new claim has no claimant, overwrite the existing entry. Such a claim follows the rules from before
+        // format 10, so it can be granted on a tied vote. If the entry still named the earlier claimant, that
+        // claimant's withdrawal would erase the only record of the granted cookie.
         if let (Some((_, old @ (Use::Spent(_) | Use::Reserved(_)))), None) = (&mut entry, by) {
             *old = new;
         }
@@ -131,8 +131,8 @@ impl Ledger {
         {
             (None, _) | (Some((_, Use::Reserved(_))), Use::Committed(_)) => (first, new),
             (Some((_, Use::Copied)), Use::Committed(_)) => return Vote::FirstSinceStart,
-            // Accept the commit of a cookie that the session's creator has spent. This happens if the session was
-            // opened before the cluster began to reserve cookies.
+            // Accept a commit even though the cookie is already spent, if the session's own creator spent it. This
+            // happens if the session was opened before the cluster began to reserve cookies.
             (Some((_, Use::Spent(by))), Use::Committed(of)) if by.is_none_or(|by| by.0 == of.0) => {
                 (first, new)
             }
@@ -156,7 +156,7 @@ impl Ledger {
         vote
     }
 
-    /// Whether these claims fit without growing the ledger, which can take milliseconds.
+    /// Whether this many further claims fit without resizing the ledger's hash table. Resizing can take milliseconds.
     pub fn has_room(&self, claims: usize) -> bool {
         self.current.len() + claims <= self.current.capacity()
     }
@@ -192,7 +192,7 @@ impl Ledger {
         if claims.len() > COPY_CAPACITY { LedgerCopy::TooLarge } else { LedgerCopy::Claims(claims) }
     }
 
-    /// Merges another director's ledger. Returns whether that has made progress.
+    /// Merges a copy of another director's ledger. Returns whether this changed the state of the recovery.
     pub fn merge(&mut self, now_ms: u64, from: DirectorId, copy: LedgerCopy) -> bool {
         let Some(recovery) = &mut self.recovery else { return false };
         match copy {
@@ -240,8 +240,8 @@ impl Ledger {
         let slowest_ms = clocks.and_then(|all| all.iter().map(|clock| clock.elapsed_ms).min());
         let have_expired = now_ms >= until_ms
             || recovery.skipped_to_ms.is_some_and(|ms| slowest_ms >= Some(ms + CLAIM_MS));
-        // Recovery is skipped after an upgrade to format 10. All ledgers are incomplete then, and recovering by
-        // replacing the keys would reset the handshakes in progress.
+        // Skip the recovery if the cluster has just been upgraded to format 10. No director has a complete ledger to
+        // copy then. The recovery would therefore expire all cookies, which would reset the handshakes in progress.
         let has_upgraded = recovery.is_before_copies && cluster.format >= Format::TENTH;
         if source.is_none() || have_expired || has_upgraded {
             self.recovery = None;

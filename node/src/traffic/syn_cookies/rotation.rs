@@ -1,8 +1,8 @@
 //! Rotates the keys of SYN cookies. This module does no I/O.
 //!
-//! All directors derive the key of an *epoch* from the cluster's secret and a shared clock. The clock travels in the
-//! summaries, and the oldest clock prevails. Rotation therefore needs neither a leader nor a wall clock, and a director
-//! that starts does not disturb the others.
+//! All directors derive the key of an *epoch* from the cluster's secret and a shared clock. Each director broadcasts
+//! its clock in its summary, and adopts the clock that has run longest. Rotation therefore needs neither a leader nor a
+//! wall clock, and a director that starts does not disturb the others.
 
 use holdfast_director::syn_cookie::{CookieKeys, KeyRing};
 use holdfast_schema::cluster::DirectorId;
@@ -50,7 +50,8 @@ impl Rotation {
         CookieClock { elapsed_ms, ..self.clock }
     }
 
-    /// Merges another director's clock. Of two clocks of about the same age, the smaller origin prevails.
+    /// Adopts another director's clock if it has run longer. If the two clocks are within `SKEW_MS` of each other, the
+    /// smaller `origin` breaks the tie.
     pub fn observe(&mut self, other: CookieClock, now_ms: u64) {
         let own = self.clock(now_ms);
         let origin = match own.elapsed_ms.abs_diff(other.elapsed_ms) > SKEW_MS {
@@ -69,7 +70,8 @@ impl Rotation {
         self.clock(now_ms).elapsed_ms
     }
 
-    /// The current keys. `secret` is called only for a new epoch, so a new secret invalidates no cookie.
+    /// Returns the current keys. `secret` is called only to derive a new epoch's key, so changing the secret does not
+    /// invalidate cookies that were already issued.
     pub fn keys(
         &mut self,
         now_ms: u64,
@@ -98,7 +100,8 @@ pub struct OwnKeys {
 }
 
 impl OwnKeys {
-    /// Updates the keys in `ring`, which issue the cookies while the director `lacks_arbiters`.
+    /// Updates this process's own keys in `ring`. New cookies are issued with these keys only while `lacks_arbiters` is
+    /// true.
     pub fn review(
         &mut self,
         (now_ms, lacks_arbiters): (u64, bool),

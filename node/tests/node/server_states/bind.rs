@@ -14,7 +14,8 @@ const SECONDARY: &str = "192.0.2.2";
 const APEX: &str =
     "$TTL 60\n@ SOA ns.site.test. root.site.test. 1 3600 3600 86400 60\n@ NS ns.site.test.\n";
 
-/// The namespace has no route to the IPv6 address.
+/// The zone's records. The IPv6 address in them is unreachable, because the test's network namespace has no route to
+/// it.
 const RECORDS: &str = r#"
 ns A 192.0.2.1
 ns AAAA 2001:db8::1

@@ -58,7 +58,8 @@ fn mariadb_passes_only_while_it_serves_and_is_not_harmed() {
         site.expect(&writer, "the server is read-only").await;
         site.expect(LOGIN, "").await;
 
-        // The server greets one client more than `max_connections`, because that client may be an administrator.
+        // Fill all connection slots. The server still sends its greeting to one client beyond `max_connections`,
+        // because that client may be an administrator.
         let connect = || TcpStream::connect(("127.0.0.1", site.port)).unwrap();
         let mut clients: Vec<TcpStream> = (0..10).map(|_| connect()).collect();
         site.expect(LOGIN, "MySQL error 1040: too many connections").await;

@@ -98,7 +98,7 @@ impl Site {
         Server(command.stdin(Stdio::piped()).spawn().unwrap())
     }
 
-    /// The target for these keys of a `health` table.
+    /// Builds a check target from `keys`, which are TOML lines of a `health` table.
     fn target(&self, keys: &str) -> Target {
         let timeout = if keys.contains("timeout") { "" } else { "timeout = '30s'" };
         let text = format!(
@@ -138,8 +138,8 @@ impl Site {
     }
 }
 
-/// Runs checks in quick succession, and returns the reason for the last failure, or the empty text if the last check
-/// passed. The server has one timeout to finish each check.
+/// Runs `count` checks in quick succession. Returns the last check's failure reason, which is empty if that check
+/// passed. After each check, waits up to the check's timeout for the server to finish it.
 async fn repeat(checker: &mut Checker<'_>, count: usize) -> String {
     let mut reason = String::new();
     for _ in 0..count {

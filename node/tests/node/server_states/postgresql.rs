@@ -111,7 +111,8 @@ async fn passwords_and_tls(site: &Site) {
     assert_eq!(site.run("grep -c 'password authentication failed' log"), "1");
 }
 
-/// The module `auth_delay` also delays a client that disconnects instead of sending a password.
+/// Tests that delayed logins occupy at most two of the server's connections. They could otherwise pile up, because
+/// PostgreSQL's `auth_delay` holds a connection even if the client disconnects without sending a password.
 async fn delayed_logins_hold_two_slots(site: &Site) {
     let set_delay = |value: &str| {
         let set = format!("ALTER SYSTEM SET auth_delay.milliseconds = '{value}'");

@@ -41,8 +41,8 @@ struct Query {
 
 impl Queries {
     /// Returns the certificate for which to request the CA's renewal advice now. Only certificates that are waiting for
-    /// their regular renewal qualify. Any other certificate may not be from the configured CA, or may be waiting for a
-    /// retry that the advice must not postpone.
+    /// their regular renewal qualify. The others are skipped, because they might come from a different CA, or the
+    /// advice might postpone the retry of a failed order.
     fn due<'c>(&self, stored: &'c Certificates, now_s: i64) -> Option<&'c str> {
         let due = stored.items.iter().filter_map(|(name, item)| {
             let acme = item.content.acme()?;
@@ -54,7 +54,8 @@ impl Queries {
         due.min().map(|(_, name)| name)
     }
 
-    /// Makes the query that has been due longest, and reschedules that certificate's renewal.
+    /// Requests the CA's advice for the certificate whose query is most overdue, and reschedules that certificate's
+    /// renewal.
     pub async fn advance(&mut self, node: &Node, stored: &Certificates) {
         self.0.retain(|name, _| stored.items.contains_key(name));
         let Some(name) = self.due(stored, now_s()) else { return };

@@ -73,7 +73,8 @@ impl CaClient {
         Account::builder_with_http(Box::new(self.clone()))
     }
 
-    /// The time before which the CA wants no further attempt, in seconds since the Unix epoch; 0 if it has named none.
+    /// The earliest time at which the CA accepts another attempt, in seconds since the Unix epoch. It is 0 if the CA
+    /// has not requested a delay.
     pub fn refused_until_s(&self) -> i64 {
         self.refused_until_s.load(Ordering::Relaxed)
     }

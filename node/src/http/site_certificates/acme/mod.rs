@@ -28,7 +28,7 @@ use crate::os::clock::TICK;
 /// The port to which CAs send their validation requests.
 const HTTP_PORT: u16 = 80;
 
-/// The time limit for one attempt, without the time that DNS records may need.
+/// The time limit for one attempt, not counting the extra time for publishing DNS-01 records.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The maximum length of a recorded error, in characters.

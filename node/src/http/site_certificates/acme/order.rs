@@ -59,7 +59,7 @@ pub struct Attempt<'n> {
 }
 
 impl<'n> Attempt<'n> {
-    /// Begins with the replicated state of a certificate.
+    /// Creates an attempt that continues from the certificate's replicated state.
     pub fn new(node: &'n Node, name: &'n str, state: &'n AcmeCertificate, changed: u64) -> Self {
         let (order, published) = (state.order.clone(), BTreeMap::new());
         Attempt { node, name, state, changed, order, client: None, publisher: None, published }
@@ -135,7 +135,8 @@ impl<'n> Attempt<'n> {
         }
     }
 
-    /// Removes the TXT records of DNS-01, unless another leader may need them for the same order.
+    /// Removes the TXT records of DNS-01. Does nothing if this director is no longer the leader, because the new leader
+    /// may need the records to finish the order.
     pub async fn withdraw_records(&mut self) {
         if let (Some(publisher), Some(_)) = (&self.publisher, self.node.control_term()) {
             publisher.withdraw(&self.published).await;

@@ -16,7 +16,7 @@ const MAX_RETRY_S: i64 = 4 * 3_600;
 /// The shortest time between the issuance of a certificate and its renewal, in seconds.
 const MIN_RENEWAL_S: i64 = 10;
 
-/// The delay between two queries for renewal information if the CA names none, in seconds.
+/// The delay between two queries for renewal information if the CA sends no `Retry-After`, in seconds.
 const QUERY_S: i64 = 6 * 3_600;
 
 /// The delay after a failed query for renewal information, in seconds.
@@ -33,8 +33,8 @@ pub fn renew_at(now_s: i64, expires_s: i64) -> i64 {
     now_s + ((expires_s - now_s) / 3 * 2).max(MIN_RENEWAL_S)
 }
 
-/// The time of a renewal that was planned for `planned_s`, given the CA's window. A time outside the window moves to a
-/// point in it that the random number `draw` selects. The renewal never waits until the certificate is *expiring*.
+/// Adjusts the renewal time `planned_s` to the CA's window. A time outside the window is replaced with a random time
+/// inside it, chosen by `draw`. The renewal is never postponed beyond `expiring_after_s`.
 pub fn advised(planned_s: i64, window: &Range<i64>, chain: &Chain, draw: u32) -> i64 {
     if window.contains(&planned_s) {
         return planned_s;

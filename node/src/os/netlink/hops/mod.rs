@@ -85,7 +85,7 @@ pub struct Gateway {
     pub peer: Option<IpAddr>,
     /// The last known MAC address.
     pub mac: Option<[u8; 6]>,
-    /// The length of the shortest IPv4 prefix, and of the shortest IPv6 prefix, that leads through the gateway.
+    /// For IPv4 and for IPv6, the length of the shortest prefix that is routed through this gateway.
     pub lengths: [Option<u8>; 2],
     /// Whether the gateway belongs to a prefix that has no resolved gateway.
     pub blocks_route: bool,
@@ -139,7 +139,8 @@ impl Exit<'_> {
 }
 
 impl Inputs {
-    /// The next hops of a prefix's routes on data interfaces. There are none if the kernel prefers another interface.
+    /// Returns those next hops of a prefix's routes that are on data interfaces. The list is empty if the routes with
+    /// the lowest metric use no data interface.
     fn exits<'a>(&self, routes: &'a [RouteEntry]) -> Vec<Exit<'a>> {
         let forwarding = routes.iter().take_while(|r| !r.via.is_empty() && r.unsupported.is_none());
         let mut exits = Vec::new();

@@ -75,7 +75,7 @@ pub struct Inputs {
     pub others_serve: Result<(), String>,
     /// Whether the daemon is about to stop.
     pub is_stopping: bool,
-    /// The result of the probes of a drain or a stop.
+    /// The progress of moving this director's traffic to other directors during a drain or a stop, as shown by probes.
     pub handover: Handover,
 }
 
@@ -166,7 +166,8 @@ pub struct Machine {
     kind: PlannedKind,
     /// The time at which an announcement last changed.
     changed_ms: u64,
-    /// The time until which a stop waits for its traffic to end, once probes reach other directors.
+    /// The time until which a stopping daemon waits for its remaining traffic to end. The deadline is postponed as long
+    /// as probes show that a router still depends on this director.
     stop_deadline_ms: u64,
     quorum: Contact,
     majority: Contact,
@@ -290,8 +291,8 @@ impl Machine {
         self.follow_state(inputs, state);
         self.interrupted &=
             matches!(self.stage, Stage::Down | Stage::Planning | Stage::Flushing(_));
-        // Announce the routes as a last resort while rejoining, because the other directors may have failed too
-        // recently for this director to know.
+        // Announce the routes as a last resort while rejoining. The other directors may have just failed too, and this
+        // director would not know that yet.
         if self.interrupted && inputs.local_problems.is_empty() {
             self.base = LAST_RESORT;
         }
@@ -495,9 +496,9 @@ impl Machine {
         desired
     }
 
-    /// Whether the VIPs must pass through [`Level::Yielding`] before their preference is lowered further. Otherwise the
-    /// leaf router could route them to the spine while the spine still routes them to that leaf. The ICMP errors from
-    /// this loop would abort new connections.
+    /// Whether the VIPs must pass through [`Level::Yielding`] before their preference is lowered further. Without that
+    /// step, this rack's leaf router could send their traffic to the spine while the spine still sends it to the leaf.
+    /// The ICMP errors from this loop would abort new connections.
     fn must_yield(&self, inputs: &Inputs) -> bool {
         let within = |ms| self.changed_within(inputs.now_ms, ms);
         matches!(inputs.handover, Handover::Vips(_))

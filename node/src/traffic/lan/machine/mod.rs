@@ -52,24 +52,25 @@ const WATCH_MS: u64 = 5_000;
 /// cannot forward. The announcements win the LIP back.
 const OWN_LIP_MS: u64 = 500;
 
-/// The delay between the announcement of another address and that of the own LIPs, while another director is silent. Two
-/// separated directors announce each other's LIPs on the same schedule, which they start up to a heartbeat apart. This
-/// delay lets each LIP's own director announce last.
+/// While another director is silent, this director re-announces its own LIPs this long after announcing any other
+/// address. The reason is that two partitioned directors take over each other's LIPs, and announce them at most one
+/// heartbeat apart. With this delay, the LIP's own director announces last, so hosts keep sending to it.
 const OWN_LIP_DELAY_MS: u64 = HEARTBEAT_MS + 20;
 
 /// The maximum number of probes and announcements in one step.
 const BURST: usize = 128;
 
 /// The maximum number of ARP frames in one second for announcements and probes. Switches with ARP inspection disable a
-/// port that sends more than 15. The difference is reserved for link checks and the first frames of a failover.
+/// port that sends more than 15. The rest of those 15 frames is reserved for link checks and the first frames of a
+/// failover.
 const ARP_RATE: usize = 8;
 
 /// `ARP_RATE` applies only up to this number of IPv4 addresses. With more addresses, a failover alone can exceed the
 /// switches' limit of 15 frames.
 const MAX_LIMITED_ADDRESSES: usize = 6;
 
-/// A director whose second link is silent adds this to the metrics of its offers, so that it ranks below a draining
-/// director.
+/// The penalty that a director adds to the metrics of its offers while no host replies on its second data interface.
+/// The director then ranks even below a draining director.
 const METRIC_SILENT: u16 = 1_000;
 
 /// The inputs that change rarely.
@@ -329,7 +330,8 @@ impl Machine {
         let paused_ms = now_ms - std::mem::replace(&mut self.stepped_ms, now_ms);
         let stalled = paused_ms > STALL_MS + slack_ms && !alone;
         if stalled {
-            // The pause does not count as silence on the LAN, because this director was not listening.
+            // Advance `lan_ms` by the length of the stall. This director was not listening then, so that time must not
+            // count as silence on the LAN.
             self.lan_ms = self.lan_ms.map(|at_ms| now_ms.min(at_ms + paused_ms));
         }
         let offers_any = |table: &Table| table.values().any(|entry| entry.offer.is_some());
@@ -441,8 +443,8 @@ impl Machine {
             };
             addresses.insert(*ip, view);
         }
-        // Add the addresses that only other directors report. They can hold an address on an interface that this
-        // director lacks.
+        // Add the addresses that only other directors report. Another director can hold an address on an interface that
+        // this director lacks.
         for (id, table) in &others {
             for (ip, Entry { kind, foreign, .. }) in table.iter().filter(|(_, entry)| entry.held) {
                 let (kind, holder, foreign) = (*kind, Some(*id), *foreign);
@@ -499,7 +501,8 @@ impl Machine {
                 if out.len() >= BURST || !(probes || repeats || address.is_urgent()) {
                     continue;
                 }
-                // A repeat for another address must leave room for the own LIPs, whose announcements follow it.
+                // Reserve part of the ARP rate limit for this director's own LIPs. While a director is silent, they are
+                // re-announced shortly after any other address.
                 let needed = if repeats && !is_defended(ip) { reserved } else { 0 };
                 if (probes || repeats) && counts && frames.len() + needed >= ARP_RATE {
                     postponed = true;

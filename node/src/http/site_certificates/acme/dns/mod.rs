@@ -24,7 +24,7 @@ use crate::backends::health::failure::Failure;
 use crate::backends::health::program::Programs;
 use crate::cluster::Node;
 
-/// The purpose with which TSIG key files are sealed.
+/// The `purpose` argument that the keyring needs to encrypt and decrypt TSIG key files.
 pub const TSIG_KEY: &str = "TSIG key";
 
 /// The port of name servers.
@@ -74,11 +74,11 @@ enum Change {
 /// set, because a domain and its wildcard need two values at the same name, and other ACME clients may use that name
 /// too.
 pub struct Publisher {
-    /// The source of aliases, zones and name servers.
+    /// Looks up CNAME records, zones and name servers.
     pub zones: Zones,
     /// The means by which records are changed.
     pub method: Method,
-    /// A delay that replaces the queries to the name servers.
+    /// If set, `wait_until_served` sleeps this long instead of polling the name servers for the records.
     pub wait: Option<Duration>,
 }
 
