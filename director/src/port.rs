@@ -1,7 +1,8 @@
 //! Numbers a director's interfaces. A *port* is an interface's position in the node file.
 //!
-//! Interfaces can share a MAC address, as the VLANs of a trunk do. Inside the director, frames and next hops therefore
-//! have a port's *alias* in place of that address. The source alias selects a frame's outgoing interface.
+//! Interfaces can share a MAC address, as the VLANs of a trunk do. Each port therefore has an *alias*, a synthetic MAC
+//! address that contains the port's number. Inside the director, frames and next hops use the alias instead of the real
+//! address. The source alias selects a frame's outgoing interface.
 
 use holdfast_schema::config::limits;
 

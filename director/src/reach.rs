@@ -34,7 +34,8 @@ struct CheckSlot {
     state: AtomicU64,
     /// The ID of the backend that was last checked from this slot, plus one. Zero means that the slot was never used.
     backend: AtomicU32,
-    /// A recent reply to any director's check, encoded like `state`. The check's sequence number selects the slot.
+    /// A recent reply to any director's check, encoded like `state`. A reply is stored at index `isn % SLOTS`, so it
+    /// need not belong to the check that occupies this slot.
     reply: AtomicU64,
 }
 

@@ -63,7 +63,7 @@ enum Command {
         /// Run only the seeds that use LAN mode: 8, 16 and so on.
         #[arg(long, conflicts_with_all = ["mild", "marks"])]
         lan: bool,
-        /// Run only the seeds whose shards are placed on some of the directors: 10, 26, 42 and so on.
+        /// Run only the seeds that store each shard on a subset of the directors: 10, 26, 42 and so on.
         #[arg(long, conflicts_with_all = ["mild", "marks", "lan"])]
         placed: bool,
         /// Stop at the first failure.

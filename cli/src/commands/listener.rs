@@ -78,8 +78,8 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
             editor(note.forcible(force))
                 .edit(Item::Listener(&name), &message, |spec| {
                     let listener = find(spec, &name)?;
-                    // Apply the options twice. A key's default can depend on another key that the flags set, so the
-                    // second pass resets the unset keys to their final defaults.
+                    // Apply the options twice. `--unset` restores a key's default, which may depend on a key that the
+                    // flags then change. The second pass computes that default from the new value.
                     (0..2).try_for_each(|_| {
                         unset.apply::<ChangedListener>(listener);
                         flags.apply(listener)

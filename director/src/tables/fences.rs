@@ -53,7 +53,7 @@ pub(crate) enum Fence {
 /// A `drain-deadline`.
 struct Deadline {
     duration_ms: u32,
-    /// The drain's countdown in the cluster state, which stores it from format 10 on.
+    /// The drain's countdown, copied from the cluster state. `None` before format 10.
     stored: Option<Drain>,
     at_ms: u64,
 }

@@ -83,7 +83,8 @@ pub enum Input {
     Written,
     /// The members have changed.
     Members(Arc<Routes>),
-    /// Reports whether the cluster is steady. Groups become quiescent only while it is.
+    /// Reports whether the cluster is *steady*: no member is down, and every member has recent heartbeats from all
+    /// others. Groups become quiescent only while it is.
     Steady(bool),
     /// A sink has been attached.
     SinkAttached,

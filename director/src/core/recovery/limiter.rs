@@ -171,7 +171,8 @@ impl Limiter {
                 seen.queries = 0;
             }
             // Limit a key's retransmissions to two queries, so that a flood cannot cause unlimited queries by repeating
-            // its keys. One query would be too few, because resetting a client needs two denials.
+            // its keys. One query would be too few, because a client is reset only after two queries have confirmed
+            // that its session does not exist.
             if seen.queries >= 2 {
                 seen.time = now;
             } else if age >= ticks(RETRANSMISSION_NS) && repeated.take(&self.rates[1], ctx.now_ns) {

@@ -205,7 +205,8 @@ mod tests {
     #[tokio::test]
     async fn token_file_is_followed_unless_damaged() {
         let (_open, file) = crate::shell::temporary_file();
-        // Give each token its own director address, which refuses connections. The address in the error then shows
+        // Put a different director address in each token. Nothing listens at these addresses, so every request fails.
+        // The address in the error then shows
         // which token is in use.
         let save_token = || {
             let socket = tokio::net::TcpSocket::new_v4().unwrap();

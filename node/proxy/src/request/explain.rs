@@ -1,4 +1,5 @@
-//! Describes what would happen to a request, with the code that handles real requests. Nothing is sent or counted.
+//! Explains how a request would be handled, by calling the same functions that handle real requests. Nothing is sent or
+//! counted.
 
 use std::net::{Ipv4Addr, SocketAddr};
 

@@ -370,8 +370,8 @@ fn undrain_message(name: &str, state: MemberState) -> String {
     }
 }
 
-/// Refuses the removal of a drained director whose replicas are still moving. It also refuses a director that appears
-/// to be draining, because the control leader may already have recorded that director as drained.
+/// Refuses the removal of a drained director whose replicas are still moving. A draining director is treated like a
+/// drained one, because the local state may lag behind the control leader's.
 fn require_moved(member: &Member, leaving: u32) -> Result<(), ApiError> {
     if !matches!(member.state, MemberState::Draining | MemberState::Drained) || leaving == 0 {
         return Ok(());

@@ -136,8 +136,9 @@ fn servers_of(source: &DiscoverySpec) -> impl Iterator<Item = IpAddr> {
 /// file on the director.
 #[derive(Default)]
 struct Recipients<'s> {
-    /// Maps a server's address to the group with the secret check. The server either receives that check or supplies
-    /// discovered backends. A listener with this address as its VIP could intercept the server's traffic.
+    /// Maps a server's address to the group with the secret check. The server is either a target of that check, or a
+    /// DNS or etcd server whose answers determine which backends receive the check. A listener with this address as its
+    /// VIP could intercept the server's traffic.
     addresses: BTreeMap<IpAddr, &'s str>,
     /// The groups behind the listeners whose VIP is already in `addresses`. Each maps to the group with the secret
     /// check.

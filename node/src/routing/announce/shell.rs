@@ -247,7 +247,8 @@ impl Shell {
         }
     }
 
-    /// Runs probes during a drain or a stop, and returns their result.
+    /// During a drain or a stop, probes whether the routers can deliver traffic without this director's routes. Returns
+    /// the result so far.
     fn handover(&mut self, inputs: &Inputs) -> Handover {
         let is_leaving = inputs.is_stopping || inputs.state == Some(MemberState::Draining);
         if !is_leaving || self.shared.bird.is_none() {

@@ -110,7 +110,8 @@ pub struct Sample {
     pub packets: u64,
     /// Dropped packets by reason.
     pub dropped: BTreeMap<&'static str, u64>,
-    /// Whether any director handles a SYN flood without sessions.
+    /// Whether any director is using a stateless defence against a SYN flood. If so, drops with a `BACKSCATTER` reason
+    /// do not count towards an outage.
     pub expects_backscatter: bool,
 }
 

@@ -28,7 +28,8 @@ fn paths(node: &Node) -> [PathBuf; 2] {
     [node.spec.data_dir.join("local-ports"), node.spec.admin_socket.with_extension("local-ports")]
 }
 
-/// Reads the blocks that earlier starts may have used, and writes them back with the current boot count.
+/// Reads the record of the blocks of local ports that earlier runs may have used. Saves the record again with the
+/// current boot count.
 pub fn recorded(node: &Node) -> Record {
     let (paths, incarnation) = (paths(node), node.store.incarnation());
     let stored = file::read(&paths[0], incarnation).unwrap_or([ALL_BLOCKS; 2]);

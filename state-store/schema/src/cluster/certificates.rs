@@ -122,7 +122,7 @@ pub struct AcmeSettings {
     pub binding: Option<AccountBinding<Sealed>>,
 }
 
-/// The key level of the first release that supports [`DnsSettings`].
+/// The lowest `KEY_LEVEL` (the version of the set of configuration keys) that supports [`DnsSettings`].
 pub const DNS_KEY_LEVEL: u16 = 6;
 
 /// How the TXT records of the DNS-01 challenge are published. Exactly one of `key` and `program` is set.

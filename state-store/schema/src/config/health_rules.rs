@@ -71,8 +71,8 @@ impl Validator<'_> {
         let backends = spec.groups.iter().flat_map(|g| g.backends.iter().map(move |b| (g, b)));
         let links = backends.map(|(g, b)| (format!("{}/{}", g.name, b.name), g.tracked_by(b)));
         let links: HashMap<String, Option<&str>> = links.collect();
-        // Reject `track` together with any health key of key level 1. The admin API can submit that combination, and
-        // `check_keys` does not examine those keys.
+        // Reject `track` together with any health key of key level 1. An API request can contain that combination.
+        // `check_keys` would miss it, because that function skips the oldest keys (`since == 1`).
         for (index, GroupSpec { name, health, .. }) in spec.groups.iter().enumerate() {
             let is_set = |key: &&Key| key.since == 1 && !health.same(&Default::default(), key.name);
             if health.check.track.is_some()

@@ -115,7 +115,7 @@ fn has_family(prefixes: &[Prefix], family: Family) -> bool {
     prefixes.iter().any(|prefix| family.has(prefix.address()))
 }
 
-/// The mode of a service's listeners of one family.
+/// Returns the forwarding mode of the first listener whose VIP is in the address family `family`.
 fn mode_of(spec: &ServiceSpec, family: Family) -> Option<ForwardingMode> {
     spec.listeners.iter().find(|listener| family.has(listener.vip)).map(|listener| listener.mode)
 }

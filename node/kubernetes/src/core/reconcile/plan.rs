@@ -110,8 +110,9 @@ impl Situation<'_> {
     fn inputs<'s>(&'s self, service: &'s Service) -> Inputs<'s> {
         let Situation { options, grant, nodes, slices, entry, is_crowded, .. } = *self;
         let running = entry.running.as_ref().map(|running| &running.spec);
-        // Without node ports and without a TCP port, no health check could show that the pods are unreachable. The
-        // Service therefore starts with the path through the nodes.
+        // Without node ports and without a TCP port, no health check could show that the pods are unreachable. A new
+        // Service of this kind therefore sends its traffic through the nodes, instead of trying the pods directly
+        // first.
         let is_uncheckable = service.spec.allocate_load_balancer_node_ports == Some(false)
             && service.spec.ports.iter().all(|p| p.protocol != "TCP");
         let detour = entry

@@ -57,7 +57,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// A failure of the backend that names the current step.
+    /// Returns a backend failure. If a step is running, the message starts with that step's number.
     pub(super) fn failure(&self, reason: String) -> Failure {
         Failure::Backend(if self.step == 0 {
             reason
