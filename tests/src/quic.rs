@@ -55,7 +55,7 @@ fn endpoint(
 
 /// A client that repeatedly sends data on one stream and verifies the echo.
 pub struct QuicClient {
-    /// The client's rounds.
+    /// The client's loop of sending data and verifying the echo.
     pub exchange: Exchange,
     endpoint: Endpoint,
     runtime: Handle,

@@ -118,7 +118,7 @@ fn print_line(text: &str) {
     }
 }
 
-/// Prints the cost of each cluster, with ratios to the first.
+/// Prints the cost per session for several cluster sizes, with ratios to the smallest cluster.
 fn print_costs() -> Result<(), String> {
     use SessionCopies::{Five, Three};
     print_line(&format!("directors  copies  {}", Cost::HEADING));

@@ -2,8 +2,8 @@
 //! milliseconds.
 //!
 //! A sender at most doubles its interval with each retransmission. In the worst case, a retransmission is lost at the
-//! very end of an outage of length T. The stall then lasts 2 T plus the sender's first interval. A pause of the machine
-//! adds to T, so it can delay a route's move by its length, and prolong a stall by twice its length.
+//! very end of an outage of length T. The stall then lasts 2 T plus the sender's first interval. A machine pause of
+//! length P adds to T, so it can delay a route's move by P and prolong a stall by 2 P.
 
 use std::fmt;
 use std::ops::Range;
@@ -75,12 +75,12 @@ pub const fn stall_after(outage_ms: u64) -> u64 {
     2 * outage_ms + RETRY_MS
 }
 
-/// The length of a period without its pauses.
+/// The length of `period`, minus the time for which the machine was paused.
 pub fn net_time(period: Range<u64>, pauses: &Pauses) -> u64 {
     period.end.saturating_sub(period.start) - pauses.within(period)
 }
 
-/// Like `Record::worst_stall_ms`, but without the part of each stall that pauses explain.
+/// Like `Record::worst_stall_ms`, but subtracts the delay that pauses of the machine may have caused.
 pub fn net_stall(record: &Record, period: Range<u64>, now_ms: u64, pauses: &Pauses) -> u64 {
     let stalls = record.stalls_until(now_ms);
     let net = stalls.filter(|s| s.arrived_ms >= period.start && s.due_ms <= period.end).map(|s| {
@@ -100,7 +100,7 @@ pub struct Bounded {
 }
 
 impl Bounded {
-    /// Whether the measurement fails the run.
+    /// Whether the measurement exceeds its bound, which fails the run.
     pub fn is_exceeded(&self) -> bool {
         self.net_ms > self.bound_ms
     }

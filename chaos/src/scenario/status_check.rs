@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::report::{DirectorHistory, DirectorStatus};
 use crate::workload::record::Record;
 
-/// The number of consecutive seconds for which a status may contradict the clients.
+/// The number of consecutive seconds for which a director's status may contradict what the clients observe.
 const TOLERATED_S: usize = 5;
 
 /// A connection that takes longer than this to open has lost two SYNs, and counts as failed.

@@ -95,7 +95,7 @@ impl Program {
         })
     }
 
-    /// Detects the program by a majority vote of the lines.
+    /// Guesses which program a configuration is for, by counting the lines that resemble each program's syntax.
     fn detect(text: &str) -> Option<Program> {
         let mut votes = [0usize; Program::ALL.len()];
         text.lines().filter_map(Program::of_line).for_each(|program| votes[program as usize] += 1);

@@ -14,7 +14,8 @@ use super::routing::REVIEW_PREFIX;
 
 const REVIEW_COMMENT: &str = "# REVIEW: a setting for these requests was left out. Without this rule, the next one applies.\n";
 
-/// The comment above a closed listener's `deny` list. `open` holds the `allow` and `deny` lists that reopen it.
+/// Builds the comment for a listener that the importer has closed to all clients. `open` holds the `allow` and `deny`
+/// lists with which the operator can reopen the listener.
 fn closure_comment(open: &[Vec<Prefix>; 2]) -> String {
     let lists = ["allow", "deny"].iter().zip(open).filter(|(_, list)| !list.is_empty());
     let lines: String =
@@ -73,7 +74,8 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
     for listener in &spec.listeners {
         // `table` omits every key that has the same value in `defaults`. Build `defaults` with this listener's
         // protocol, because some defaults depend on the protocol. Then reset `defaults.protocol`, or `table` would
-        // always omit the `protocol` key. The group in `defaults` is empty for the same reason.
+        // always omit the `protocol` key. The group in `defaults` is empty, so that the `group` key is not omitted
+        // either.
         let mut defaults = ListenerSpec::new("", listener.vip, 0, listener.protocol, "");
         defaults.protocol = ListenerSpec::default().protocol;
         let mut text = table(listener, &defaults, &comment(listener.vip));

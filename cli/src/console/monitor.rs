@@ -1,4 +1,4 @@
-//! Polls the cluster for the logins of one role, for as long as their browsers request pages.
+//! Polls the cluster while browsers are requesting pages. All logins with the same role share one monitor.
 //!
 //! A request for the traffic counters waits for every director, so it is slow when a director has died. The status is
 //! polled separately, so that it can report the dead director without that delay.
@@ -110,7 +110,8 @@ impl Monitor {
         }
     }
 
-    /// The configuration with the listeners and groups of the owners' services. It is fetched once for each change.
+    /// Returns the configuration, including the listeners and groups of the owners' services. The result is cached
+    /// until the configuration or a service changes.
     pub async fn config(
         &self,
         client: &Client,

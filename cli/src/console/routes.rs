@@ -186,7 +186,8 @@ async fn dispatch(
     }
 }
 
-/// Creates a login from a member's token or from the link's code, and returns its cookie and its key.
+/// Creates a login from a team member's token, or from the one-time code in the login link. Returns the login's two
+/// secrets: the cookie and the key.
 async fn log_in(console: &Console, peer: IpAddr, body: Incoming) -> Result<[String; 2], Problem> {
     let mut form = Parameters::default();
     form.extend(&read(body, MAX_LOGIN_BYTES).await?);

@@ -13,7 +13,7 @@ use crate::failure::Failure;
 /// The longest pause between two checks.
 const MAX_INTERVAL_MS: u32 = 2_000;
 
-/// Waits for `rise` successes in a row. `progress` receives the state after each check.
+/// Waits until the backend has passed `rise` health checks in a row. `progress` receives the state after each check.
 pub async fn wait(
     client: &Client,
     id: &BackendId,

@@ -1,4 +1,5 @@
-//! Tests the commands that change one item against a director that has the routes for single items.
+//! Tests the commands that change one listener, group or backend. The fake director supports the API routes for single
+//! items.
 
 use holdfast_schema::admin::ErrorCode;
 use serde_json::{Value, json};
@@ -7,7 +8,8 @@ use crate::fake::{FakeDirector, Reply, done, error, example, ok, read_item};
 
 const BACKEND: &str = "/v1/groups/web/backends/web-1";
 
-/// A director with the example configuration, in which `web-1` drains with a deadline. `write` answers all changes.
+/// A director with the example configuration, in which `web-1` drains with a deadline. `write` supplies the reply to
+/// every write request.
 fn director(write: impl Fn() -> Reply + Send + 'static) -> FakeDirector {
     FakeDirector::start(move |request| {
         let mut spec = example();

@@ -78,7 +78,7 @@ struct BatchContext<'t> {
     tables: &'t ForwardingTables,
     now_ns: u64,
     now_ms: u64,
-    /// The flow in which the packet has waited.
+    /// If the packet was held in the waiting room, the entry of its flow there.
     waited: Option<&'t Flow>,
     outcome: Option<Outcome>,
     /// The result of claiming the packet's SYN cookie.
@@ -100,11 +100,11 @@ pub struct Core {
     cache: FlowCache,
     config: CoreConfig,
     query_udp: bool,
-    /// The version of the listeners' and groups' settings in the latest batch.
+    /// The `settings_version` of the forwarding tables during the latest batch of packets.
     settings_version: Option<u64>,
     /// Until this time, in milliseconds, a SYN may repeat one that was placed under an earlier configuration.
     reconfigured_until_ms: u64,
-    /// The time since which the receive rings have not been empty.
+    /// The time at which the current backlog in the receive rings began, or `None` if there is no backlog.
     backlog_since_ns: Option<u64>,
     batch: Batch,
     room: WaitingRoom,

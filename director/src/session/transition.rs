@@ -36,7 +36,8 @@ pub(super) enum Transition {
     OwnerConfirmed,
     /// The local sequence numbers are far from the replicated ones.
     SeqDrifted,
-    /// The session becomes tentative. Apply this only to a session that still counts as half-open.
+    /// The session becomes *tentative*: it may belong to a flood, so it counts as half-open even once established.
+    /// Apply this only to a session that still counts as half-open.
     Tentative,
     /// The session is no longer tentative.
     Confirmed,
@@ -160,7 +161,8 @@ pub(super) fn probe_age_ms(bits: u64, now_ms: u64) -> u64 {
     since * PROBED_UNIT_MS
 }
 
-/// Whether a session in this state needs no witnesses, provided that the store has its handshake state.
+/// Whether a session with these state bits can do without witnesses. The session still needs them if the store lacks
+/// its handshake state, which this function does not check.
 pub(super) fn is_past_registration(bits: u64) -> bool {
     bits & (state::NEVER_REPLICATE | state::DETACHED | state::DEAD) != 0
         || bits & state::ACKED != 0 && SessionFlags((bits & state::FLAGS) as u16).established()
@@ -176,8 +178,8 @@ fn derive(bits: u64) -> u64 {
         bits &= !state::TENTATIVE;
     }
     let is_tentative = bits & state::TENTATIVE != 0;
-    // Do not replicate a cookie session before its backend has answered. The answer must be part of the session's
-    // creation in the store, because a later update cannot carry it.
+    // Do not replicate a cookie session before its backend has answered. The store can record the backend's answer only
+    // when it creates the session, not in a later update.
     if bits & exempt == 0 && !is_tentative && !flags.closing() && !flags.awaits_backend() {
         bits |= state::UNREPLICATED;
     }

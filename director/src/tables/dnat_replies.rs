@@ -13,7 +13,7 @@ use holdfast_schema::session::ForwardingMode;
 
 use super::{BackendEntry, ForwardingTables, ListenerEntry};
 
-/// The ports from which an address replies for one listener.
+/// The range of source ports that a backend address uses for one listener's replies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Service {
     first: u16,
@@ -63,7 +63,8 @@ impl DnatReplies {
         replies
     }
 
-    /// Lists the services of the backends at one address, and records the listeners that are ambiguous there.
+    /// Lists the port ranges on which the backends at one address serve each listener. Also records the listeners whose
+    /// replies from that address are ambiguous.
     fn services(
         &mut self,
         backends: &[&BackendEntry],

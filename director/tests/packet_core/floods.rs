@@ -58,8 +58,8 @@ fn unknown_packet_flood_is_rate_limited_and_spares_known_sessions() {
                     true => std::net::Ipv4Addr::new(198, 51, 100, b),
                     false => std::net::Ipv4Addr::new(11, a, b, 1),
                 };
-                // Register each key, so that only the query budget limits these queries. Queries for registered keys
-                // are exempt from the separate allowance for queries that find no session.
+                // Register each key, so that only the query budget limits these queries. Unregistered keys would also
+                // be subject to a second limit, on queries that find no session.
                 let (from, mut record) = (at(ip, 1_024 + number % 60_000), record.clone());
                 (record.key.src, record.key.src_port) =
                     (std::net::IpAddr::from(ip).into(), from.port());

@@ -1,4 +1,5 @@
-//! Tests the handshakes of flooded listeners without full NAT, whose SYNs get no session.
+//! Tests handshakes during a SYN flood on listeners that do not use full NAT. Such listeners forward SYNs without
+//! creating sessions.
 
 use std::net::SocketAddr;
 

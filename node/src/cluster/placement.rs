@@ -19,7 +19,7 @@ fn shards(groups: &[GroupStatus]) -> impl Iterator<Item = (ShardId, &GroupStatus
     (0..).map(ShardId).zip(groups.iter().skip(1))
 }
 
-/// The number of replicas that have yet to leave a director.
+/// The number of shard replicas that must still be moved off `member`.
 pub fn leaving(cluster: &ClusterState, groups: &[GroupStatus], member: &Member) -> u32 {
     let reassigned = shards(groups).filter(|(shard, group)| {
         !cluster.is_placed_on(*shard, member.id) && holders(group).contains(&member.id)

@@ -1,4 +1,4 @@
-//! Defines the summary, and keeps the latest summary of each director.
+//! Defines the *summary*, the status that each director broadcasts, and keeps each director's latest summary.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -84,18 +84,18 @@ pub struct Summary {
     /// The clock that selects the keys of SYN cookies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cookie_clock: Option<CookieClock>,
-    /// Whether the director's ledger may lack the claims of valid SYN cookies.
+    /// Whether the director's record of used SYN cookies may be missing cookies that are still valid.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_claims: bool,
-    /// The listeners whose SYNs get no session on the director because of a flood.
+    /// The flooded listeners for which the director handles SYNs without creating sessions.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub defending_listeners: BTreeSet<holdfast_schema::cluster::ListenerId>,
 }
 
-/// A clock that all directors share. It is not a secret.
+/// The clock by which all directors rotate their SYN cookie keys. It is not a secret.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct CookieClock {
-    /// A number that distinguishes this clock from the clocks that were used before a restart of the whole cluster.
+    /// Identifies this clock. A restart of the whole cluster starts a new clock with a different value.
     pub origin: u64,
     /// The clock's age.
     pub elapsed_ms: u64,
@@ -160,9 +160,9 @@ impl Summaries {
         (mono_ms() < at_ms + SUMMARY_LIFETIME_MS).then(|| summary.clone())
     }
 
-    /// Returns true if it is certain that no other director took over traffic while this director was stalled. For
-    /// that, each director that was running at `since_ms` must since have reported either a stall of at least
-    /// `length_ms` or that it announces no routes.
+    /// Returns true if it is certain that no other director took over traffic while this director was stalled. This
+    /// needs a newer summary from each director that was running at `since_ms`. Each summary must show that its
+    /// director announces no routes, or also stalled for at least `length_ms`.
     pub fn all_stalled(&self, since_ms: u64, length_ms: u64) -> bool {
         let received = self.received.lock();
         let mut running =

@@ -1,5 +1,5 @@
-//! Implements `holdfastd --install-rules`, which installs the routing state that must exist before the daemon starts
-//! and remain after it exits, and `holdfastd --clean-up`.
+//! Implements `holdfastd --install-rules` and `holdfastd --clean-up`. The former installs the routing state that must
+//! exist before the daemon starts and remain after it exits.
 
 use anyhow::Context;
 use holdfast_schema::config::NodeSpec;

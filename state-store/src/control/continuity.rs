@@ -15,7 +15,7 @@ pub enum Continuity {
     Intact,
     /// The other director has lost committed entries, so this director must take over.
     Broken,
-    /// The other director has yet to apply its log or to take over.
+    /// The result is not known yet, because the other director must first apply its log or take over.
     Pending,
 }
 

@@ -10,7 +10,7 @@ use crate::raft::GroupState;
 /// The progress of a shard's Raft group towards its assigned placement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ShardProgress {
-    /// Every live director on which the shard is placed has its replica.
+    /// Every live director that is assigned the shard has a replica of it.
     Settled,
     /// A replica is being copied.
     Moving,
@@ -24,7 +24,7 @@ pub fn progress(cluster: &ClusterState, states: &[Arc<GroupState>]) -> Vec<Shard
         let conf = state.conf();
         let placed =
             || cluster.members.values().filter(|m| cluster.is_placed_on(ShardId(shard), m.id));
-        // The leader removes the replicas that have left the placement only after the new replicas have caught up. So
+        // The leader removes a shard's old replicas only after the new replicas have caught up. So
         // if no old replica remains, a learner counts as caught up.
         let mut replicas = conf.voters.iter().chain(&conf.voters_outgoing).chain(&conf.learners);
         let has_old = replicas.any(|replica| placed().all(|m| m.replica.0 != *replica));
@@ -50,7 +50,7 @@ pub fn has_majority(
     control.has_leader() && shards.iter().filter(|state| state.has_leader()).count() >= required
 }
 
-/// The shards of which this director receives all sessions. This is [`ShardSet::ALL`] if it stores every shard.
+/// The shards that this director stores in full. This is [`ShardSet::ALL`] if it stores every shard.
 pub fn stored_shards(cluster: &ClusterState, states: &[Arc<GroupState>]) -> ShardSet {
     let is_outside = |shard: &u16| match states.get(usize::from(*shard)) {
         Some(state) if state.is_subscriber() => true,

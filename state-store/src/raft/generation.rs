@@ -1,5 +1,5 @@
-//! Re-creates a Raft group that has lost its majority. The control group chooses the new generation's number and first
-//! voter.
+//! Re-creates a Raft group that has lost its majority. Each re-creation starts a new *generation* of the group. The
+//! control group chooses that generation's number and its first voter.
 
 use holdfast_schema::bucket::ShardId;
 
@@ -14,8 +14,8 @@ impl<M: Machine> Driver<M> {
             let Some((generation, first)) = self.groups[at].machine.target_generation() else {
                 continue;
             };
-            // Postpone the switch while a snapshot is being loaded. The sink already has some of the snapshot's
-            // sessions, so they must be carried over to the new generation too.
+            // Postpone the switch while a snapshot is being loaded. The session table already has some of the
+            // snapshot's sessions, so they must be carried over to the new generation too.
             let group = &self.groups[at];
             if generation <= group.replica_key.generation || group.loading.is_some() {
                 continue;
@@ -48,8 +48,8 @@ pub(super) fn recreate<M: Machine>(
         if machine.sessions() == 0
             && let Some(sink) = machine.sink()
         {
-            // The new generation starts empty, but the sink still has sessions if this director was a subscriber.
-            // Report the empty state, so that the sink proposes those sessions again.
+            // The new generation starts empty, but the session table (`sink`) still has sessions if this director
+            // subscribed to the shard. Report the empty state, so that those sessions are proposed again.
             sink.installed(ShardId(replica_key.group), &[]);
         }
     } else {

@@ -6,7 +6,8 @@
 /// The driver counts as busy if it handles at least this many batches of changes between two ticks.
 const BUSY_BATCHES: usize = 8;
 
-/// Counts the batches from the local feed and from peers, for the current and the previous tick interval.
+/// Counts the batches of session changes from this director and its peers, in the current and the previous tick
+/// interval.
 #[derive(Default)]
 pub(super) struct Pacing {
     since_tick: usize,

@@ -11,7 +11,7 @@ use super::{Store, damage};
 use crate::error::StoreError;
 use crate::storage::{Backend, Batch, Database, Rows, spare, storage_error};
 
-/// The identity of a director whose store is not running, and the cause.
+/// A director's identity, and the reason why its store is not running.
 #[derive(Clone)]
 pub(super) struct Offline {
     pub me: DirectorId,

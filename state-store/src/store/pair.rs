@@ -26,7 +26,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long to wait for the leader's heartbeat after the first contact with the other director.
 const HEARTBEAT_DELAY: Duration = Duration::from_millis(300);
 
-/// The time limit for moving the votes at a shutdown.
+/// The time limit for transferring this director's Raft votes to the other director at shutdown.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The time limit for recording this director's start after its take-over.
@@ -51,12 +51,12 @@ fn write_superseded(data_dir: &Path, lost: &[Superseded]) -> std::io::Result<()>
     }
 }
 
-/// Computes the generation in which `me` has taken over.
+/// Returns a function that re-creates the control group's state for a take-over by director `me`.
 pub fn taking_over(me: DirectorId) -> Rebuild {
     rebuild(move |record, _| Ok(vec![take_over::take_over(record, me).map_err(|r| r.message)?]))
 }
 
-/// Computes a new generation whose history includes the superseded revisions in `lost`.
+/// Returns a function that re-creates the control group's state, with the revisions in `lost` added to its history.
 pub fn archiving(me: DirectorId, lost: Vec<Superseded>) -> Rebuild {
     rebuild(move |record, history| {
         let other = take_over::check(&record.cluster, me).map_err(|r| r.message)?.id;
@@ -98,7 +98,7 @@ impl Store {
         Ok(())
     }
 
-    /// This director's revisions that the other director's take-over has superseded.
+    /// The configuration revisions that this director lost when the other director took over.
     pub fn superseded(&self) -> Vec<Superseded> {
         self.shared.member().map(|m| m.superseded.lock().clone()).unwrap_or_default()
     }
@@ -110,7 +110,8 @@ impl Store {
         }
     }
 
-    /// Adds the other director's superseded revisions to the history. Fails unless this director leads a pair.
+    /// Adds `lost` to the history. These are the other director's revisions that a take-over has superseded. Fails
+    /// unless this director is the leader of a pair.
     pub async fn archive(&self, lost: Vec<Superseded>) -> Result<(), StoreError> {
         let member = self.member()?;
         self.recreate_control_group(&member, archiving(member.me, lost)).await
@@ -139,8 +140,8 @@ impl Store {
         tokio::time::timeout(CONTACT_TIMEOUT, contact).await.is_ok()
     }
 
-    /// Contacts the other director of a pair at startup, to learn whether it has taken over. Otherwise this director
-    /// could record its start in a generation of the control group that has ended.
+    /// Contacts the other director of a pair at startup, to learn whether it has taken over. A take-over re-creates the
+    /// control group, and this director must not record its start in the old group.
     pub(super) async fn meet_partner(&self, member: &Member) {
         let view = self.shared.published.view();
         let Some(other) = view.and_then(|view| Some(partner(&view.cluster, member.me)?.id)) else {
@@ -219,7 +220,7 @@ impl Member {
         if (known.incarnation < self.incarnation || known.replica != self.replica())
             && self.was_announced_before(new.cluster.control.generation)
         {
-            // This director's replica ID may come from the generation that has ended. If the new generation records
+            // This director's replica ID may date from before the take-over. If the re-created control group records
             // another ID, the session replicas must be discarded.
             if self.replica() != known.replica {
                 self.mark_sessions_damaged();

@@ -1,4 +1,4 @@
-//! Tests listeners with port ranges whose backend has no port and runs the agent. The test ends with
+//! Tests listeners with port ranges. Their backend runs the agent and is configured without a port. The test ends with
 //! `holdfast backend drain --wait`.
 
 use std::net::{SocketAddr, TcpStream};

@@ -1,4 +1,4 @@
-//! Draws the TCP listener's `syn-cookies` setting, and the replays of segments that carry a cookie.
+//! Randomly chooses the TCP listener's `syn-cookies` setting, and whether segments with a cookie are replayed.
 
 use holdfast_schema::config::SynCookies;
 use holdfast_schema::format::Format;
@@ -20,7 +20,7 @@ impl Plan {
         };
         self.replays = rng.chance(2, 3);
         if self.syn_cookies == SynCookies::Auto && self.format >= Format::NINTH {
-            // Few seeds have a listener that can forward a flood's SYNs by their hash, without sessions. Add extra
+            // Few seeds have a listener that can forward SYNs statelessly, by hash, during a flood. Add extra
             // floods to those seeds, so that this path is tested often enough.
             if self.forwarding.mode != ForwardingMode::FullNat
                 && self.scheduling == Scheduling::default()

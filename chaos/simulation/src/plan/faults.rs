@@ -87,7 +87,8 @@ pub enum Fault {
     TakeOver(u32),
     /// An operator sets `session-copies`.
     SetCopies(SessionCopies),
-    /// Shortly after the next move of a replica has begun, one of the directors involved fails until the fault ends.
+    /// Fails one of the directors involved in the next replica move, shortly after that move begins. The director
+    /// recovers when the fault ends.
     FailInMove(Failure),
     /// This many replicas of one shard fail together.
     FailReplicas(usize, Failure),

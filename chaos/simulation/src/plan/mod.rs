@@ -186,11 +186,11 @@ pub struct Plan {
     pub forwarding: Forwarding,
     /// The schedulers, weights and persistence.
     pub scheduling: Scheduling,
-    /// When the TCP listener uses SYN cookies.
+    /// The TCP listener's `syn-cookies` setting.
     pub syn_cookies: SynCookies,
     /// Whether the network delivers late copies of the segments that carry a SYN cookie.
     pub replays: bool,
-    /// Whether the servers speak first, so that a client retransmits nothing after its handshake.
+    /// Whether the servers send data first. A client then waits after its handshake, and has nothing to retransmit.
     pub greetings: bool,
     /// Whether the router uses resilient hashing, which moves only the flows that have to move.
     pub resilient: bool,
@@ -235,8 +235,8 @@ impl Plan {
     /// reverted, because Raft cannot survive the loss of several voters' logs.
     ///
     /// A quarter of the reverts simulate a clone: the machine is switched off and copied, the copy runs until the
-    /// crash, and then the original starts again. The two never run together. The real transport would refuse the clone
-    /// in that case, but the transport is not simulated.
+    /// crash, and then the original starts again. The copy and the original never run together, because the simulation
+    /// lacks the real transport, which would refuse the clone.
     fn with_drawn_revert(mut self) -> Plan {
         let rng = &mut Rng::new(self.seed, "reverts");
         let crashes = self.faults.iter().filter(|f| matches!(f.fault, Fault::Crash(_)));
@@ -269,7 +269,7 @@ impl Plan {
         }
     }
 
-    /// The plan of a seed with BGP.
+    /// Generates the plan for `seed`, for a cluster that uses BGP.
     pub fn routed(seed: u64) -> Plan {
         Plan::without_attacks(seed).with_drawn_traffic()
     }

@@ -71,7 +71,8 @@ pub async fn set_up(plan: &Plan, machine: Machine) -> Result<String> {
     Ok(including(plan, machine, &root.join("bird.conf")))
 }
 
-/// Starts or reconfigures the leaves for the plan's directors. The first director must be in the cluster.
+/// Starts or reconfigures the leaf routers, so that they peer with the plan's directors. The first director must be in
+/// the cluster.
 pub async fn configure_leaves(plan: &Plan) -> Result<()> {
     for leaf in plan.topology.leaves() {
         let generated = plan.file(&leaf.name(), "generated.conf");

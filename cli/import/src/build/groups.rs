@@ -16,7 +16,8 @@ use crate::context::Context;
 use crate::model::{Host, Pool, SINGLE_CAUSE, Server};
 use crate::{Class, Error};
 
-/// Returns the group, and whether its listeners and rules must be closed.
+/// Builds the group for a pool. Also returns whether its listeners and rules must refuse all clients until an operator
+/// has reviewed them.
 pub(super) fn of_pool(
     context: &mut Context<'_>,
     addresses: &mut Addresses,
@@ -149,7 +150,8 @@ fn loses_check(context: &mut Context<'_>, server: &Server, shared: &HealthSpec) 
     is_weaker
 }
 
-/// Adapts the ports of a server and of its check to the listeners. Returns false if the check is lost.
+/// Adapts a server's port and its health check's port to the listeners. Returns false if the check has no port and was
+/// replaced by a ping.
 fn fit_ports(context: &mut Context<'_>, server: &mut Server, listeners: &[&ListenerSpec]) -> bool {
     let check = &mut server.health.check;
     let mut checked_port = check.port.or(Some(server.port).filter(|port| *port != 0));
@@ -255,7 +257,7 @@ fn scale_weights(servers: &mut [Server]) -> bool {
 }
 
 /// Chooses the group's health check, which individual servers then override. A server with a host name cannot have
-/// overrides, so its check is preferred. The second choice is the check of the first server that has a check. A key
+/// overrides, so its check is preferred. Otherwise the first server with a check supplies it. A key
 /// that any server lacks is omitted, because an override cannot unset it.
 fn shared_check(servers: &[Server]) -> HealthSpec {
     if let Some(named) = servers.iter().find(|server| matches!(server.host, Host::Name(_))) {

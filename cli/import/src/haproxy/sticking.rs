@@ -10,10 +10,11 @@ use crate::model::{Pool, SINGLE_CAUSE, Service};
 use crate::statement::{Statement, is_one_of};
 use crate::values::{millis, prefix_length};
 
-/// The samples that differ between clients, so that sticking on them still spreads clients over all servers.
+/// haproxy's sample fetches whose values differ between clients. A `stick` rule on one of them still spreads clients
+/// over all servers.
 const CLIENT_SAMPLES: &str = "src src_port cook* req.cook* res.cook* scook* hdr* req.hdr* req.fhdr* res.hdr* shdr* \
     urlp* url_param* payload* req.payload* res.payload* rdp_cookie* req.rdp_cookie* ssl_fc_session_id ssl_c_*";
-/// The samples that are equal for all clients of a listener.
+/// haproxy's sample fetches that return the same value for all clients of a listener.
 const SHARED_SAMPLES: &str =
     "dst dst_port be_id be_name fe_id fe_name always_true int(* str(* bool(*";
 

@@ -57,7 +57,7 @@ pub fn requires_certificate(bind: &Statement) -> bool {
     (2..bind.len()).any(|at| (bind.word(at), bind.word(at + 1)) == ("verify", "required"))
 }
 
-/// Applies the TLS options of a `bind`. Returns true if haproxy refuses clients that the listener admits.
+/// Applies the TLS options of a `bind`. Returns true if the imported listener would admit clients that haproxy refuses.
 pub fn terminate(
     context: &mut Context<'_>,
     sections: &[Statement],

@@ -30,7 +30,7 @@ pub struct Settings<'s> {
 }
 
 impl<'s> Settings<'s> {
-    /// Reads the access rules of an `http` block. Its servers read the other settings themselves.
+    /// Reads the access rules of an `http` block. The other settings are read when each `server` block is translated.
     pub fn of_http(context: &mut Context<'_>, statements: &[Statement]) -> Settings<'s> {
         Settings { rules: access::rules(context, statements), ..Default::default() }
     }
@@ -243,8 +243,8 @@ fn by_server_name(
                 reason += ", so the listener closes the connections of all other names; add rules, then set its `group`";
             }
             context.explain(entry, Class::LeftOut, reason);
-            // Close the listener if this untranslated entry is a wildcard or an `include` that could take precedence
-            // over a translated name. Empty names, regular expressions and trailing wildcards never take precedence,
+            // Close the listener if this untranslated entry could take precedence over a translated name, as a wildcard
+            // or an `include` can. Empty names, regular expressions and trailing wildcards never take precedence,
             // because nginx tries them last.
             let ranks_last = name.is_empty() || name.starts_with('~') || name.ends_with('*');
             if !ranks_last && (has_wildcards || name == "include") {

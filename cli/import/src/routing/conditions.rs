@@ -57,7 +57,7 @@ pub struct Cells {
     pub(super) owners: HashMap<String, usize>,
     /// The number of comparisons that are needed to evaluate one cell.
     pub(super) cost: usize,
-    /// The highest number of additional comparisons for any host name in `owners`.
+    /// The most comparisons that any one virtual host in `private_paths` adds to `cost`.
     pub(super) private_cost: usize,
     /// The total size of the header changes that one cell may receive.
     pub edits: usize,
@@ -160,7 +160,7 @@ impl Test {
         )
     }
 
-    /// Converts each prefix that ends within a segment to [`Test::Start`], which `path-start` matches exactly.
+    /// Converts each prefix that does not end in `/` to [`Test::Start`], which can be translated without approximation.
     pub fn exactly(self) -> Test {
         match self {
             Test::Prefix(prefix) if !prefix.ends_with('/') => Test::Start(prefix),

@@ -111,7 +111,7 @@ impl Fieldset {
         }
     }
 
-    /// Turns an item's fields into those of a new item with the same values.
+    /// Prepares the fields for duplicating an item: makes them all editable, and appends `-copy` to the name.
     pub fn copied(mut self) -> Fieldset {
         for field in &mut self.fields {
             field.is_fixed = false;

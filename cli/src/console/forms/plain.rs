@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::console::html::prose;
 use crate::operations::certificate_files::DEFAULT_DIRECTORY;
 
-/// The conditions under which fields appear: other fields, each with its permitted values.
+/// The conditions for showing a field. Each condition names another field, and lists the values that it may have.
 #[derive(Clone, Copy)]
 pub struct When<'w>(pub &'w [(&'w str, &'w [&'w str])]);
 
@@ -56,7 +56,7 @@ impl When<'_> {
         self.field(names, control)
     }
 
-    /// The fields for the certificate source that the field `type` selects, except the host names.
+    /// Renders a certificate's fields, except the host names. The field `type` determines which of them are visible.
     pub fn certificate(self) -> Markup {
         let [files, uploaded, acme] = [&["uploaded", "ca"][..], &["uploaded"], &["acme"]]
             .map(|types| [self.0, &[("type", types)]].concat());
@@ -117,7 +117,7 @@ impl When<'_> {
     }
 }
 
-/// The fields for pasted servers. `port` describes the port that applies by default.
+/// Renders the fields in which the user pastes a list of servers. `port` describes the port that applies by default.
 pub fn servers(port: &str) -> Markup {
     let help = "Paste addresses, host names, URLs, or rows of a spreadsheet with name, address, port and weight. A host name follows its DNS records.";
     let control = html! {

@@ -23,7 +23,8 @@ use crate::failure::Failure;
 use crate::operations::coverage;
 use crate::values;
 
-/// The key level of the first release that has the routes for single items.
+/// The `KEY_LEVEL` (the version of the set of configuration keys) of the first release with API routes for single
+/// items.
 const FIRST_KEY_LEVEL: u16 = 6;
 
 #[derive(clap::Args, Debug)]
@@ -73,7 +74,7 @@ fn segment(name: &str) -> String {
     })
 }
 
-/// Whether a failure reports a missing item, and not a missing route.
+/// Whether a request failed because the item does not exist, rather than because the director lacks the API route.
 fn lacks_item(failure: &Failure) -> bool {
     failure.code() == "not-found" && failure.message().starts_with("there is no ")
 }
@@ -213,9 +214,9 @@ impl<'c> Editor<'c> {
         Ok(committed)
     }
 
-    /// Drains or undrains a backend, or sets its weight. The role `deployer` may make only these changes. A drain
-    /// without a deadline keeps the deadline of a running drain. `change` must express the same change as an edit of
-    /// the configuration.
+    /// Drains or undrains a backend, or sets its weight. The role `deployer` may make only these changes. If
+    /// `adjustment` sets no deadline, a drain that is already running keeps its deadline. `change` is the fallback, and
+    /// must make the same adjustment by editing the configuration.
     pub async fn adjust(
         &mut self,
         id: &BackendId,

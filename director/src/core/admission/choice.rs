@@ -55,14 +55,15 @@ impl Method {
         key: &FlowKey,
     ) -> Method {
         match (listener.options.scheduler, listener.affinity) {
-            // The scheduler `first` needs no hash, because all directors already choose the same backend, except when
-            // that backend is close to its limit.
+            // The scheduler `first` needs no hash. All directors choose the same backend anyway, unless it is close to
+            // its limit.
             (Scheduler::First, None) => Method::First,
             _ => Method::Hash(hash(tables, listener, key)),
         }
     }
 
-    /// The method for a datagram whose QUIC connection ID names a backend. Only that backend has the connection, so it
+    /// Returns the scheduling method for a datagram whose QUIC connection ID names a backend. Only that backend has the
+    /// connection, so it
     /// is chosen even if it is draining or full. A dead backend is not chosen.
     pub(super) fn by_server_id(
         tables: &ForwardingTables,
@@ -217,7 +218,7 @@ impl<'t> Chooser<'t, '_> {
     }
 }
 
-/// Draws one of a sequence of backends in a single pass, with a probability that is proportional to its weight.
+/// Picks a random backend in a single pass. Each backend's probability is proportional to its weight.
 struct Draw {
     random: u64,
     /// The sum of the weights so far.
@@ -229,7 +230,8 @@ impl Draw {
         Draw { random: seed, total: 0 }
     }
 
-    /// Whether the next backend replaces the one that was drawn so far. The first call always returns true.
+    /// Adds a backend with this weight to the draw, and returns whether it replaces the current winner. The first call
+    /// always returns true.
     fn takes(&mut self, weight: u16) -> bool {
         self.random = mix(self.random);
         self.total += u64::from(weight);

@@ -15,7 +15,8 @@ use crate::session::{Side, Slot};
 use crate::tables::Fence;
 
 impl Core {
-    /// Checks that a packet's session is not fenced. `is_syn` is whether the packet begins a TCP connection.
+    /// Checks that the session's backend is not *fenced*, that is, cut off by a drain deadline or by `single-active`.
+    /// `is_syn` is true if the packet begins a TCP connection.
     #[inline(never)]
     pub(in crate::core) fn check_fence(
         &self,

@@ -14,7 +14,8 @@ use crate::session::{Lookup, Side, Slot};
 use crate::syn_cookie::Cookie;
 
 impl Core {
-    /// Holds a client's segment that could complete the backend's handshake, until the cookie is committed. Returns
+    /// Holds back a client's segment until the cookie is committed, if that segment could complete the backend's
+    /// handshake. Returns
     /// `None` if the segment may be forwarded now.
     pub(super) fn await_commit(
         &mut self,
@@ -28,8 +29,9 @@ impl Core {
         let expected = session.seq_numbers(Side::Backend).map_or(ack, |(end, _)| end);
         let (first, own) = (incarnation.isn.wrapping_add(1), self.table.cookie_keys.own());
         // An acknowledgement beyond the SYN-ACK shows that the cookie is already committed to some session. If another
-        // director created this session, it must be the committed session, so forward the segment. No takeover can have
-        // happened, because its lookup would have found this director's copy. The session's creator cannot draw this
+        // director created this session, it must be the committed session, so forward the segment. No other session can
+        // have taken over the cookie, because a takeover begins with a lookup that would have found this director's
+        // copy. The session's creator cannot draw this
         // conclusion, because a lookup may miss the creator's copy.
         if ack != expected && incarnation.creator != self.table.me()
             || ctx.claim == Some(CookieOutcome::Committed(incarnation.stamp))
@@ -48,8 +50,8 @@ impl Core {
             Some(_) => return Some(self.drop(DropReason::CookieHandshake)),
         };
         let query = MissQuery { known: Some(incarnation), ..MissQuery::new(key, kind) };
-        // A commit bypasses the limiter and may use the whole waiting room, so that segments that wait for a silent
-        // backend cannot block commits.
+        // A commit bypasses the rate limiter and may use the whole waiting room. Otherwise, segments waiting for a
+        // silent backend could crowd out commits.
         let refusal = self.enter(ctx, frame.packet(), &ctx.flow(query, WaitFor::Answer)).err();
         Some(refusal.map_or(Verdict::Parked, |reason| self.drop(reason)))
     }

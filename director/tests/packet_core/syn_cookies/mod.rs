@@ -39,7 +39,7 @@ fn numbers(frames: &Frames) -> Vec<(u8, u32, u32)> {
     frames.iter().map(|frame| read(frame).tcp).collect()
 }
 
-/// A director that issues cookies, and the other directors' ledger of claims.
+/// A director that issues cookies. `claimed` simulates the other directors' record of used cookies.
 struct Rig {
     case: Case,
     claimed: Vec<MissKind>,
@@ -104,7 +104,7 @@ impl Rig {
         self.process(&[write_with(&PacketSpec { src, dst, protocol: Tcp, tcp, payload }, options)])
     }
 
-    /// Sends a SYN, and returns the number that acknowledges its cookie.
+    /// Sends a SYN, and returns the acknowledgement number for the resulting SYN-ACK: the cookie plus one.
     fn cookie(&mut self, options: &[u8]) -> u32 {
         numbers(&self.client((SYN, CLIENT_FIRST - 1, 0), b"", options))[0].1 + 1
     }

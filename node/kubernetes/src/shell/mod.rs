@@ -25,7 +25,7 @@ use crate::args::Arguments;
 use crate::core::reconcile::Reconciler;
 use crate::core::scope::Scope;
 
-/// The verb, API group, resource and subresource of each permission without which a leader could not serve a Service.
+/// The permissions that the leader needs to serve a Service, each as verb, API group, resource and subresource.
 const PERMISSIONS: [(&str, &str, &str, &str); 8] = [
     ("list", "", "services", ""),
     ("list", "", "nodes", ""),
@@ -133,8 +133,8 @@ impl Controller {
     }
 
     /// Waits until this instance holds the Lease, and returns the time until which it may lead. An instance that cannot
-    /// reach the directors could only report that problem if it became the leader. It therefore waits for
-    /// `MAX_IMPAIRMENT` before each attempt, so that other instances can acquire the Lease first.
+    /// reach the directors would be a poor leader. It therefore waits up to `MAX_IMPAIRMENT` before each attempt, so
+    /// that other instances can acquire the Lease first.
     async fn stand_by(&mut self, lease: &mut Lease) -> anyhow::Result<Instant> {
         loop {
             tokio::time::timeout(leader::MAX_IMPAIRMENT, self.listings.wait_for(Option::is_some))

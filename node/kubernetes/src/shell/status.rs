@@ -107,7 +107,7 @@ impl Status {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a part's problem or its recovery. Only changes are logged.
+    /// Records a problem in one part of the controller, or clears it if `problem` is `None`. Only changes are logged.
     pub fn report(&self, part: Part, problem: Option<String>) {
         let problems = &mut self.state().problems;
         match (problems.remove(&part), &problem) {

@@ -175,7 +175,7 @@ pub(super) struct Frames {
     block_ends: bool,
     since: Option<Instant>,
     last_stream: u32,
-    /// Whether the current block is the header of a new stream.
+    /// Whether the current HTTP/2 field block opens a new stream.
     opens_stream: bool,
     /// The number of streams with a complete header. The field `processed` holds the value that this count had at the
     /// start of the last read.

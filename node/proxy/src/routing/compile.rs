@@ -125,7 +125,7 @@ impl Compiler {
         (routing, problems)
     }
 
-    /// Reads the changed files, and returns the problems of the last configuration and of its files.
+    /// Reloads the files that have changed. Returns the problems found in the files and in the last configuration.
     pub fn reload_files(&self) -> Vec<String> {
         [self.logged_problems.clone(), self.files.reload()].concat()
     }
@@ -147,7 +147,7 @@ impl Compiler {
         unusable.take(MAX_UNUSABLE_BACKENDS).collect()
     }
 
-    /// Stops the probes of the backends in `old_groups` whose usability record the current groups no longer use.
+    /// Stops the probes of each `Usability` record that is in `old_groups` but not in the current groups.
     fn retire_usability(&self, old_groups: &BTreeMap<String, Arc<Group>>) {
         let current = self.groups.values().flat_map(|group| &group.backends);
         let current: HashSet<_> = current.map(|backend| Arc::as_ptr(&backend.usability)).collect();
@@ -225,7 +225,8 @@ impl Compiler {
             .as_ref()
             .and_then(Trust::address_header)
             .map(|name| format!("{name}: {{client}}"));
-        // Add edits that remove the headers that only the proxy may set. `CleanRequest` already removes them from the
+        // Some headers may be set only by the proxy, so add edits that remove the client's copies. `CleanRequest`
+        // already removes them from the
         // request's header, but only these edits apply to the trailers, which arrive later.
         let identity = Edits::default().then(
             &Vec::from_iter(owned_headers.clone()),

@@ -196,7 +196,8 @@ impl Cookie {
     }
 }
 
-/// Separates the entries from the application's value. The entries are empty if the value lacks the proxy's prefix.
+/// Splits a cookie's value into the proxy's prefix and the application's own value. The first part is empty if there is
+/// no prefix.
 fn split_mark(value: &[u8]) -> (&[u8], &[u8]) {
     let is_base64 = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
     let length = value.iter().take_while(is_base64).count();

@@ -40,7 +40,8 @@ impl PathCondition {
     }
 }
 
-// A reading is a combination of these bits. Every reading decodes percent-encoding, except for `%2F`.
+// A *reading* is one way in which a server may normalize a path, expressed as a combination of these bits. Every
+// reading decodes percent-encoding, except for `%2F`.
 const ENCODED_SLASH_SEPARATES: u8 = 1;
 const BACKSLASH_SEPARATES: u8 = 2;
 const PARAMETERS_ARE_IGNORED: u8 = 4;
@@ -55,7 +56,8 @@ const HOST_IS_SKIPPED: u8 = 128;
 const MAX_READINGS: usize = 64;
 const MAX_BYTES_READ: usize = 64 << 10;
 
-/// Applies `decide` to every reading of `path`, and combines the results. `merge` returns `None` if two conflict.
+/// Applies `decide` to every reading (possible normalization) of `path`, and combines the results with `merge`. `merge`
+/// returns `None` if two results conflict.
 pub(super) fn agreed<T>(
     path: &[u8],
     decide: impl Fn(&[u8]) -> T,
@@ -70,7 +72,7 @@ pub(super) fn agreed<T>(
     if count > MAX_READINGS || count * path.len() > MAX_BYTES_READ {
         return None;
     }
-    // If normalization adds a final slash that the client did not write, also decide on the path without it. Some
+    // If normalization adds a final slash that the client did not write, also call `decide` without that slash. Some
     // servers drop that slash, and serve the file `/a` for `/a/.`.
     let implies_slash = !matches!(path.rsplit(|byte| *byte == b'/').next(), Some([] | [b';', ..]));
     let decide_reading = |reading| {
@@ -86,14 +88,14 @@ pub(super) fn agreed<T>(
     readings.try_fold(decide_reading(0)?, |merged, reading| merge(merged, decide_reading(reading)?))
 }
 
-/// Whether any reading of a path has the segment `..`.
+/// Whether any possible normalization of a path has the segment `..`.
 pub(super) fn has_parent_segment(path: &str) -> bool {
     let decoded: Cow<[u8]> = percent_decode(path.as_bytes()).into();
     decoded.split(|byte| b"/\\;".contains(byte)).any(|segment| segment == b"..")
 }
 
-/// Whether resolving the path as a URL reference could change it. That is the case if any reading begins with a host,
-/// has a dot segment, or has a backslash as a separator.
+/// Whether resolving the path as a URL reference could change it. That is the case if a server could find a leading
+/// host, a dot segment or a backslash separator in the path.
 pub(crate) fn needs_resolution(path: &str) -> bool {
     let decoded: Cow<[u8]> = percent_decode(path.as_bytes()).into();
     begins_with_host(&decoded)

@@ -45,7 +45,7 @@ pub(crate) struct ForwardAuth {
     pub target: Target,
     pub path: Uri,
     pub copied: Vec<HeaderName>,
-    /// The edits of the headers whose values the proxy sets itself.
+    /// Edits that set the proxy's own headers in the request to the authentication server.
     pub edits: Edits,
     pub login: Option<Redirect>,
 }
@@ -61,7 +61,8 @@ pub(super) struct Inherited<'a> {
 }
 
 impl Inherited<'_> {
-    /// The options whose logins can apply to a rule, in order of precedence.
+    /// The options in which to look for a rule's `basic-auth` and `forward-auth`. The rule's own come first, followed
+    /// by the listener's unless the rule is public.
     pub fn logins<'a>(&'a self, rule: &'a RuleSpec) -> impl Iterator<Item = &'a RequestOptions> {
         [&rule.request].into_iter().chain((!rule.public).then_some(self.options))
     }

@@ -19,7 +19,7 @@ pub(crate) struct Rewrite {
     pub corrects_destination: bool,
 }
 
-/// The backend's side of a rewrite, for one response.
+/// The prefix and the path as the backend sees them. They are needed to translate a response's paths back.
 struct Internal {
     prefix: String,
     /// The path that the backend has received.
@@ -29,7 +29,8 @@ struct Internal {
     may_be_public: bool,
 }
 
-/// Joins a prefix and the rest of a path. The result has one leading slash, because two would introduce a host.
+/// Joins a prefix and the rest of a path. The result has exactly one leading slash, because `//name` would be parsed as
+/// a host name.
 fn join(prefix: &str, rest: &str) -> String {
     format!("/{}", format!("{prefix}{rest}").trim_start_matches(['/', '\\']))
 }
@@ -164,8 +165,8 @@ impl Rewrite {
             // With the public prefix `/wiki`, turn `Path=/` into `/wiki` instead of `/wiki/`, because browsers would
             // not send a cookie for `/wiki/` to `/wiki`.
             let path = if path == "/" && internal.prefix.is_empty() { "" } else { path };
-            // A cookie for a parent of the backend's prefix applies to the whole application. Change its path to the
-            // public prefix, unless the path already covers that prefix.
+            // A cookie applies to the whole application if its path is a parent of the backend's prefix. Change such a
+            // path to the public prefix, unless it already covers the public prefix.
             let covers = |prefix: &str| below(prefix, path.trim_end_matches('/')).is_some();
             let whole = || {
                 (covers(&internal.prefix) && !covers(&self.public)).then(|| join(&self.public, ""))

@@ -1,4 +1,4 @@
-//! Tests the conditions of rules other than hosts and literal paths.
+//! Tests rules that match on something other than the host or a literal path.
 
 use crate::support::*;
 

@@ -177,7 +177,7 @@ async fn prepare(
     }
 }
 
-/// Validates the settings of DNS-01, and seals their key.
+/// Validates the DNS-01 settings, and encrypts their TSIG key.
 async fn prepare_dns(node: &Node, dns: DnsSettings<Blob>) -> Result<DnsSettings<Sealed>, ApiError> {
     require_format(node, Format::SEVENTH, "DNS-01")?;
     let DnsSettings { server, key, program, wait_ms } = acme::request::validate_dns(dns)?;

@@ -109,8 +109,8 @@ pub(super) fn response(
     }
 }
 
-/// The cluster state with every change that was committed before the call, through any director. Without a leader, it
-/// is the state that this director has applied.
+/// Returns the cluster state, including all changes that were committed through any director before this call. Without
+/// a leader, returns this director's local state.
 pub(super) async fn latest(api: &Api) -> Result<Arc<ClusterState>, ApiError> {
     api.node.store.catch_up(CATCH_UP_TIMEOUT).await;
     Ok(api.node.cluster().ok_or(StoreError::NotMember)?)
@@ -139,7 +139,7 @@ pub(super) async fn describe(
     Ok((caller.author(&api.node, sudo_user).await?, message))
 }
 
-/// Validates and makes a change of the whole configuration.
+/// Validates a new configuration, and replaces the current one with it.
 pub(super) async fn replace(
     api: &Api,
     caller: &Caller,
@@ -159,8 +159,8 @@ pub(super) async fn replace(
     }
     let ended_sessions =
         validate_change(api, cluster, &spec, (force.is_some(), caller.dry_run)).await?;
-    // The caller's rights and the ended sessions are checked against `cluster`, so the command must expect exactly that
-    // revision.
+    // Require that `cluster` is the expected revision, because it is used to check the caller's rights and to find the
+    // sessions that the change would end.
     control::require_revision(cluster, expected)?;
     let message = message.unwrap_or_else(|| summarise(&cluster.spec, &spec));
     let new = NewRevision { expected, spec, cause, author, message, force, confirm_within_ms };

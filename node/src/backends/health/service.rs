@@ -33,18 +33,18 @@ use crate::os::sys;
 use crate::traffic::forward::ForwarderCell;
 use crate::traffic::lan::Lan;
 
-/// The interval between the leader's steps while a version is due or a timer runs.
+/// How often the leader re-evaluates backend health while a new health version is due or a timer is running.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long health changes are collected before they are reported. A failing rack can cause thousands of changes.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
-/// The time that a newly started leader takes to learn the active backends from the other directors' claims. Until
+/// How long a newly started leader waits for the other directors to report which backends are active. Until
 /// then, it makes no selection for a group that has no known active backend. From format 10 on, the cluster state
 /// stores the active backends, so the leader does not wait.
 const LEARN_ACTIVE_MS: u64 = 3_000;
 
-/// The key level from which directors apply the ranks of SRV targets.
+/// The lowest `KEY_LEVEL` (the version of the set of configuration keys) at which directors apply SRV priorities.
 const SRV_RANKS_LEVEL: u16 = 6;
 
 /// The broadcasts about health.
@@ -68,7 +68,8 @@ pub struct Health {
     last_reports: Mutex<LastReceived<HealthReport>>,
     last_versions: Mutex<LastReceived<HealthVersion>>,
     served: Mutex<Option<ServedVips>>,
-    /// The ranks in this leader's latest SRV answers.
+    /// The *rank* of each backup SRV target, from this leader's latest DNS answers. A rank is added to the backend's
+    /// priority.
     srv_ranks: Mutex<BTreeMap<BackendId, u16>>,
     /// For each group, the backend that any director has most recently claimed as active. A restarted leader keeps
     /// these backends active.
@@ -141,7 +142,8 @@ impl Health {
         }
     }
 
-    /// Sets the ranks of SRV targets for the next version. Backends without an entry keep their ranks.
+    /// Sets the ranks (priority offsets) of SRV targets for the next health version. Backends without an entry keep
+    /// their ranks.
     pub(in crate::backends) fn set_srv_ranks(&self, ranks: BTreeMap<BackendId, u16>) {
         if std::mem::replace(&mut *self.srv_ranks.lock(), ranks.clone()) != ranks {
             self.node.notify();
@@ -161,8 +163,9 @@ impl Health {
         self.version.load_full()
     }
 
-    /// Returns the current health version, for building the forwarding tables. This director's own results fill in the
-    /// missing backends if there is no leader, or if the version is still empty after a start.
+    /// Returns the current health version, for building the forwarding tables. If there is no leader, backends that the
+    /// version lacks get this director's own check results. The same applies while the version is still empty after a
+    /// start.
     pub fn view(&self, leaderless: bool) -> Arc<HealthVersion> {
         let mut version = self.current();
         if leaderless || version.healthy.is_empty() {
@@ -258,7 +261,8 @@ impl Health {
         );
     }
 
-    /// Proposes the leader's choices of active backends and held tiers to the control group. If a proposal fails, the
+    /// Proposes the leader's choices to the control group: the active backends, and the tiers that groups keep using
+    /// during a `failback-delay`. If a proposal fails, the
     /// leader's next step sends the choices again.
     async fn store_choices(&self, mut unstored: watch::Receiver<Option<Choices>>) {
         while unstored.changed().await.is_ok() {
@@ -271,7 +275,8 @@ impl Health {
         }
     }
 
-    /// Returns the current health version's choices if they still need to be stored. Returns `None` if that version is
+    /// Returns the active backends and tiers chosen in the current health version, if the cluster state lacks them.
+    /// Returns `None` if that version is
     /// not from `term`. `state` is the cluster state from which the version was derived.
     fn unstored_choices(&self, term: u64, state: &ClusterState) -> Option<Choices> {
         let (current, stored) = (self.current(), &state.extensions.choices);
@@ -348,8 +353,8 @@ impl Health {
             let active = stored.or(current.transitions.active.get(&group.id)).copied().or(claimed);
             let stays = match active {
                 Some(_) if transitions.resuming.contains(&group.id) => true,
-                // Keep the active backend while the two directors of a pair cannot reach each other. Each can then keep
-                // its lease, but cannot obtain a lease for another backend.
+                // Keep the active backend while the two directors of a pair cannot reach each other. Each director can
+                // then keep its current lease, but cannot obtain a lease for another backend.
                 Some(_) => self.is_split_pair(state),
                 None if state.format >= Format::TENTH => false,
                 None => state.members.len() > 1 && mono_ms() < self.started_ms + LEARN_ACTIVE_MS,
@@ -360,7 +365,7 @@ impl Health {
         groups.filter_map(|group| Some((group.id, next(group)?))).collect()
     }
 
-    /// Produces a new version if one is due. Returns whether there was anything to do.
+    /// Produces a new health version if one is due. Returns whether there was anything to do.
     fn lead(
         &self,
         term: u64,

@@ -11,7 +11,7 @@ const RECORDS: u32 = 20;
 const MIN_RECORD_INTERVAL_MS: u32 = 1_000;
 const MAX_RECORD_INTERVAL_MS: u32 = 60_000;
 
-/// The interval at which the remaining time of a countdown with this duration is recorded.
+/// How often a countdown of `duration_ms` records its remaining time.
 pub fn record_interval_ms(duration_ms: u32) -> u32 {
     (duration_ms / RECORDS).clamp(MIN_RECORD_INTERVAL_MS, MAX_RECORD_INTERVAL_MS)
 }

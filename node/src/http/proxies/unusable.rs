@@ -120,7 +120,8 @@ impl Unusable {
 }
 
 impl Shortfalls<'_> {
-    /// The worst shortfall among a listener's groups and files. It is `None` unless proxies serve the listener.
+    /// Returns the `Shortfall` of the listener's worst-affected group or password file. Returns `None` if proxies do
+    /// not serve the listener.
     pub fn of(&self, listener: &ListenerSpec) -> Option<&Shortfall> {
         if !listener.protocol.is_proxied() {
             return None;

@@ -63,7 +63,7 @@ pub struct Fib {
 }
 
 impl Fib {
-    /// Adds a route after those of equal rank.
+    /// Adds a route after any routes with the same metric and preference.
     pub fn insert(&mut self, prefix: Prefix, route: RouteEntry) {
         let routes = self.routes.entry(prefix).or_default();
         routes.reserve_exact(1);
@@ -125,8 +125,8 @@ impl Fib {
         examples.into_iter().map(describe).collect()
     }
 
-    /// The routes that the kernel may use. A prefix is omitted if the closest prefix that contains it has the same
-    /// routes. In a data-centre fabric, this leaves little more than the default route.
+    /// The routes that the kernel may use. A prefix is omitted if it has the same routes as its nearest enclosing
+    /// prefix. In a data-centre fabric, this leaves little more than the default route.
     pub fn routes(&self) -> Routes {
         let mut kept: BTreeMap<Prefix, Vec<RouteEntry>> = BTreeMap::new();
         let mut covering: Vec<Prefix> = Vec::new();

@@ -43,8 +43,7 @@ use crate::traffic::sessions::Sessions;
 /// The interval between two steps during a transition, and after a change of the status.
 const BUSY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The interval between two steps while the director is serving or drained but not yet idle, for example because a
-/// timer is running.
+/// The interval between two steps in the stages `Serving` and `Drained` while work is pending, such as a timer.
 const TIMER_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The time limit for a command that is proposed to the cluster.
@@ -70,15 +69,15 @@ struct Shell {
     last_desired: DesiredLevels,
     guard_error: Option<String>,
     guard_retry_ms: u64,
-    /// The address groups of a cluster state.
+    /// A cache of the groups of VIPs that move together, with the cluster state from which they were computed.
     address_groups: Option<(Arc<ClusterState>, Vec<AddressGroup>)>,
     /// The last time at which this director was out of service on the LAN.
     unusable_ms: u64,
     /// The number of unusable data interfaces.
     lacking: usize,
-    /// The probes of a drain or a stop.
+    /// During a drain or a stop, these probes test whether the routers can do without this director's routes.
     probes: Option<HandoverProbes>,
-    /// Whether a stop may withdraw the routes.
+    /// Whether the routes may be withdrawn when the daemon stops.
     may_stop: bool,
 }
 
@@ -271,8 +270,8 @@ impl Shell {
             .forwarder
             .get()
             .map_or(0, |f| f.interface_faults(&network, self.shared.bird.is_some()).len());
-        // Make the guard release if the interface was re-created, because the guard is still bound to the old
-        // interface. In LAN mode it could then no longer broadcast the frame that reports a failure of the daemon.
+        // In LAN mode, make the guard withdraw the routes if the interface was re-created. The guard is still bound to
+        // the old interface, so it could not broadcast the frame that reports a daemon failure.
         if let (Some(_), Some(guard), Some((_, first))) =
             (&self.shared.lan, &self.shared.guard, network.links.first())
             && guard.is_holding()
@@ -353,9 +352,9 @@ impl Shell {
             (Some(cluster), Some(me)) => others::all_except(node, cluster, me),
             _ => Vec::new(),
         };
-        // Choose the Raft groups in which a draining director waits to lose its vote. If each shard is placed on only
-        // some directors, wait only for the control group (the first group), because such shards move independently of
-        // the traffic.
+        // Choose the Raft groups in which a draining director waits to lose its vote. If each shard is stored on a
+        // subset of the directors, shards move independently of the traffic. In that case, wait only for the control
+        // group, which comes first.
         let awaited = if cluster.is_some_and(|c| c.is_placed()) { 1 } else { usize::MAX };
         // Skip the control group if there is a tie-breaker, because both directors then keep their votes in that group.
         let kept = cluster.is_some_and(|c| c.extensions.tie_breaker.is_some());

@@ -64,7 +64,7 @@ pub struct Drain {
     /// A description of the condition that the drain is currently waiting for.
     blocked_on: Option<String>,
     notes: Vec<String>,
-    /// The time for which the drain may wait for the routers. With 0, it ignores the probes.
+    /// The time for which the drain may wait for the routers. If it is 0, the drain ignores the probe results.
     convergence_ms: u64,
     waited_ms: u64,
     /// The reason why the drain has restored its routes.
@@ -314,8 +314,8 @@ impl Drain {
     ) -> bool {
         let traffic_continues = inputs.quiet_clients_ms < QUIET_MS;
         let signal_timed_out = exported_for_ms.is_some_and(|ms| ms >= ROUTER_REACTION_TIMEOUT_MS);
-        // Do not move on to the LIPs until probes for the VIPs reach other directors. The answered probes for the LIPs
-        // show that probing works. Without them, a lost probe for a VIP would prove nothing.
+        // Do not move on to the LIPs until probes for the VIPs reach other directors. Lost VIP probes count only if the
+        // LIP probes are answered, which shows that probing works.
         let is_unverified = self.convergence_ms > 0 && matches!(inputs.handover, Handover::Vips(_));
         if signal_timed_out && (traffic_continues || is_unverified) && replicated && !self.withdrawn
         {

@@ -127,7 +127,8 @@ pub struct Targets {
     pub lips: Vec<IpAddr>,
     /// The LIPs of the other directors, limited to directors that are in service.
     pub other_lips: Vec<IpAddr>,
-    /// The addresses that have only standby routes.
+    /// Unused addresses of the LIP pool. They test the *standby routes*, with which directors announce each other's
+    /// LIPs.
     pub standby: Vec<IpAddr>,
     /// Addresses of healthy backends.
     pub backends: Vec<IpAddr>,
@@ -322,7 +323,7 @@ impl Delivery {
         self.addresses.get(address).is_some_and(|state| state.filtered.is_some())
     }
 
-    /// Whether an address is delivered, or `None` if that is uncertain.
+    /// Whether the routers deliver packets for `address`, or `None` if the probes are inconclusive.
     pub fn delivers(&self, address: &IpAddr) -> Option<bool> {
         let state = self.addresses.get(address)?;
         let is_answered = state.losses == 0 && state.answered > 0;

@@ -1,7 +1,8 @@
 //! Maintains the kernel state that LAN mode needs: multicast memberships, and routes for this machine's own traffic.
 //!
 //! The kernel cannot resolve an address that its own machine holds, because the machine does not receive its own
-//! requests. Such an address is therefore routed through the local link.
+//! requests. Such an address is therefore routed through the *local link*, a veth pair between the kernel and the
+//! daemon.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -56,7 +57,8 @@ impl Kernel {
         Kernel { filtered, ..Kernel::default() }
     }
 
-    /// Joins the solicited-node groups of all IPv6 addresses, so that a failover need not wait for the switches.
+    /// Joins the solicited-node multicast groups of all IPv6 addresses in advance, so that a failover need not wait for
+    /// the switches to learn the membership.
     pub fn join_groups(&mut self, settings: &Settings) {
         let group = |address: &IpAddr| match address {
             IpAddr::V6(v6) => Some((settings.interface_of(*address)?.index(), solicited_node(*v6))),
@@ -78,7 +80,7 @@ impl Kernel {
         }
     }
 
-    /// Routes exactly the held addresses through the local link.
+    /// Routes the addresses in `held` through the local link, and removes the link's other routes.
     pub async fn set_routes(&mut self, netlink: &Netlink, settings: &Settings, held: Vec<IpAddr>) {
         let source = |address: IpAddr| {
             let interface = settings.interface_of(address)?;

@@ -1,8 +1,8 @@
 //! Decides which bindings to broadcast, and when to copy all bindings of another director. This module does no I/O.
 //!
 //! Each director broadcasts the bindings that it creates or prolongs, in numbered *updates*. A director that has just
-//! started, or that has missed an update, copies the sender's whole table page by page. No quorum is needed, and all
-//! directors reach the same bindings in whatever order these arrive.
+//! started, or that has missed an update, copies the sender's whole table page by page. No quorum is needed. All
+//! directors end up with the same bindings, regardless of the order of arrival.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -174,7 +174,7 @@ impl Exchange {
         Page { next_update: self.next_update, bindings, next }
     }
 
-    /// Whether no binding waits for an update, and no copy from one of the `live` directors is due or outstanding.
+    /// Whether all queued bindings have been broadcast, and the tables of all `live` directors have been copied.
     pub fn is_idle(&self, live: &[DirectorId]) -> bool {
         let is_copied = |director| self.peers.get(director).is_some_and(|peer| peer.copied);
         self.complete && self.queued.is_empty() && live.iter().all(is_copied)

@@ -10,7 +10,8 @@ use std::path::Path;
 
 use super::ledger::Blocks;
 
-/// Reads the blocks that may be in use when the director starts with the boot count `incarnation`. Returns `None` if
+/// Reads which blocks of local ports may still be in use at startup. `incarnation` is the current boot count. Returns
+/// `None` if
 /// the file is missing, malformed or out of date.
 pub fn read(path: &Path, incarnation: u64) -> Option<Blocks> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
@@ -24,7 +25,7 @@ pub fn read(path: &Path, incarnation: u64) -> Option<Blocks> {
     }
 }
 
-/// Makes the blocks durable.
+/// Records which blocks of local ports may be in use, and syncs the file to disk.
 pub fn write(path: &Path, incarnation: u64, [tcp, udp]: Blocks) -> io::Result<()> {
     let mut file =
         File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;

@@ -29,7 +29,7 @@ impl Process {
         Process { ledger, disk, disk_works: true, table, ports, next_ms: 0 }
     }
 
-    /// Runs the step that is due next, and returns the grants for TCP and UDP.
+    /// Runs the ledger's next step, and returns the blocks of local ports that it grants for TCP and for UDP.
     fn step(&mut self, caught_up: bool) -> [PortGrant; 2] {
         let (now_ms, table, ports) = (self.next_ms, &self.table, &self.ports);
         let inputs = Inputs { now_ms, cluster: &cluster(), caught_up, table, ports };
@@ -41,7 +41,7 @@ impl Process {
     }
 }
 
-/// The record of a director that has run once.
+/// The blocks of local ports that a director may use during its first run.
 fn common() -> Blocks {
     Process::start([0; 2], [0; 2]).step(true).map(|grant| grant.usable)
 }

@@ -1,4 +1,5 @@
-//! Supplies the forwarder with the keys of SYN cookies, reviews floods, and votes on the claims of cookies.
+//! Supplies the forwarder with SYN cookie keys, updates the flood defences, and votes on claims. A director *claims* a
+//! cookie before using it, so that the cookie opens only one session in the cluster.
 
 pub mod claims;
 pub mod ledger;
@@ -29,7 +30,7 @@ use rotation::{OwnKeys, Rotation};
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// Enters the cookie with this fingerprint in the director's ledger.
+    /// Records the cookie with this fingerprint in the receiver's ledger of claimed cookies.
     ClaimCookie(u64),
 }
 
@@ -37,11 +38,11 @@ impl Call for Request {
     type Response = Vote;
 }
 
-/// The requests to an arbiter since format 10.
+/// The requests to an *arbiter*, a director that votes on claims of SYN cookies. They are used from format 10 on.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BatchRequest {
-    /// Enters claims in the director's ledger. The votes have the same order.
+    /// Records the claims in the receiver's ledger. The response has one vote for each claim, in the same order.
     ClaimCookies(Vec<CookieClaim>),
     /// Removes the claim with this ID and fingerprint.
     WithdrawCookie(u64, u64),
@@ -68,11 +69,11 @@ impl Call for BatchRequest {
     type Response = Vec<Vote>;
 }
 
-/// The request of a director whose ledger is incomplete.
+/// A request that a director sends while its ledger of claimed SYN cookies may be missing entries.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LedgerRequest {
-    /// Copies the director's ledger.
+    /// Requests a copy of the receiver's ledger.
     CookieLedger,
 }
 
@@ -96,12 +97,12 @@ impl SynCookies {
         SynCookies { node, rotation, ledger, lacks_arbiters: false.into() }
     }
 
-    /// The clock for this director's summary.
+    /// Returns the key rotation clock, which this director broadcasts in its summary.
     pub fn clock(&self) -> CookieClock {
         self.rotation.lock().clock(mono_ms())
     }
 
-    /// Merges the clock from another director's summary.
+    /// Adopts another director's key rotation clock if it has run longer than the local clock.
     pub fn observe(&self, clock: CookieClock) {
         self.rotation.lock().observe(clock, mono_ms());
     }
@@ -141,7 +142,7 @@ impl SynCookies {
         }
     }
 
-    /// Whether this director's ledger is complete.
+    /// Whether this director's ledger holds every unexpired claim on which the director may have voted.
     pub fn has_all_claims(&self) -> bool {
         !self.ledger.lock().lacks_claims()
     }
@@ -174,7 +175,7 @@ impl SynCookies {
         self.ledger.lock().copy(mono_ms())
     }
 
-    /// Notifies the forwarding tables of the listeners that other directors are defending against a flood.
+    /// Collects the listeners that other directors are defending against a flood, and passes them to `tables`.
     fn review_defences(&self, tables: &ForwardingTables) {
         let (node, now_ms) = (&self.node, mono_ms());
         let summaries = node.live_others().into_iter().filter_map(|id| node.summaries.get(id));
@@ -219,7 +220,8 @@ impl SynCookies {
         }
     }
 
-    /// Returns whether this director lacks arbiters. If that has changed, the keys are updated at once.
+    /// Returns whether too few directors may be available to vote on this director's claims. A change in the result
+    /// triggers an immediate update of the cookie keys.
     pub fn observe_peers(&self, peers: &[PeerStatus]) -> bool {
         let member = self.node.cluster().zip(self.node.me());
         let lacks_arbiters = member.is_none_or(|(cluster, me)| {

@@ -132,7 +132,8 @@ impl HttpOptions {
         self.trusted_header.as_ref().is_some_and(|name| name.eq_ignore_ascii_case("proxy"))
     }
 
-    /// The lowest key level that supports all variables in the redirect targets.
+    /// The lowest `KEY_LEVEL` (the version of the set of configuration keys) that supports all variables in the
+    /// redirect targets.
     pub(super) fn redirect_level(&self) -> u16 {
         let targets = self.redirect.iter().chain(self.rules.iter().flat_map(|rule| &rule.redirect));
         let parts = targets.flat_map(|target| Template::parse(target).unwrap_or_default().parts);

@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 use super::keys::{Key, Presence};
 use super::{BackendSpec, DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, Settings};
 
-/// Whether this module fills in a default for `key`. Keys above key level 1 need no default, because their fields are
-/// already optional. `backends` has no default, because an empty list would remove all of the group's backends.
+/// Whether this module fills in a default for `key`. Keys that were added later (`since > 1`) need no default, because
+/// their fields are already optional. `backends` has no default, because an empty list would remove all of the group's
+/// backends.
 pub(crate) fn has_default(key: &Key) -> bool {
     key.since == 1 && key.name != "backend" && !matches!(key.presence, Presence::Required)
 }
@@ -47,7 +48,7 @@ pub fn listener(item: &mut Value) -> bool {
     }
 }
 
-/// Completes a backend.
+/// Fills in a backend's defaults.
 pub fn backend(item: &mut Value) -> bool {
     fill(item, BackendSpec::default)
 }

@@ -38,7 +38,7 @@ impl Validator<'_> {
         }
     }
 
-    /// Warns about each FTP listener whose data connections may come from another LIP than their control connection.
+    /// Warns about each FTP listener that may use different LIPs for a client's control and data connections.
     pub(super) fn check_passive_ftp(&mut self) {
         for (index, listener) in self.spec.listeners.iter().enumerate() {
             if translates_ftp(listener) {

@@ -41,8 +41,8 @@ pub fn local_answer_by_ack(
     best.map_or(Answer::Unknown, Answer::Found)
 }
 
-/// Returns the record that supersedes the other, or merges two records of one session. Between two half-open duplicates,
-/// the session that the client acknowledges wins.
+/// Chooses between two records of one key, or merges them if they describe the same session. If they are half-open
+/// duplicates, the session that the client acknowledges wins.
 pub fn prefer_acknowledged(
     current: Box<SessionRecord>,
     new: Box<SessionRecord>,

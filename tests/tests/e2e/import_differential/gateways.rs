@@ -1,4 +1,4 @@
-//! Generates files that put several applications under one host, with rewrites, limits and changes of headers.
+//! Generates configurations that serve several applications under one host, with rewrites, limits and header changes.
 //!
 //! A file limits either request rates or body sizes, but never both, because the compared programs apply these limits
 //! in different orders. The rates are so low that no rate limit refills during a comparison.

@@ -1,4 +1,5 @@
-//! Runs the servers behind the program and Holdfast. They record which probes reach them.
+//! Runs the backend servers that Holdfast and the original load balancer share. The servers record which *probes*
+//! (numbered test requests) reach them.
 //!
 //! The servers form *pools*. The members of a pool count as the same server, because two balancers may choose
 //! differently among them. A server that must stay unused, such as a backup, therefore belongs in another pool.
@@ -18,8 +19,8 @@ pub const MEMBERS: usize = 3;
 /// A probe contains this text, followed by its number in eight digits.
 pub const MARK: &str = "probe-number-";
 
-/// A server redirects a request with this header to the header's value, in which `HOST` stands for the host that the
-/// server received. The response also sets cookies, and echoes each request header with the prefix `Got-`.
+/// If a request has this header, the server redirects it to the URL in the header. `HOST` in that URL is replaced with
+/// the request's host. The response also sets cookies, and echoes each request header with the prefix `Got-`.
 pub const LINK: &str = "X-Link";
 
 /// The path at which a server acts as an authentication server. It approves the probes that have [`HEADER`].
@@ -30,13 +31,13 @@ pub fn port(pool: usize, member: usize) -> u16 {
     (9100 + 10 * pool + member) as u16
 }
 
-/// The pool that a probe has reached, and the normalised path that it had there.
+/// The server pool that received a probe, and the normalised path that the server saw.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Arrival {
     pub pool: usize,
     /// Empty for a TLS handshake.
     pub path: String,
-    /// The value of `X-Seen`, which some files set.
+    /// The value of the request header `X-Seen`, which some of the imported configurations set.
     pub seen: Option<String>,
 }
 

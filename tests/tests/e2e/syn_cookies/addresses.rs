@@ -39,7 +39,7 @@ pub fn server_speaks_first_with_and_without_proxy_header(bed: &Testbed<'_>) -> R
     let check = |families, method| {
         let service = bed.add(families, &format!("{ALWAYS}client-address = \"{method}\""))?;
         let listener = bed.listen(&service)?;
-        // The second client sends full segments before the backend is connected.
+        // The second client sends full-sized segments before the director has connected to the backend.
         for early_data in [&[][..], &[b'x'; 5_000]] {
             let mut client = bed.connect(&service)?;
             client.write_all(early_data)?;

@@ -1,4 +1,4 @@
-//! Adds listeners, and opens connections of which the test holds both ends.
+//! Adds listeners and opens connections through them. The test holds both the client's and the server's socket.
 
 use std::cell::Cell;
 use std::io::{Read, Write};

@@ -90,7 +90,7 @@ impl SimStore {
         self.states.iter().skip(1).enumerate().filter_map(shard_if_led).collect()
     }
 
-    /// The shards of which this director receives all sessions.
+    /// The shards that this director stores in full.
     pub fn shards_stored(&self) -> ShardSet {
         holdfast_state_store::placement::stored_shards(&self.cluster, &self.states[1..])
     }

@@ -1,4 +1,5 @@
-//! Selects the slots that a pass visits. A slot is skipped only if a visit would have no effect.
+//! Selects the slots of the session table that each pass of the sweep visits. A slot is skipped only if a visit would
+//! have no effect.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -77,8 +78,8 @@ fn replace<T: Copy + Ord>(list: &mut Vec<T>, new: impl Iterator<Item = T> + Clon
 }
 
 impl Step<'_> {
-    /// Decides when to visit a slot again. The result must cover every case in which [`Step::visit`] acts on a record
-    /// that is not due.
+    /// Decides when to visit a slot again. [`Step::visit`] acts on some records before their deadline, and this
+    /// function must account for each such case.
     fn next_visit(&self, slot: Slot) -> NextVisit {
         let record = self.table.record(slot);
         if record.live_version().is_none() {

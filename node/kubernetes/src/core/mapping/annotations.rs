@@ -1,4 +1,4 @@
-//! Parses a Service's annotations, and those of its fields that can also be set through an annotation.
+//! Parses a Service's annotations. Also parses the Service fields that have an equivalent annotation.
 
 use holdfast_schema::admin::ServiceSpec;
 use holdfast_schema::config::keys::{HEALTH, LISTENER};
@@ -63,7 +63,7 @@ pub struct Annotations {
     pub allow: PrefixList,
     pub listener: Fields,
     pub health: Fields,
-    /// The keys that keep their running values.
+    /// The keys that keep the value that Holdfast currently uses, for example because their annotation is invalid.
     inherited: Vec<String>,
 }
 
@@ -85,8 +85,8 @@ impl Annotations {
         for (key, text) in own.filter(|(key, _)| !claim::KEYS.contains(key)) {
             if let Err(error) = parsed.add(key, text) {
                 errors.push(format!("annotation {PREFIX}{key}: {error}"));
-                // Keep the running value of the most similar key, and also of `deny`, so that a misspelt annotation
-                // cannot admit denied clients.
+                // The annotation may be misspelt, so keep the current value of the key with the most similar name. Also
+                // keep `deny`, so that a typo cannot admit denied clients.
                 let meant = closest(key, PERMITTED.iter().copied()).into_iter().chain(["deny"]);
                 wrong.extend(
                     meant.filter(|key| !all.contains_key(&format!("{PREFIX}{key}"))).chain([key]),
@@ -137,7 +137,8 @@ impl Annotations {
         Ok(())
     }
 
-    /// Copies the inherited values from a running listener. That listener must have the same protocol, because some
+    /// Copies the values of the keys in `inherited` from a listener of the running service. That listener must have the
+    /// same protocol, because some
     /// defaults depend on the protocol.
     pub fn restore(&self, listener: &mut ListenerSpec, running: &ServiceSpec) {
         let Some(old) = running.listeners.iter().find(|old| old.protocol == listener.protocol)
@@ -152,8 +153,8 @@ impl Annotations {
     }
 
     fn inherit(&mut self, name: &str, running: &ServiceSpec) {
-        /// The key's value in the running service. Prefers a non-default value, because an item that has the default
-        /// may simply be an item to which the key does not apply.
+        /// The key's value in the running service. Prefers a non-default value, because a listener or group also has
+        /// the default if the key does not apply to it.
         fn value<'t, T: Keys + Default + 't>(
             key: &str,
             items: impl Iterator<Item = &'t T>,

@@ -6,8 +6,8 @@ use crate::core::notice::{Notice, Reason};
 
 /// A lasting warning is repeated, because the API server deletes Events after an hour.
 const WARNING_REPEAT: Duration = Duration::from_secs(30 * 60);
-/// How long an obstacle must last before it is reported, because every new Service briefly has an obstacle. This time
-/// exceeds the interval between two listings.
+/// How long a problem that blocks a Service must last before it is reported. Every new Service briefly has such a
+/// problem. The time exceeds the interval between two listings of Holdfast's services.
 const GRACE: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
@@ -15,7 +15,7 @@ pub struct Events {
     pub repeat_at: Option<Instant>,
     pub grace_until: Option<Instant>,
     pub warnings: Vec<Notice>,
-    /// The reason of an earlier leader's warning.
+    /// The `reason` of a warning that a previous leader reported for this Service.
     pub inherited: Option<String>,
     obstacle: Option<Reason>,
     reported: Vec<Notice>,
@@ -30,7 +30,7 @@ impl Events {
         self.queued.push(Notice::new(reason, text));
     }
 
-    /// Records the warnings and the obstacle of a new plan.
+    /// Records a new plan's warnings and its *obstacle*, a problem that becomes a warning only if it lasts.
     pub fn update(
         &mut self,
         warnings: Vec<Notice>,

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// The requests for one Service to one server. They are sent one at a time, and delayed after a failure.
+/// Paces one Service's requests to either Holdfast or the Kubernetes API server. Requests are sent one at a time, and
+/// delayed after a failure.
 #[derive(Default)]
 pub struct Requests {
     pub in_progress: bool,

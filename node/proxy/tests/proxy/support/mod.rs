@@ -45,8 +45,8 @@ pub fn raise_descriptor_limit() {
 }
 
 pub fn group(backends: impl IntoIterator<Item = ProxyBackend>) -> ProxyGroup {
-    // Use a long keep-alive time. With the default, it would depend on the machine's speed whether a POST request
-    // reuses a connection.
+    // Use a long keep-alive time. With the default, a POST request might or might not reuse a connection, depending on
+    // the machine's speed.
     let keep_alive_ms = Some(30_000);
     ProxyGroup { backends: backends.into_iter().collect(), keep_alive_ms, ..ProxyGroup::default() }
 }
@@ -62,7 +62,8 @@ pub fn config(backends: impl IntoIterator<Item = ProxyBackend>) -> ProxyConfig {
     }
 }
 
-/// Like [`config`], with the listener's keys and rules as in a cluster file. They may also name the group `other`.
+/// Like [`config`], but `keys` gives the listener's keys and rules in cluster file syntax. `keys` may also refer to the
+/// group `other`.
 pub fn site(backends: impl IntoIterator<Item = ProxyBackend>, keys: &str) -> ProxyConfig {
     let protocol = if keys.contains("protocol =") { "" } else { "protocol = 'http'" };
     let file = format!(
@@ -106,7 +107,8 @@ pub fn proxy_header(client: SocketAddr, front: SocketAddr) -> Vec<u8> {
         .unwrap()
 }
 
-/// Limits that disable probes, because a scripted backend would mistake a probe for the next request.
+/// Limits that stop the proxy from probing failed backends. A scripted backend would mistake a probe for the next
+/// request.
 pub fn without_probes() -> Limits {
     Limits { probe_interval: Duration::from_secs(3600), ..Limits::default() }
 }

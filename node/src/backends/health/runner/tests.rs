@@ -207,7 +207,8 @@ async fn missing_program_withdraws_report_but_not_readiness() {
     eventually("the task ends", || metrics.num_alive_tasks() == 0).await;
 }
 
-/// MySQL's connection control delays the reply to a failed login, and keeps the slot even if the client disconnects.
+/// MySQL's connection control plugin delays the reply to a failed login. The connection slot stays occupied meanwhile,
+/// even if the client disconnects.
 #[tokio::test]
 async fn delayed_mysql_logins_do_not_fill_the_server() {
     for (user, healthy) in [(None, true), (Some("probe".to_owned()), false)] {

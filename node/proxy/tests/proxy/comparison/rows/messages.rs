@@ -1,4 +1,4 @@
-//! Lists the rows in which no connection fails: methods, bodies, statuses and early responses.
+//! Lists the test cases (rows) in which no connection fails. They cover methods, bodies, statuses and early responses.
 
 use super::{ARRIVAL, GET, LARGE, OK, POST};
 use crate::comparison::script::Body::{Absent, Sized, Streamed, UntilClose};
@@ -82,7 +82,7 @@ fn requests() -> Vec<Row> {
     rows
 }
 
-/// A second exchange shows whether the first has left both connections in order.
+/// The test cases for responses. A second request checks that the first response has left both connections usable.
 fn responses() -> Vec<Row> {
     let mut rows = Vec::new();
     let parts = [Data(Backend, 5), Await(Client, Bytes(5)), Data(Backend, 5), End(Backend)];

@@ -11,7 +11,7 @@ use super::{PORT, Server};
 /// The maximum length of a chain of CNAME records.
 const MAX_ALIASES: usize = 8;
 
-/// The maximum number of a zone's name servers that are queried, and of the addresses of each.
+/// The maximum number of name servers to query per zone, and of addresses to query per name server.
 const MAX_SERVERS: usize = 16;
 
 /// The servers that lookups use, in order of preference.
