@@ -137,7 +137,8 @@ impl<'a> Cluster<'a> {
 
     /// Waits until every session of a listener is replicated, so that it survives its director.
     pub fn wait_until_replicated(&self, listener: &str) -> Result<()> {
-        // Check both the list and the gauge. The list may be truncated, and the gauge may not count new sessions yet.
+        // Check both the session list and the gauge. The list may be truncated, and the gauge may not count new
+        // sessions yet.
         until(&format!("the sessions of {listener} are replicated"), TIMEOUT, || {
             let sessions = self.live[0].sessions("--state established")?;
             Ok(sessions.iter().all(|session| session.replicated || session.listener != listener))

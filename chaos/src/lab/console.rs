@@ -17,7 +17,7 @@ fn log(plan: &Plan) -> PathBuf {
     plan.file("console", "console.log")
 }
 
-/// Starts the traffic and the console, and waits for the console's link.
+/// Starts the traffic and the console, and waits until the console prints its login link.
 pub async fn start(plan: &Plan) -> Result<()> {
     let program = std::env::current_exe().context("cannot determine the path of this program")?;
     let client = plan.clients().next().context("the lab has no client")?;

@@ -268,7 +268,7 @@ impl StepName {
         ) || self.is_kill_daemon()
     }
 
-    /// Whether the step fails a redundant router or link while all directors keep running.
+    /// Whether the step takes down a redundant router or link while all directors keep running.
     pub fn breaks_path(self) -> bool {
         matches!(self, StepName::LoseRouter | StepName::LoseUplink | StepName::SilenceUplink)
     }

@@ -23,8 +23,7 @@ const MAX_STATEMENT_BYTES: usize = 64 << 10;
 /// The budget of one import, in items. Each word of the input costs one item, as does each value to which a reference
 /// or range expands.
 const MAX_ITEMS: usize = 2_000_000;
-/// The budget cost of a statement, on top of the cost of its words. It accounts for the note that the statement may
-/// cause.
+/// Each statement counts this many items towards `MAX_ITEMS`, in addition to its words, because it may produce a note.
 const STATEMENT_ITEMS: usize = 4;
 /// Spelling suggestions stop after this many notes, because each suggestion compares many words.
 const MAX_SUGGESTIONS: usize = 500;
@@ -62,7 +61,8 @@ pub struct Context<'a> {
     /// For each included file, the file that includes it.
     includers: HashMap<usize, usize>,
     ports: HashMap<&'a str, u16>,
-    /// The notes. The set removes duplicates, because every user of a shared setting (as in `defaults`) reports it.
+    /// The import's notes. The set removes duplicates, because a shared setting (as in `defaults`) produces the same
+    /// note each time it is used.
     notes: BTreeSet<(Place, Class, String, String)>,
     bytes: usize,
     items: usize,
@@ -249,7 +249,8 @@ impl<'a> Context<'a> {
         ));
     }
 
-    /// Writes a note that listeners or rules were closed because a setting is lost. The caller closes them.
+    /// Writes a note that listeners or rules deny all clients because a setting could not be translated. The caller
+    /// must make that change itself.
     pub fn note_closure(&mut self, origin: &Origin, cause: &str) {
         let reason = format!(
             "{cause}; the listeners and rules that it affects are closed, and their REVIEW comments show how to open them"

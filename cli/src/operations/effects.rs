@@ -1,11 +1,12 @@
-//! Finds the changes that end sessions although they remove no listener or backend. The director's dry run does not
+//! Finds the configuration changes that end sessions without removing a listener or backend. The director's dry run
+//! does not
 //! count these sessions.
 
 use std::collections::HashMap;
 
 use holdfast_schema::config::{ClusterSpec, GroupSpec, format_millis};
 
-/// Describes each way in which a change from `old` to `new` ends sessions that the dry run does not count.
+/// Describes the changes from `old` to `new` that end sessions but are not counted by the dry run.
 pub fn uncounted(old: &ClusterSpec, new: &ClusterSpec) -> Vec<String> {
     let mut effects = Vec::new();
     let listeners: HashMap<_, _> = old.listeners.iter().map(|l| (&l.name, &l.options)).collect();

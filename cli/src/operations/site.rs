@@ -68,8 +68,8 @@ impl Site {
             certificates.extend(self.certificate.clone().filter(|new| !certificates.contains(new)));
             return Ok(shared.name.clone());
         }
-        // Add a rule for the site's host names, although the site has the listener to itself. The rule prevents a site
-        // that is added to the listener later from taking these names.
+        // Add a rule for the site's host names, although the site has the listener to itself. Without the rule, another
+        // site could later join this listener and take these names.
         own.options.http.rules.extend((!self.hosts.is_empty()).then_some(forward));
         own.options.http.certificates.extend(self.certificate.clone());
         if own.protocol == ListenerProtocol::Https && self.certificate.is_none() {
@@ -80,7 +80,7 @@ impl Site {
     }
 }
 
-/// Adds a site's rule to a listener, ahead of the rules that would send its requests to other servers.
+/// Adds a site's rule to a listener, ahead of the rules that would send the site's requests to other servers.
 fn share(
     listener: &mut ListenerSpec,
     protocol: ListenerProtocol,

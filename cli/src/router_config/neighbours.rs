@@ -217,8 +217,9 @@ fn check_interfaces(args: &RouterConfigArgs, is_unnumbered: bool) -> Result<(), 
     Err(Failure::usage(message, hint))
 }
 
-/// The address from which a director runs BGP: the address of a data interface that shares the longest prefix with
-/// the router. Among addresses of one subnet, `peer-address` is preferred. A multihop session uses the first address.
+/// Returns a director's source address for BGP. Of the addresses on its data interfaces, this is the one with the
+/// longest prefix in common with `router`. Among addresses of one subnet, `peer-address` is preferred. A multihop
+/// session uses the first address.
 fn session_address(
     node: &NodeStatus,
     machine: &Machine,

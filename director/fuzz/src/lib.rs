@@ -9,7 +9,7 @@ use packets::{cookies, parsers, quic_lb, script, seeds};
 
 /// A function that is fuzzed.
 pub struct Target {
-    /// The name on the command line, and of the folder in `corpus`.
+    /// The target's name on the command line. Its folder in `corpus` has the same name.
     pub name: &'static str,
     /// Takes arbitrary bytes, and panics only if the product violates a property.
     pub check: fn(&[u8]),
@@ -23,7 +23,7 @@ impl Target {
     }
 }
 
-/// Declares the targets, and a test for each with the given number of random inputs.
+/// Declares the fuzz targets. Each target also gets a test that runs the given number of random inputs.
 macro_rules! targets {
     ($($name:ident: $check:expr, $seeds:expr, $cases:expr;)*) => {
         /// All targets.

@@ -29,7 +29,7 @@ pub(crate) use tap::Tap;
 const BUFFER_BYTES: usize = 16 << 20;
 const MIN_WORKER_BYTES: usize = 1 << 20;
 
-/// How long a capture waits for the workers to take their taps when it starts, or to return them when it ends.
+/// How long to wait for the workers to start or stop copying frames for a capture.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The description of a captured frame.

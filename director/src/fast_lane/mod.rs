@@ -279,7 +279,7 @@ pub(crate) fn ticket(frame: &[u8]) -> Option<(Ticket, usize)> {
     (u16::from_ne_bytes([a, b]) == layout::TICKET).then_some((ticket, TICKET_BYTES))
 }
 
-/// The number of rings of FIN notices: one for each queue that a card may have.
+/// The number of rings in which the fast lane reports FINs. Each possible queue of a card has one ring.
 pub(crate) fn fin_rings(setup: &layout::Setup) -> u32 {
     layout::CARD_QUEUES.min(setup[7] * crate::xdp::MAX_QUEUES)
 }

@@ -93,7 +93,7 @@ impl Session<'_> {
         self.record.cookie()
     }
 
-    /// Stores the backend's answer to a cookie session's SYN, unless the session already has an answer.
+    /// For a session that began with a SYN cookie, records the backend's answer to the SYN. An earlier answer is kept.
     pub(crate) fn learn_cookie(&self, answered: Cookie) {
         self.record.learn_cookie(answered);
     }
@@ -184,8 +184,8 @@ impl Session<'_> {
         }
     }
 
-    /// Whether this is a UDP flow whose backend has vanished from its discovery source, and has since been silent for
-    /// the idle timeout.
+    /// Whether this is a UDP flow whose backend is gone. A backend is gone if it has vanished from its discovery source
+    /// and then sent nothing on this flow for the idle timeout.
     pub(crate) fn is_abandoned(&self, tables: &ForwardingTables, now_ms: u64) -> bool {
         tables.vanished_for_ms(self.backend(), now_ms).is_some_and(|vanished_ms| {
             let silent_ms = self.cluster_idle_ms(Side::Backend, now_ms).min(vanished_ms);
@@ -209,8 +209,9 @@ impl Session<'_> {
         self.record.get(word::STATE) & state::HAS_DUPLICATE != 0
     }
 
-    /// Whether this session may hide an open connection with the same key: the client has sent only a SYN, which may be
-    /// forged, and this director opened the session without storing its shard.
+    /// Whether this session may hide an open connection with the same key. That is possible if the client has sent only
+    /// a SYN, which may be forged. It also requires that this director opened the session and does not store the
+    /// session's shard.
     pub(crate) fn may_hide_connection(&self) -> bool {
         self.record.get(word::STATE) & state::PROVISIONAL != 0
             && !self.flags().is_verified()

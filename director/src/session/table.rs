@@ -81,7 +81,8 @@ pub struct SessionTable {
     pub(super) refused: RefusedRecords,
     pub(super) duplicates: Duplicates,
     pub(super) registrations: RegistrationTimes,
-    /// The reply keys and expected sequence numbers of evicted sessions whose backends were probed.
+    /// Fingerprints of the evicted sessions whose SYN was sent to the backend again as a probe. They let the director
+    /// recognize the resulting SYN-ACK.
     pub(super) evicted: Fingerprints,
     /// The flows whose first packet an overloaded worker has dropped.
     pub(super) shed: Fingerprints,
@@ -204,7 +205,7 @@ impl SessionTable {
         self.stored_shards.store(shards.0, Ordering::Relaxed);
     }
 
-    /// The shards with whose leaders this director is in contact.
+    /// The shards whose leaders this director can reach.
     pub fn shards_with_quorum(&self) -> ShardSet {
         ShardSet(self.shards_with_quorum.load(Ordering::Relaxed))
     }

@@ -1,4 +1,4 @@
-//! Reads and writes the TCP options that a handshake with a SYN cookie negotiates.
+//! Reads and writes the TCP options of a SYN-cookie handshake.
 
 use crate::wire::emit::{self, BareSegment};
 use crate::wire::frame::Frame;
@@ -12,7 +12,7 @@ const SEGMENT_SIZES: [[u16; 4]; 2] = [[536, 1_200, 1_380, 1_460], [1_220, 1_340,
 /// The largest window scale (RFC 7323 section 2.3).
 const MAX_SCALE: u8 = 14;
 
-/// The four bits that stand for an absent window scale option.
+/// The four-bit value that means "no window scale option".
 pub(super) const NO_SCALE: u8 = 15;
 
 /// The options of a SYN or SYN-ACK.
@@ -53,7 +53,7 @@ impl SynOptions {
         }
     }
 
-    /// The options with which a director answers a client that has these options.
+    /// Returns the options for the director's SYN-ACK. `self` holds the options of the client's SYN.
     pub(crate) fn reply(self, mss: u16) -> SynOptions {
         SynOptions { mss, scale: self.scale.map(|_| super::WINDOW_SCALE), sack: self.sack }
     }

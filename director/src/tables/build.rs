@@ -129,9 +129,9 @@ impl ForwardingTables {
         let own =
             cluster.lips.iter().filter(|(_, lip)| lip.owner == Some(own_id) && !lip.quarantined);
         let access = AccessLists::new(cluster, previous.map(|p| &p.access));
-        // Start a new generation of next hops if the new tables may invalidate a flow entry. That suspends all flow
-        // entries of the fast lane. The workers then add the sessions again, except those of denied clients and fenced
-        // backends.
+        // Start a new generation of next hops if the new tables may invalidate a flow entry. A new generation suspends
+        // all flow entries of the fast lane. The workers then add each session again, unless its client is now denied
+        // or its backend is fenced (no longer allowed to receive traffic).
         let own_lips: Vec<Addr> = own.map(|(ip, _)| Addr::from(*ip)).collect();
         let unchanged = previous.filter(|p| {
             !access.may_deny_more_than(&p.access)

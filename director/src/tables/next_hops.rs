@@ -34,7 +34,8 @@ impl NextHop {
 pub enum Route {
     /// The prefix is unreachable: the route uses another interface, or its gateway or backend does not answer.
     Unusable,
-    /// The flow's hash selects one of these gateways. All have the same MTU, and each is repeated in proportion to its
+    /// The route has these gateways, and each flow's hash selects one. All have the same MTU, and each is repeated in
+    /// proportion to its
     /// weight.
     Gateway(Arc<[NextHop]>),
     /// Packets go directly to the neighbour. The daemon keeps the neighbour's MAC address current.
@@ -64,7 +65,7 @@ impl Route {
         self.hops().first().copied()
     }
 
-    /// The next hops, unless they are provisional.
+    /// The next hops, or an empty slice if the route still needs address resolution.
     fn resolved(&self) -> &[NextHop] {
         if matches!(self, Route::Cached(_) | Route::OnLink(_)) { &[] } else { self.hops() }
     }

@@ -16,18 +16,18 @@ use crate::xdp::{Interface, MAX_QUEUES, Socket, SocketConfig, XdpError};
 pub(super) struct Endpoint {
     pub(super) socket: Socket,
     pub(super) receive_ring: RxObserver,
-    /// The number of the card's interface, or `None` if the socket is on the private veth pair.
+    /// The number of the network interface that the socket is bound to, or `None` for the private veth pair.
     pub(super) card: Option<u8>,
     /// The socket's index in the BPF socket map, which covers the queues of all interfaces.
     pub(super) index: u32,
-    /// Whether the card has a transmit queue with this receive queue's number.
+    /// Whether the card has a transmit queue with the same number as this receive queue.
     pub(super) can_send: AtomicBool,
     /// Whether the worker must stop using the socket.
     pub(super) is_retired: AtomicBool,
 }
 
 impl Endpoint {
-    /// Takes the error of a socket on the private pair.
+    /// Returns and clears the pending error of a socket on the private veth pair.
     pub(super) fn take_error(&self) -> Option<std::io::Error> {
         let error = self.socket.take_error()?;
         Some(std::io::Error::other(format!("the veth pair to the workers was removed: {error}")))

@@ -12,16 +12,16 @@ use parking_lot::Mutex;
 use super::interfaces::{InterfaceState, Interfaces, Port};
 use crate::xdp::XdpError;
 
-/// The interval at which the thread reads the properties whose changes the kernel does not report.
+/// How often the thread polls the interfaces, because the kernel does not report changes to some of their properties.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// The results of the last reading.
+/// The interface states and counters that the monitor thread last read.
 #[derive(Debug, Default)]
 pub(super) struct Observations {
     pub(super) interfaces: ArcSwap<Vec<InterfaceState>>,
     pub(super) unsent: AtomicU64,
     pub(super) dropped_in_pair: AtomicU64,
-    /// Set when the thread must end. The value is whether the thread detaches the programs.
+    /// Set when the thread must end. If the value is true, the thread detaches the BPF programs before it ends.
     detaches: OnceLock<bool>,
 }
 

@@ -79,7 +79,7 @@ impl PoolConfig {
         std::iter::once(&self.interface).chain(&self.other_interfaces).map(String::as_str)
     }
 
-    /// The layout for the largest MTU of the interfaces that exist now.
+    /// Returns a frame layout that fits the largest MTU among the existing interfaces.
     pub(crate) fn frame_layout(&self) -> FrameLayout {
         FrameLayout::for_mtu(
             self.interfaces().flat_map(|name| Interface::open(name)?.mtu()).max().unwrap_or(0),
@@ -132,7 +132,8 @@ impl Pool {
 
     /// Loads the XDP program, binds a socket to each queue, attaches the program, and starts a thread per worker.
     ///
-    /// `previous_link` is a previous process's [`Pool::link`], whose programs are replaced.
+    /// `previous_link` comes from [`Pool::link`] in the previous process; the programs attached through it are
+    /// replaced.
     /// `core` creates a worker's packet core. On an error, everything that was set up is undone.
     pub fn start_replacing<C: PacketCore + 'static>(
         previous_link: Option<OwnedFd>,

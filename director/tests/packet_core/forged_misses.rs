@@ -127,7 +127,8 @@ fn spent_allowance_is_sampled_until_a_session_is_found() {
 fn witness_takes_over_at_once_during_flood() {
     for (packet, udp) in [ack, repeated_ack, datagram].into_iter().zip([false, false, true]) {
         let (mut flood, real) = (Flood::start(packet), remote_session(40_000, udp));
-        // Use the client's key as the reply key too, because another key's fingerprint could displace the client's.
+        // Use the client's key as the reply key too. With two different keys, the second fingerprint could evict the
+        // first.
         flood
             .lab
             .table

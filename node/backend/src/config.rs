@@ -81,7 +81,8 @@ pub struct Directors {
 pub struct Config {
     /// The interfaces on which tunnel packets arrive and replies leave.
     pub interfaces: Interfaces,
-    /// The root of the cgroup v2 hierarchy whose processes see client addresses. The default is its mount point.
+    /// The cgroup v2 directory whose processes see the clients' real addresses. The default is the mount point of
+    /// cgroup v2.
     pub cgroup: Option<PathBuf>,
     /// The directory in bpffs for pinned maps and links.
     pub pins: PathBuf,

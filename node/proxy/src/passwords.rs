@@ -18,7 +18,7 @@ pub(crate) struct Passwords {
 struct User {
     scheme: Scheme,
     hash: String,
-    /// The MAC of the last correct password. It saves the slow hash on the user's further requests.
+    /// The MAC of the last correct password. It lets the user's later requests skip the slow hash.
     remembered: Mutex<Option<hmac::Tag>>,
 }
 

@@ -1,7 +1,8 @@
 //! Counts the requests of rate-limited clients, together with those that the other proxies report.
 //!
-//! This is the generic cell rate algorithm. A client's state is the time at which its whole burst is available again,
-//! and each request *charges* one interval to that time. Every proxy applies the charges of all proxies, even beyond
+//! This is the generic cell rate algorithm. For each client, it stores the time at which the whole burst will be
+//! available again. Each request postpones that time by one interval, which is called a *charge*. Every proxy applies
+//! the charges of all proxies, even beyond
 //! the burst. A client may exceed its limit while charges are in transit between proxies, but it then has to wait
 //! correspondingly longer.
 
@@ -20,8 +21,8 @@ const WAYS: usize = 8;
 struct Slot {
     key: u64,
     repaid_ns: u64,
-    /// The allowance that recently went unused at this proxy. It offsets charges that arrive later, because the client
-    /// may have used that allowance at other proxies.
+    /// The part of the client's rate limit that recently went unused at this proxy. It is subtracted from the usage
+    /// that other proxies report later, because their reports may cover the same period.
     lapsed_ns: u64,
 }
 
@@ -54,7 +55,7 @@ impl Shard {
 #[derive(Default)]
 pub(crate) struct Rates {
     shards: [Mutex<Shard>; SHARDS],
-    /// Signals that there are unsent charges.
+    /// Signals that there is new usage to report to the other proxies.
     pub charged: Notify,
 }
 
@@ -63,7 +64,7 @@ fn nanos(time: Duration) -> u64 {
 }
 
 impl Rates {
-    /// Counts a request, or returns the time after which it would be admitted.
+    /// Admits and counts a request. If the request exceeds the limit, returns how long the client must wait.
     pub fn admit(
         &self,
         key: u64,
@@ -83,8 +84,9 @@ impl Rates {
             self.charged.notify_one();
         }
         if shard.unsent.len() < MAX_CHARGES / SHARDS || shard.unsent.contains_key(&key) {
-            // Unsent charges accumulate while no director is reachable. Cap them at roughly the time until the client's
-            // burst is restored, so that other proxies do not charge the client for time that it has already waited.
+            // Unreported usage accumulates while no director is reachable. Cap it at roughly the time until the
+            // client's burst is restored. Otherwise other proxies would make the client wait again for usage that has
+            // already expired.
             let unsent = shard.unsent.entry(key).or_default();
             *unsent = (*unsent + nanos(interval)).min(nanos(next - now + 4 * CHARGE_INTERVAL));
         }
@@ -117,7 +119,7 @@ mod tests {
 
     const INTERVAL: Duration = Duration::from_millis(10);
 
-    /// The requests that are admitted in 20 s if one arrives every `gap_ms` at a random proxy.
+    /// Returns the number of requests admitted in 20 s, when a request arrives at a random proxy every `gap_ms`.
     fn admitted(proxies: usize, burst: u32, gap_ms: u64) -> u32 {
         let proxies: Vec<Rates> = (0..proxies).map(|_| Rates::default()).collect();
         let (mut random, mut count) = (SmallRng::seed_from_u64(1), 0);

@@ -25,7 +25,7 @@ pub type Api = Arc<Features>;
 
 /// The features, from the lowest layer to the highest.
 pub struct Features {
-    /// The number of notifications with each of the [results](super::notifications::RESULTS).
+    /// The number of notifications, by [result](super::notifications::RESULTS).
     pub notifications: [AtomicU64; 3],
     pub(crate) node: Arc<Node>,
     pub(crate) format_hold: Arc<FormatHold>,

@@ -20,7 +20,7 @@ const PREFIXES: [[(&str, &str); 3]; 2] = [
     [("::/0", "3fff::1"), ("2001:db8::/32", "2001:db8::2"), ("2001:db8::1/128", "2001:db8::1")],
 ];
 
-/// Runs `ip` commands, of which the kernel may refuse some.
+/// Runs `ip` commands, and continues if the kernel refuses one.
 fn batch(commands: &str) -> String {
     let script = ["-c", "echo \"$0\" | ip -oneline -force -batch -", commands];
     String::from_utf8(Command::new("sh").args(script).output().unwrap().stdout).unwrap()
@@ -30,7 +30,7 @@ fn sysctl(name: &str, value: &str) {
     std::fs::write(format!("/proc/sys/net/{name}"), value).unwrap();
 }
 
-/// Brings up a link with two gateways. The last byte of a gateway's MAC address is that of its IP addresses.
+/// Brings up a link with two gateways. A gateway's MAC address and IP addresses all end in the same byte.
 fn repair(n: u8) -> String {
     let mut commands =
         format!("link set eth{n} up\nlink set far{n} up\naddress add 10.{n}.0.9/24 dev eth{n}");
@@ -96,7 +96,8 @@ fn change(random: &mut StdRng, down: &mut BTreeSet<u8>) -> String {
     }
 }
 
-/// Each destination with an interface, a gateway's last byte, and an MTU. On-link destinations have only zeros.
+/// Route lookup results: the destination, the interface, the last byte of the gateway, and the MTU. The last three are
+/// zero for an on-link destination.
 type Lookups = BTreeSet<(IpAddr, u8, u8, u16)>;
 
 fn kernel_lookups(first_port: u16) -> Lookups {

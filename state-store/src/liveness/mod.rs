@@ -201,8 +201,8 @@ impl Liveness {
     ) -> bool {
         self.advance(now_ms);
         let Some(member) = self.members.get_mut(&from) else { return false };
-        // A clone of the member can send heartbeats with a higher boot count than the member list records, which makes
-        // the real member's heartbeats look outdated. Forget such a boot count once its heartbeats have stopped.
+        // A cloned machine can send heartbeats with a higher boot count than the one in the member list. The real
+        // member's heartbeats then look outdated, so forget the higher count once the clone falls silent.
         let is_valid = |last: &&LastHeartbeat| {
             last.incarnation <= member.incarnation
                 || now_ms < last.at_ms + self.timing.down_after_ms

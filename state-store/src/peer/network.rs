@@ -400,7 +400,7 @@ impl Network {
         self.shared.flush.notify_one();
     }
 
-    /// Begins to use detours around broken links. All members must support them.
+    /// Enables relaying through other members when a direct link is broken. All members must support relaying.
     pub fn allow_relays(&self) {
         self.shared.relay.upgrade().inspect(|relay| relay.enable());
     }

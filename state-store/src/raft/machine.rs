@@ -88,7 +88,7 @@ pub trait Machine: Send + 'static {
     /// Called with every tick.
     fn tick(&mut self) {}
 
-    /// Whether the state machine needs no calls of [`Machine::tick`] and [`Machine::leader_proposals`] until it changes.
+    /// Whether the driver may skip [`Machine::tick`] and [`Machine::leader_proposals`] until the state changes.
     fn is_idle(&self) -> bool {
         true
     }
@@ -103,7 +103,8 @@ pub trait Machine: Send + 'static {
         None
     }
 
-    /// Whether this replica belongs in the group. If not, its director becomes a subscriber.
+    /// Whether the placement assigns this replica to the group. If not, the replica's director only subscribes to the
+    /// sessions that it forwards.
     fn is_placed(&self, _replica: u64) -> bool {
         true
     }
@@ -112,7 +113,8 @@ pub trait Machine: Send + 'static {
     /// group. `subscriber` is the proposing director, if it has no replica.
     fn add_holds(&self, _changes: &mut Vec<SessionChange>, _subscriber: Option<DirectorId>) {}
 
-    /// Returns the changes or the page of sessions that a subscriber needs next. Called only on the leader.
+    /// Returns the next update for a subscriber (a director without a replica): either changes or a page of sessions.
+    /// Called only on the leader.
     fn content_for(&mut self, _to: DirectorId, _from: Position, _applied: u64) -> Option<Content> {
         None
     }

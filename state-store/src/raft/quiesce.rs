@@ -91,7 +91,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Resumes the timeouts, so that a failure is detected as early as if the replica had kept ticking.
+    /// Restarts the Raft timeouts after quiescence. A failure is then detected no later than it would have been without
+    /// quiescence.
     fn wake(&mut self) {
         if self.is_quiescent() {
             let raft = &mut self.raw.raft;

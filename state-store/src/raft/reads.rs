@@ -60,7 +60,8 @@ impl Reads {
         self.begin_with(replica, waiters, is_catch_up, now)
     }
 
-    /// Begins a round for one waiter, and returns the round's ID. On a follower, the round completes once the follower
+    /// Begins a Raft ReadIndex round for one waiter, and returns the round's ID. On a follower, the round completes
+    /// once the follower
     /// has applied its log up to the leader's commit index.
     pub fn begin_for(
         &mut self,

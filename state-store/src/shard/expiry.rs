@@ -35,11 +35,11 @@ pub const MAX_CLOCK_STEP_MS: u32 = 2_000;
 /// If a shard with sessions has had no log entry for this long, the leader proposes an entry to advance the clock.
 const CLOCK_PERIOD_MS: u64 = 1_000;
 
-/// A step of the walk ends when it has found this many idle sessions, which limits the size of its log entry. A step
-/// may also read at least this many sessions, however small the shard is.
+/// Each step of the scan for idle sessions stops after finding this many, which limits the size of its log entry. This
+/// is also the minimum budget of sessions that a step may read.
 const STEP_SESSIONS: usize = 4_096;
 
-/// The number of steps in which all sessions of a large shard can be read. A leader takes ten steps a second.
+/// A scan of all sessions of a large shard is spread over this many expiry steps. The leader runs ten steps a second.
 const STEPS_PER_WALK: usize = 8;
 
 /// The time needed to detect an owner's death, in milliseconds. A death is detected when the owner is declared down or
@@ -74,9 +74,10 @@ pub struct Expiry {
     /// The values of `owners` at the start of the last walk. If they have changed since, the next walk reads all
     /// sessions.
     walked_owners: Option<Vec<(OwnerStatus, u64)>>,
-    /// Whether this walk ignores the table's deadlines, because they may be out of date.
+    /// Whether this scan reads all sessions, because the deadlines stored in the table may be out of date.
     reads_all: bool,
-    /// The last time, on the shard's clock, at which every serving director was declared down. An established session
+    /// The last time, on the shard's clock, at which all serving directors were marked as down at once. An established
+    /// session
     /// counts as idle from this time at the earliest.
     unobserved_ms: u64,
     /// The next chunk of the table.
@@ -203,8 +204,8 @@ impl Expiry {
         if record.mode.is_direct() && record.flags.established() {
             idle_since = idle_since.max(changed_ms);
         }
-        // Allow time for a pending refresh, from the owner or from a director that took the session over. A half-open
-        // session needs no further allowance, because the completion of its handshake is reported at once.
+        // Allow time for a delayed report of activity, from the owner or from a director that took the session over. A
+        // half-open session needs no extra time beyond that, because a completed handshake is reported at once.
         idle_since + limit + limit / 4 + DETECTION_MS
     }
 }

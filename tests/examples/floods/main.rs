@@ -55,7 +55,7 @@ fn arguments() -> Result<Arguments> {
 struct Measurement {
     syns_per_second: f64,
     at_backend_percent: f64,
-    /// For the near and the distant client.
+    /// The percentage of connections that were served, for the near client and for the distant client.
     served_percent: [f64; 2],
 }
 

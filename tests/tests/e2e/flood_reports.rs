@@ -1,5 +1,5 @@
-//! Tests that every director reports a SYN flood, the defence against the flood, and connections that fail while SYN
-//! cookies are in use.
+//! Tests that every director reports three things: a SYN flood, the defence against it, and connections that fail while
+//! SYN cookies are in use.
 
 use holdfast_tests::prelude::*;
 

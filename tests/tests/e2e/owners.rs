@@ -1,4 +1,4 @@
-//! Tests an owner's service with real traffic, beside changes of the configuration.
+//! Tests an owner's service with real traffic while the configuration changes.
 
 use std::net::SocketAddr;
 

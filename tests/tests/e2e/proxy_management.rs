@@ -93,7 +93,7 @@ fn connections(cluster: &Cluster<'_>, total: usize) -> Result<Vec<u64>> {
         let proxies = listed(&cluster.live()[0])?;
         let counts: Vec<u64> = proxies.iter().filter_map(|p| p["connections"].as_u64()).collect();
         ensure!(counts.iter().sum::<u64>() == total as u64, "{counts:?}");
-        // Compare the counts with the open sockets, because outdated reports can have the same sum.
+        // Check each count against the open sockets, because outdated counts could also add up to `total`.
         for (director, count) in cluster.live().iter().zip(&counts) {
             let open = run_in(&director.netns, "ss -Htn state established sport = :7080")?;
             ensure!(open.lines().count() as u64 == *count, "{counts:?}, but open are: {open}");

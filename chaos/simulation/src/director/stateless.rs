@@ -11,7 +11,7 @@ use holdfast_schema::cluster::DirectorId;
 use super::frame::{self, HEADER_LEN};
 use super::packets::{PacketOutcome, PacketPath, key};
 
-/// The program of one director.
+/// The simulated XDP program of one director.
 pub struct StatelessSyns {
     /// The empty table and its packet core, which are created for the first SYN.
     core: Option<(Arc<SessionTable>, PacketPath)>,
@@ -25,7 +25,8 @@ impl StatelessSyns {
         StatelessSyns { core: None, assumes_heavy_flood }
     }
 
-    /// Handles a SYN for a listener whose SYNs the XDP program processes without a session. Returns `None` for any
+    /// Handles a SYN as the XDP program would, if the listener is using a stateless flood defence. Returns `None` for
+    /// any
     /// other frame. `sessions` is used only for its cookie keys.
     pub fn handle(
         &mut self,

@@ -1,7 +1,7 @@
 //! Registers a simulated director's young sessions with their witnesses, and acts as a witness for other directors.
 //!
-//! This module connects the product's I/O-free logic in the same way as the real store's I/O layer and the daemon's
-//! `hf-young` thread do.
+//! This module drives the product's I/O-free logic. It stands in for the real store's I/O layer and the daemon's
+//! `hf-young` thread.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

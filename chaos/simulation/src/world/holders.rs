@@ -21,8 +21,7 @@ impl World {
         self.directors[id as usize - 1].is_running() && self.lan.is_intact(id)
     }
 
-    /// Checks that the traffic for each address reaches a working director within `MAX_GAP_US`, provided that a working
-    /// director offers to hold the address.
+    /// Checks that no address is unreachable for longer than `MAX_GAP_US` while a working director offers to hold it.
     pub(super) fn check_gaps(&mut self) {
         let now_us = self.queue.now_us();
         for address in self.lan_addresses().collect::<Vec<_>>() {

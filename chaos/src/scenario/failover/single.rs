@@ -27,7 +27,7 @@ const LIMIT_MS: u64 = stall_after(600);
 /// that limit even without a failover.
 const DURATION: Duration = Duration::from_secs(2);
 
-/// The time over which idle connections are woken, in milliseconds.
+/// Idle connections resume sending at times spread over this many milliseconds.
 const WAKE_MS: u64 = 200;
 
 /// Runs the measurements and prints their table. Exits with 1 if Holdfast lost a connection or exceeded the limit.

@@ -1,4 +1,4 @@
-//! Freezes a director that is a follower in the control group for a long time. Records the director's Raft roles
+//! Freezes a follower of the control group, and keeps it frozen for a long time. Records the director's Raft roles
 //! before, during and after the freeze.
 
 use std::collections::BTreeMap;

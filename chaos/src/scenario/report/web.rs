@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::workload::web::log::WebKind;
 
-/// The exchanges of one kind, from the start of a step until the start of the next.
+/// The results for one kind of web traffic, from the start of one scenario step to the start of the next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct WebReport {
     /// The kind of traffic.

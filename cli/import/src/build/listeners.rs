@@ -17,7 +17,8 @@ use crate::routing::has_header_variables;
 use crate::statement::Origin;
 use crate::{Class, Error};
 
-/// Whether a listener can reproduce the way in which the front and its servers use TLS. Writes a note if TLS is passed
+/// Whether a listener can reproduce the original use of TLS, both towards the clients and towards the servers. Writes a
+/// note if TLS is passed
 /// through, or if only one side uses TLS and the listener cannot convert it.
 fn carries_application(context: &mut Context<'_>, service: &Service, front: &Front) -> bool {
     if matches!(service.protocol, Some(ListenerProtocol::Http | ListenerProtocol::Https))

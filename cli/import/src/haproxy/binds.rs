@@ -51,7 +51,7 @@ fn addresses<'s>(
                 protocol: Protocol::Tcp,
                 tls: has("ssl"),
             };
-            // Add an IPv4 front too, because an IPv6 wildcard socket is dual-stack by default on Linux.
+            // Listen on IPv4 too, because an IPv6 wildcard socket is dual-stack by default on Linux.
             if front.host == Host::parse("::") && !has("v6only") {
                 fronts.push(Front { host: Host::Ipv4OfDualStack, ..front.clone() });
             }
@@ -62,7 +62,7 @@ fn addresses<'s>(
     statements.filter_map(with_fronts).collect()
 }
 
-/// The fronts of a section that gets no listener.
+/// Returns the bind addresses of a section that is not translated into a listener.
 pub fn reserved(context: &Context<'_>, section: &Statement) -> Vec<Front> {
     addresses(context, section).into_iter().flat_map(|(_, _, fronts)| fronts).collect()
 }

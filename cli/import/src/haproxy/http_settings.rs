@@ -63,7 +63,8 @@ pub fn of_backend(context: &mut Context<'_>, front: &Proxy<'_>, back: &Proxy<'_>
     }
 }
 
-/// Translates `errorfile STATUS FILE`, except for the distribution's pages, which only repeat the status.
+/// Translates `errorfile STATUS FILE`. The stock pages in `/etc/haproxy/errors` are skipped, because they only show the
+/// status.
 fn error_pages(context: &mut Context<'_>, proxy: &Proxy<'_>) -> Vec<String> {
     let all = proxy.sections.iter().flat_map(|section| section.all("errorfile"));
     let effective: BTreeMap<_, _> = all.map(|statement| (statement.word(1), statement)).collect();

@@ -13,7 +13,7 @@ use crate::model::{Host, IDLE_REASON, UNKNOWN_CAUSE};
 use crate::statement::{Statement, is_one_of};
 use crate::values::{millis, number, split_port};
 
-/// The samples and predefined ACLs for which a `tcp-request content` rule waits.
+/// The sample fetches and predefined ACLs that make a `tcp-request content` rule wait for the client's data.
 const CONTENT_SAMPLES: &str =
     "req.* req_* payload* hdr* path* url* method HTTP* METH_* REQ_CONTENT WAIT_END wait_end";
 
@@ -49,7 +49,7 @@ pub struct Proxy<'s> {
 }
 
 impl<'s> Proxy<'s> {
-    /// The budget cost of inheriting this proxy's check settings.
+    /// The size of this proxy's check settings, which counts towards the import's size budget when they are inherited.
     pub fn inherited_words(&self) -> usize {
         let words = self.check_steps.iter().chain(&self.check).flat_map(|step| step.words_from(0));
         words.map(|word| 1 + word.len() / 16).sum()

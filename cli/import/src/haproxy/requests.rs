@@ -42,7 +42,7 @@ enum Action<'s> {
     Close,
     /// A rewrite, and the test for the paths that it changes.
     Rewrite(Test, Rewrite<'s>),
-    /// The keys of a [`Guard`].
+    /// The rule settings into which a [`Guard`] is translated.
     Guard(Box<RequestOptions>, Option<Counter>),
     Edit(Edit),
 }
@@ -71,7 +71,8 @@ pub struct Steps<'s> {
 }
 
 impl<'s> Steps<'s> {
-    /// Reads the rules of a proxy's sections. `in_lists` identifies the rules that already became keys of the listener.
+    /// Reads the rules of a proxy's sections. `in_lists` identifies the rules that have already been translated into
+    /// listener settings.
     pub fn read(
         context: &mut Context<'_>,
         sections: &[&'s Statement],
@@ -121,8 +122,8 @@ impl<'s> Steps<'s> {
                         _ => {}
                     }
                     steps.push(Step { statement, test, action });
-                    // The guard must apply to the requests that haproxy would refuse if they failed its test. Find them
-                    // by evaluating the condition with that test assumed to fail.
+                    // A guard is a test of a password, a body size or a request rate. To find the requests that it
+                    // applies to, evaluate the rule's condition as if that test had failed.
                     if let Some(Guard { passing, options, counter }) = guard {
                         let failing = Assumed { holds: !passing.holds, ..passing };
                         let test = acls.assuming(context, statement, Some(failing))?.test;
@@ -172,7 +173,8 @@ impl<'s> Steps<'s> {
     }
 }
 
-/// Returns a section's rules with one of the keywords. Of several `stats` statements, only one is returned.
+/// Returns the statements in `section` that begin with one of `keywords`. For the keyword `stats`, at most one
+/// statement is returned.
 fn rules<'s>(section: &'s Statement, keywords: &'s str) -> Vec<&'s Statement> {
     if keywords != "stats" {
         return section.all(keywords).collect();
@@ -181,7 +183,7 @@ fn rules<'s>(section: &'s Statement, keywords: &'s str) -> Vec<&'s Statement> {
     Vec::from_iter(with_uri.or(section.all(keywords).next()))
 }
 
-/// The test for the requests that haproxy answers because of `monitor-uri` or `stats`.
+/// Returns a test that matches the requests for haproxy's own `monitor-uri` or `stats` page.
 fn uri_test(statement: &Statement) -> Option<Test> {
     let uri = match (statement.keyword(), statement.word(1)) {
         ("monitor-uri", uri) => uri,
@@ -215,8 +217,8 @@ fn run<'s>(steps: &[Step<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bo
                 }
                 return false;
             }
-            // This `allow` may match only some of the cell's requests, which would then skip a later rewrite. Close the
-            // cell, because all its requests must be treated alike.
+            // This `allow` may let only some of the requests in `cell` skip a later rewrite. The translation must treat
+            // all requests in `cell` alike, so deny them all.
             Action::Allow
                 if steps[index..].iter().any(|s| matches!(s.action, Action::Rewrite(..))) =>
             {

@@ -1,4 +1,4 @@
-//! Translates `proxy_redirect` and `proxy_cookie_path`, which change a rewritten prefix back in responses.
+//! Translates `proxy_redirect` and `proxy_cookie_path`, which restore the original path prefix in responses.
 
 use super::directives::Levels;
 use crate::Class;
@@ -8,7 +8,8 @@ use crate::statement::Statement;
 
 const OTHER_REASON: &str = "proxies only change a rewritten prefix back";
 
-/// Adds to a location's rewrites the corrections that nginx applies to redirects and cookie paths in responses. `site`
+/// Reads how nginx corrects redirects and cookie paths in responses, and adds these corrections to the location's
+/// rewrites. `site`
 /// is the scheme and authority of the URL in `pass`.
 pub fn read(
     context: &mut Context<'_>,

@@ -11,7 +11,7 @@ use crate::routing::is_valid;
 use crate::statement::{Statement, is_one_of};
 use crate::{Class, Error};
 
-/// The names and nginx values of the headers that need no translation in an authentication subrequest. Either
+/// The headers that need no translation in an authentication subrequest, each with its value in nginx syntax. Either
 /// Holdfast's proxies send them too, or the authentication server does not need them.
 const SENT: [(&str, &str); 7] = [
     ("host x-forwarded-host", "$host $http_host"),
@@ -23,7 +23,8 @@ const SENT: [(&str, &str); 7] = [
     ("content-length connection upgrade", "*"),
 ];
 
-/// Adds a location's authentication to `rule`, and removes the translated directives from `closed_by`.
+/// Adds a location's authentication to `rule`. The translated directives are removed from `closed_by`, the list of
+/// untranslated directives that may refuse requests.
 pub fn read<'s>(
     context: &mut Context<'_>,
     reader: &mut Reader<'_, 's>,
@@ -118,8 +119,8 @@ fn subrequest<'s>(levels: &Levels<'s>, uri: &str) -> Option<(&'s Statement, Stri
     // `auth_*` directives are harmless in this location, because nginx does not authenticate subrequests.
     let is_harmless =
         |s: &&Statement| is_one_of(s.keyword(), "internal proxy_pass_request_body auth_*");
-    // Require that nginx passes on the client's `Host`, as Holdfast's proxies do. Otherwise the translation would let a
-    // client choose a virtual host on the authentication server that approves every request.
+    // Require that nginx forwards the client's `Host`, because Holdfast's proxies always do. Otherwise the import would
+    // newly let clients choose the authentication server's virtual host, possibly one that approves every request.
     let passes_host = headers.iter().any(|header| header.word(1).eq_ignore_ascii_case("host"));
     (passes_host
         && inner.lost_real_ip.is_none()
@@ -129,7 +130,7 @@ fn subrequest<'s>(levels: &Levels<'s>, uri: &str) -> Option<(&'s Statement, Stri
     .then(|| (pass, authority.to_owned(), path.to_owned()))
 }
 
-/// Whether an `auth_request` in these statements or their blocks names the path.
+/// Whether `auth_request PATH` occurs in `statements`, including their nested blocks.
 pub fn is_requested(statements: &[Statement], path: &str) -> bool {
     let names = |s: &Statement| (s.keyword(), s.word(1)) == ("auth_request", path);
     statements.iter().any(|statement| names(statement) || is_requested(&statement.children, path))

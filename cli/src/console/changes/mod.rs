@@ -50,7 +50,7 @@ pub struct Plan {
     warnings: Vec<String>,
     /// The number of sessions that the change ends at once.
     ended: u64,
-    /// The effects on sessions whose number is not known in advance.
+    /// Descriptions of the effects that end an unknown number of sessions.
     effects: Vec<String>,
     /// The arguments of each equivalent `holdfast` command.
     commands: Vec<Vec<String>>,
@@ -64,9 +64,9 @@ pub struct Plan {
     next: Option<String>,
     /// The effect on new connections, if the director predicts it.
     forecast: Option<Forecast>,
-    /// The backend that must first pass its checks.
+    /// The backend to undrain. It must pass its health checks before the change is applied.
     undrained: Option<BackendId>,
-    /// The certificate that must be stored first.
+    /// The certificate to store before the change is applied.
     certificate: Option<CertificateAddRequest>,
 }
 
@@ -111,7 +111,8 @@ impl Plan {
         if let Some(certificate) = &self.certificate {
             client.send::<Value>(Method::POST, "/v1/certificates", certificate).await?;
         }
-        // Let the change leave a listener unserved only if the review predicted this and the user has forced it.
+        // Ask the director to refuse the change if it would leave a listener unserved. Skip this check if the review
+        // warned about that and the user forced the change.
         let keeps_serving = self.loses_service().is_some_and(|loses| !(loses && is_forced));
         let path =
             format!("{}{}", self.path, if keeps_serving { "?keep_serving=true" } else { "" });

@@ -23,9 +23,9 @@ use crate::flags::{self, FlagSet};
 pub const OWN_PREFIX: &str = "key.";
 pub const HEALTH_PREFIX: &str = "health.";
 
-/// A table that has a form.
+/// A configuration table that the console can edit with a form.
 pub trait Table: Settings {
-    /// The keys that only a new item can set.
+    /// The keys that can be set only when an item is created.
     const FIXED: &[&str];
 
     /// Whether the form has a field for a key. Nested tables have forms of their own.
@@ -33,7 +33,7 @@ pub trait Table: Settings {
         !key.is_nested()
     }
 
-    /// The protocols to which a key applies. This covers restrictions that the key's declaration does not state.
+    /// Returns the protocols to which a key is restricted, if the key's declaration does not already state them.
     fn protocols(_: &Key) -> Option<Vec<&'static str>> {
         None
     }
@@ -136,7 +136,8 @@ impl Edits {
         Ok(edits)
     }
 
-    /// Changes the settings. Fails if a given key has no effect, or if a required key is missing.
+    /// Applies the edits to `settings`. Fails if the form sets a key that has no effect, or if a required key is
+    /// missing.
     pub fn apply<T: Table>(&self, settings: &mut T) -> Result<(), Problem> {
         if !self.is_new {
             fields::Fieldset::of(self.prefix, Some(settings)).require_unchanged(&self.form)?;
@@ -157,7 +158,7 @@ impl Edits {
             .map_or(Ok(()), |key| Err(self.problem(key, "is required", "")))
     }
 
-    /// Fails if a given key has no effect in `settings`.
+    /// Fails if the form sets a key that has no effect with the rest of `settings`.
     pub fn check<T: Table>(&self, settings: &T) -> Result<(), Problem> {
         let mut given = T::section().keys().filter(|key| self.set.contains_key(key.name));
         match given.find_map(|key| Some((key, settings.objection(key)?))) {

@@ -1,5 +1,6 @@
-//! Forwards SYNs and their replies without opening a session, for a flooded listener that does not use full NAT. Each
-//! SYN leaves only a [note](crate::fast_lane::syns) of its backend, with which [`super::hashed_ack`] opens the session.
+//! Forwards SYNs and their replies without opening a session, for a flooded listener that does not use full NAT. For
+//! each SYN, the director keeps only a [note](crate::fast_lane::syns) of the chosen backend. [`super::hashed_ack`]
+//! later uses that note to open the session.
 //! `bpf/syn_hash.h` forwards ordinary SYNs in the same way.
 
 use holdfast_schema::cluster::BackendId;
@@ -114,8 +115,8 @@ impl Core {
             return None;
         }
         let rewrite = Rewrite::compile(direction, ctx.tables, |to| self.hops.get(ctx, to)).ok()?;
-        // Remove any data from the SYN, because the client's ACK would not match the SYN's note if the backend accepted
-        // the data. The client retransmits the data after the handshake.
+        // Remove any data from the SYN. If the backend accepted the data, the client's ACK would no longer match the
+        // note that this director keeps of the SYN. The client retransmits the data after the handshake.
         let meta =
             if meta.opens() && segment.has_data { remove_payload(frame, meta)? } else { *meta };
         let packet = meta.packet(direction.key.protocol);

@@ -1,7 +1,7 @@
 //! Opens sessions: chooses the backend, the local address and the local port.
 //!
-//! The local ports of a LIP are divided into port classes, and a hash of the client's address, port and protocol
-//! selects the class from which a session takes its port.
+//! The local ports of a LIP are divided into port classes. A hash of the client's address, port and protocol selects a
+//! session's class.
 
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::BackendId;
@@ -330,8 +330,8 @@ impl Core {
         }
         let rejects =
             reason == DropReason::NoBackend && listener.options.no_backend == NoBackend::Reject;
-        // A client that has acknowledged a cookie considers itself connected, and does not retransmit its SYN. While
-        // the cookie is in `pending`, the director's probes make the client try again, so the segment can be dropped.
+        // A client that has acknowledged a cookie considers itself connected, and does not retransmit its SYN. If the
+        // cookie is still in `pending`, drop the segment, because the director will prompt the client to try again.
         // Otherwise reset the client.
         if let Some(CookieOutcome::Granted(cookie)) = ctx.claim {
             let id = (*key, cookie.delta);

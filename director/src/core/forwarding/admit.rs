@@ -33,7 +33,8 @@ pub(super) struct Admitted {
     pub(super) undecided: bool,
     /// Whether a listener's options may require changes to the segment.
     pub(super) needs_edit: bool,
-    /// Whether the segment may be the reply to a probe, and therefore does not count as activity.
+    /// Whether the segment may be a reply to the probe that directors send when a session expires. Such a reply does
+    /// not count as activity.
     pub(super) is_at_rest: bool,
 }
 

@@ -12,39 +12,42 @@ use crate::syn_cookie::Cookie;
 pub enum MissKind {
     /// A client's TCP segment.
     Tcp,
-    /// A client's TCP segment whose session was denied before. Another denial resets the client.
+    /// A client's TCP segment, after one query has confirmed that its session does not exist. If this query confirms it
+    /// again, the client is reset.
     Reset,
     /// A client's datagram.
     Udp,
-    /// An ICMP error. The query uses the key of the flow that the error refers to, in the form in which that flow's
-    /// packets arrive at the director.
+    /// An ICMP error. The query is for the flow that the error refers to. It uses the key that the flow's packets have
+    /// when they arrive at the director.
     IcmpError,
     /// A backend's segment or datagram to a LIP.
     LipReply,
-    /// The segment or datagram of a `dnat` backend, whose addresses do not show the session's owner.
+    /// A segment or datagram from a `dnat` backend. The packet's addresses do not identify the session's owner.
     DnatReply,
-    /// A later fragment. All fragments of a packet share the key ([`FlowKey::of_fragment`]).
+    /// An IP fragment other than the first. All fragments of a packet have the same key ([`FlowKey::of_fragment`]).
     Fragment,
     /// An endpoint's reply to the probe of an expired session. Any director may have the other endpoint's reply.
     Expiry,
-    /// A client's segment whose cookie session waits for the backend. Another director may have received the SYN-ACK.
+    /// A client's segment for a SYN-cookie session that is still waiting for the backend's SYN-ACK. Another director
+    /// may have received the SYN-ACK.
     Connect,
     /// A backend's ACK for a cookie session that still waits for the SYN-ACK. The ACK may belong to an earlier
-    /// connection. A denial means that no director has received the SYN-ACK.
+    /// connection. The result `MissAnswer::Denied` means that no director has received the SYN-ACK.
     Challenge,
     /// A client's SYN with this initial sequence number. An earlier copy of the SYN may have a session.
     Syn(u32),
     /// The first packet of a `dnat` flow for this backend. The query uses the key of the flow's replies, to find out
     /// whether a session of another VIP or port already has that key.
     ReplyKey(BackendId),
-    /// The first packet of a client without a persistence entry, for which this director proposes this backend. The
-    /// arbiter's binding must be merged into the local bindings before the worker receives the result.
+    /// The first packet of a client without a persistence entry. This director proposes the given backend to the
+    /// arbiter, the director that decides. The arbiter's entry must be stored locally before the worker receives the
+    /// result.
     Claim(BackendId),
     /// A client's segment that acknowledges this SYN cookie.
     Cookie(Cookie),
     /// Like `Cookie`, for a cookie that only this process can verify.
     OwnCookie(Cookie),
-    /// Like `Cookie`, for a cookie that an earlier claim has reserved, after a lookup has found no session for it.
+    /// Like `Cookie`, but an earlier claim has reserved the cookie, and a lookup has since found no session for it.
     AbandonedCookie(Cookie),
     /// A client's segment that would complete the handshake with the backend. The query commits this cookie to the
     /// session in `MissQuery::known`.
@@ -57,7 +60,8 @@ impl MissKind {
         matches!(self, MissKind::Syn(_) | MissKind::Claim(_) | MissKind::ReplyKey(_))
     }
 
-    /// Whether the packet opens a session if the query finds none. Such a packet does not need an authoritative denial.
+    /// Whether the packet opens a session if the query finds none. Such a packet can proceed without proof that no
+    /// session exists.
     pub fn opens_session(self) -> bool {
         self == MissKind::Udp || self.is_placement()
     }
@@ -81,16 +85,17 @@ pub struct MissQuery {
     pub id: u64,
     /// The flow key, which may be that of either direction.
     pub key: FlowKey,
-    /// The packet that waits.
+    /// The kind of packet that is waiting for this query.
     pub kind: MissKind,
     /// The session that this director already has. The query then looks for a later incarnation.
     pub known: Option<Incarnation>,
     /// The client's acknowledgement number, if this director's half-open session does not expect it. The query then
     /// looks for the duplicate session that expects this number.
     pub ack: Option<u32>,
-    /// True if this director does not store the unknown session's shard. The session may then be of any age.
+    /// True if this director does not store the unknown session's shard. In that case the missing session may be a
+    /// replicated one, not only a young one.
     pub is_fetch: bool,
-    /// Whether similar queries mostly find nothing, so that this query may wait for a larger batch.
+    /// Whether this query may be delayed to fill a larger batch. Set if most similar queries find nothing.
     pub is_bulk: bool,
 }
 
@@ -120,16 +125,17 @@ pub enum MissAnswer {
     Unanswered { id: u64 },
 }
 
-/// The result of a claim.
+/// The result of a *claim*: a request to use a SYN cookie, or to create a client's persistence entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ClaimResult {
-    /// This director may use the cookie, or the client has a binding now.
+    /// This director may use the cookie, or the client now has a persistence entry.
     Granted,
-    /// The cookie was claimed before, or the arbiter cannot bind the client.
+    /// The cookie was claimed before, or no persistence entry could be created for the client.
     Refused,
-    /// An earlier claim has reserved the cookie, and no session is known to have committed it.
+    /// An earlier claim has reserved the cookie, but the cookie is not known to be committed to a session.
     Reserved,
-    /// Too few arbiters have replied, or too many have lost their records.
+    /// Too few arbiters (the directors that vote on the claim) have replied, or too many have lost their records of
+    /// earlier claims.
     Undecided,
 }
 

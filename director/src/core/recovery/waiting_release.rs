@@ -148,14 +148,14 @@ impl Core {
             && segment.ack == record.backend_seen.seq
     }
 
-    /// Credits the allowance of a flow whose session exists.
+    /// Adds tokens to the query rate limiter, because this flow's query has found a session.
     fn credit(&mut self, ctx: &BatchContext<'_>, flow: &Flow) {
         let sender = sender_key(&flow.key);
         if !flow.query.has_record() && !self.table.was_registered(&sender) {
             self.limiter.on_found(ctx, &flow.query);
         }
-        // Each further fragmented packet of this sender needs a query of its own. Marking the sender as registered
-        // exempts those queries from the allowance.
+        // Each further fragmented packet of this sender needs a query of its own. Mark the sender as registered, so
+        // that those queries are exempt from the limit on queries that find nothing.
         if flow.key.is_fragment() {
             self.table.note_registration(&sender);
         }

@@ -82,7 +82,8 @@ pub struct Probe {
     pub client: bool,
     /// Whether to probe the backend.
     pub backend: bool,
-    /// Set if the session has not expired, but its backend is dead, draining, fenced or not yet connected.
+    /// Set if the reason for the probe is not expiry, but a backend that is dead, draining, fenced (no longer allowed
+    /// to receive traffic) or not yet connected.
     is_unexpired: bool,
 }
 
@@ -130,7 +131,8 @@ impl ProbeBudget {
         self.refilled_at = now;
     }
 
-    /// Whether more than half of the burst is left. Optional probes are sent only while this is true. The rest is
+    /// Whether the token bucket for probes is more than half full. Optional probes are sent only while this is true.
+    /// The rest is
     /// reserved for expiring sessions, which are lost if they cannot be probed.
     pub(super) fn is_half_full(&self) -> bool {
         self.remaining > BURST / 2

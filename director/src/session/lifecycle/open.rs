@@ -136,7 +136,8 @@ impl SessionTable {
         Ok(slot)
     }
 
-    /// Returns the slot and version of `occupant`, the session that has the reply key, if it is a closed `dnat` session.
+    /// `occupant` is the session that currently has the reply key. Returns its slot and version if it is a closed
+    /// `dnat` session.
     /// Such a session must give up the key to `new`.
     ///
     /// With `dnat`, the reply key contains the client's port, so the new session cannot choose another reply key.
@@ -214,7 +215,8 @@ impl SessionTable {
         {
             bits |= state::PROVISIONAL;
         }
-        // A reopened session is never tentative, because it may continue a half-closed connection.
+        // Never mark a reopened session as tentative (possibly part of a flood), because it may continue a half-closed
+        // connection.
         if bits & state::REOPENED == 0 && self.must_be_tentative(record, bits) {
             bits |= state::TENTATIVE;
         }

@@ -1,4 +1,4 @@
-//! Decides when the sweep proposes a session's creation, or an update of it, to the store.
+//! Decides when the sweep proposes a new or updated session to the store.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering;

@@ -4,7 +4,7 @@
 use super::director::*;
 use super::limits::{Limit, OPEN_LIMITS, fill, limited};
 
-/// Returns a director with two open sessions, and a peer to which the director has reported that count.
+/// Returns two directors. The first has two open sessions, and has reported that count to the second.
 fn full_pair(mode: ForwardingMode, limit: Limit) -> (Director, Director) {
     let mut one = limited((mode, Tcp), limit);
     let mut other = one.peer();
@@ -51,7 +51,8 @@ fn ack_waits_for_report_of_closed_connection() {
     }
 }
 
-/// The close of a replicated session is reported only after a pass of the sweep, which takes up to half a second. A SYN
+/// When a replicated session closes, that is reported only after the next pass of the sweep, up to half a second later.
+/// A SYN
 /// that is held at a connection limit must therefore wait longer than one pass.
 #[test]
 fn syn_outwaits_a_sweep_but_not_its_retransmission() {

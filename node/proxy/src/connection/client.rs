@@ -21,7 +21,7 @@ use crate::routing::{Listener, Origin, Report, Timeouts};
 use crate::server::Worker;
 use crate::tls::{ClientCertificate, ClientPolicy};
 
-/// The number of backends that a connection with a private pool remembers.
+/// The maximum number of backends to which one client connection is pinned.
 const BOUND_BACKENDS: usize = 16;
 
 pub(crate) struct Client {
@@ -153,7 +153,7 @@ impl Client {
         self.private_pool.get_or_init(|| Rc::new(self.worker.pool.private()));
     }
 
-    /// Binds the client's later requests to this backend, if the client has a private pool.
+    /// Pins the client's later requests to this backend, if the client has its own pool of backend connections.
     pub fn bind_if_private(&self, backend: BackendId) {
         if self.is_private() {
             let mut bound = self.bound_backends.borrow_mut();

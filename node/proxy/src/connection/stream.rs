@@ -173,7 +173,8 @@ fn unavailable() -> HeaderMap {
     grpc_status(14, "the backend has failed, or the stream was idle for too long")
 }
 
-/// The gRPC trailers for a failure with which the proxy itself has ended the call. Returns `None` if there is no such
+/// Returns the gRPC trailers for a call that the proxy itself has ended because of a failure. Returns `None` if there
+/// is no such
 /// failure, or if the HTTP status already expresses the cause.
 fn local_status(exchange: &Exchange) -> Option<HeaderMap> {
     let failure = exchange.failure()?;

@@ -49,7 +49,8 @@ impl Download {
         }
     }
 
-    /// Whether the whole body has been read. An HTTP/2 backend may send END_STREAM after the body's last byte.
+    /// Whether the whole body has been read. The remaining length is checked too, because an HTTP/2 backend may send
+    /// END_STREAM in a later frame.
     pub fn is_delivered(&self) -> bool {
         self.is_end_stream() || self.size_hint().exact() == Some(0)
     }

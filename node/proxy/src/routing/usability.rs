@@ -1,8 +1,8 @@
 //! Tracks whether the proxy can use a backend. A health check cannot show this, because directors connect from other
 //! addresses, verify no certificates, and may use another protocol.
 //!
-//! A failed request only starts the proxy's own probes, and only failed probes mark the backend as unusable. Otherwise
-//! a client could get a backend marked by requesting a path or a host that the backend refuses.
+//! A failed request only makes the proxy start probing. The backend is marked as unusable if the probes fail too. If
+//! failed requests sufficed, a client could disable a backend by requesting a path or host that the backend refuses.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 
 /// The number of consecutive failed probes that make a backend unusable.
 const FAILED_PROBES: u32 = 2;
-/// The length of a reported cause, which keeps the proxy's report within its size limit.
+/// The maximum length of a failure description. It keeps the proxy's report within its size limit.
 const CAUSE_CHARS: usize = 160;
 
-/// The recent failures of a backend. The compiler replaces this record when the backend's settings change.
+/// The recent failures of a backend. This record is replaced when a new configuration changes the backend's settings.
 pub(crate) struct Usability {
     pub probe_interval: Duration,
     /// Whether nothing has succeeded since the last failure. Successful requests check this flag to avoid the lock.
@@ -83,7 +83,7 @@ impl Usability {
         (state.failed_probes >= FAILED_PROBES).then(|| state.cause.clone())
     }
 
-    /// Ends the probes of a record that is no longer reported.
+    /// Stops probing the backend. Called when its usability is no longer reported.
     pub(super) fn retire(&self) {
         self.state.lock().is_retired = true;
     }

@@ -35,8 +35,8 @@ struct Settings {
 pub struct BackendTls {
     settings: Settings,
     template: Result<(ClientConfig, Option<ServerName<'static>>), String>,
-    /// A configuration with its own session cache for each backend. rustls looks up sessions by server name, and
-    /// backends that share a name may be unable to decrypt each other's tickets.
+    /// One TLS configuration per backend, so that each backend has its own session cache. A shared cache would be keyed
+    /// by server name, and backends with the same name may be unable to decrypt each other's tickets.
     configs: Mutex<HashMap<IpAddr, Arc<ClientConfig>>>,
 }
 

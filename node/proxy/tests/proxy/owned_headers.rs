@@ -8,7 +8,7 @@ use rand::prelude::*;
 
 use crate::support::*;
 
-/// The requests that servers have received, each as its sorted lines.
+/// The requests that the servers have received. Each request is stored as a sorted list of its lines.
 type Received = Arc<Mutex<Vec<Vec<String>>>>;
 
 /// Starts a server that approves and records every request.
@@ -53,7 +53,7 @@ fn spelling(name: &str, random: &mut SmallRng) -> String {
     name.replace('-', ["-", "-", "-", "_", ".", "~"].choose(random).unwrap())
 }
 
-/// Returns a listener's keys, and the headers that it owns.
+/// Returns a random listener configuration, and the names of the headers that the proxy controls under it.
 fn generate(random: &mut SmallRng) -> (String, Vec<&'static str>) {
     let count = random.random_range(1..=3);
     let owners: Vec<_> = OWNERS.choose_multiple(random, count).collect();

@@ -16,7 +16,7 @@ use crate::os::clock::mono_ms;
 /// The longest path that is logged.
 const MAX_PATH_CHARS: usize = 200;
 
-/// The record of one request. It is logged when it is dropped, so that a client cannot avoid the line by disconnecting.
+/// The record of one request. Dropping the record logs it, so a client cannot escape the audit log by disconnecting.
 pub struct Record {
     api: Api,
     origin: Origin,

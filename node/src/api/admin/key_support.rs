@@ -11,7 +11,7 @@ use crate::backends::proxy_reports::Registry;
 use crate::cluster::Node;
 use crate::cluster::format::unsupported_key;
 
-/// The key level of a member.
+/// Returns a member's `KEY_LEVEL`, the version of the set of configuration keys that it supports.
 fn level(node: &Node, cluster: &ClusterState, member: &Member) -> u16 {
     match node.summaries.get(member.id) {
         _ if node.me() == Some(member.id) => KEY_LEVEL,

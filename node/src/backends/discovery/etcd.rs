@@ -140,8 +140,8 @@ async fn fetch(url: &str, tls: Option<&TlsConnector>, prefix: &str) -> anyhow::R
 
 /// Describes the body of an error response.
 fn refusal(body: &str) -> String {
-    // Both texts mean that etcd's authentication is enabled. Its gateway then refuses a client certificate that has a
-    // common name, and etcd itself refuses a request without a user.
+    // Both texts mean that etcd's authentication is enabled. The first is the error for a client certificate with a
+    // common name, and the second for a request without a user.
     if ["CommonName of client", "user name is empty"].iter().any(|text| body.contains(text)) {
         return "etcd's authentication is enabled, which discovery does not support".to_owned();
     }

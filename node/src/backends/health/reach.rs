@@ -1,9 +1,9 @@
 //! Runs an additional health check for backends that use direct server return. The check takes the same path as the
 //! clients' packets, and verifies that the backend decapsulates tunnelled packets and accepts packets for the VIP.
 //!
-//! The backend's reply is addressed to one of this director's LIPs, which all directors announce. If it does not
-//! arrive, the other directors are queried for it. It can be lost while routes change, so a result counts only if the
-//! announcements have been stable for a while.
+//! The backend's reply is addressed to one of this director's LIPs, which all directors announce. If the reply does not
+//! arrive here, this director asks the others whether they received it. Replies can be lost while routes change, so a
+//! result counts only if the announcements have been stable for a while.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -130,7 +130,7 @@ pub struct Sender {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// Whether a backend has accepted the check with this sequence number.
+    /// Asks whether a backend has accepted the check with this sequence number.
     CheckReply(u32),
 }
 

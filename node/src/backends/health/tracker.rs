@@ -17,7 +17,7 @@ impl HealthTracker {
         self.healthy
     }
 
-    /// Whether the last check of a healthy backend has failed.
+    /// Whether the backend still counts as healthy although its last check failed.
     pub fn is_falling(&self) -> bool {
         self.healthy == Some(true) && self.contrary_results > 0
     }

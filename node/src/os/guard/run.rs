@@ -203,7 +203,8 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     page.state.store(GuardState::Released as u64, Ordering::Release);
     page.releases.fetch_add(1, Ordering::Release);
     if let Some(socket) = &socket {
-        // Take the local veth link down, so that this machine's own programs send to the addresses' new holders.
+        // Take the local veth link down, so that traffic from this machine reaches the directors that now hold the
+        // addresses.
         sys::take_down(socket, holdfast_director::xdp::local_link::KERNEL_END);
     }
     match reason {
@@ -231,7 +232,8 @@ fn watch(
     timeout_ms: u64,
 ) -> (ReleaseReason, usize) {
     let mut watch = Watch::new(timeout_ms * 1_000_000, mono_ns());
-    // Detect whether the daemon signals its commands on standard input. The daemon of release 0.3.0 does not: it passes
+    // Detect whether the daemon wakes the guard through standard input when it has a command. The daemon of release
+    // 0.3.0 does not: it passes
     // /dev/null, so the read returns end of file.
     let signals = nix::unistd::read(stdin, &mut [0; 8]) != Ok(0);
     // The first check runs at once, because the read above may have consumed the signal for a command.

@@ -67,7 +67,8 @@ pub struct Heartbeat {
     pub from: DirectorId,
     /// The heartbeat's position among those of the sender.
     pub stamp: Stamp,
-    /// The MAC addresses of the sender's first data interface and of one of the others. With one interface, both are the same.
+    /// Two of the sender's MAC addresses: that of its first data interface, then that of another. A sender with one
+    /// interface repeats the address.
     pub macs: [Mac; 2],
     /// Whether the receivers should send all their pages at once.
     pub wants_reply: bool,

@@ -20,7 +20,7 @@ const OVERDUE_MS: u64 = 150;
 /// After this silence a director is dead.
 pub const DEAD_MS: u64 = 350;
 
-/// How long this director's heartbeats list another director as received after that director's last heartbeat. If this
+/// After receiving a peer's heartbeat, this director lists that peer in its own heartbeats for this long. If this
 /// director can send but not receive, the others therefore declare it dead after this time plus [`DEAD_MS`].
 const LISTED_MS: u64 = 400;
 
@@ -126,8 +126,8 @@ impl Peers {
     }
 
     /// Forgets a silent director's last `Stamp`, so that its next heartbeat is accepted even with an older stamp. Call
-    /// this only if the store can still reach that director. It is then running, but its heartbeats may be rejected as
-    /// outdated, because its machine was cloned or reverted to a snapshot.
+    /// this only if the store can still reach that director. Such a director is running, but its heartbeats may look
+    /// outdated if its machine was cloned or reverted to a snapshot.
     pub fn forget_stamp_if_silent(&mut self, id: DirectorId, now_ms: u64) {
         if let Some(peer) =
             self.all.get_mut(&id).filter(|p| now_ms >= p.received_ms + STAMP_MS + self.slack_ms)

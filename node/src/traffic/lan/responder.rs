@@ -46,8 +46,8 @@ const STALE_MS: u64 = 250;
 const RESOLUTION_MS: u64 = 100;
 const RESOLUTION_POLL_MS: u64 = 2;
 
-/// For this long after the first step, a silent LAN does not count as an outage, because the first reply may not have
-/// arrived yet.
+/// For this long after the responder starts, a silent LAN does not count as an outage, because the first reply may not
+/// have arrived yet.
 const FIRST_REPLY_MS: u64 = 1_000;
 
 /// The maximum number of waiting answers. Further requests are answered at once.
@@ -112,7 +112,7 @@ struct Responder<'n> {
     page: &'static SharedPage,
     sockets: &'n Sockets,
     machine: Machine,
-    /// The term before the guard's first release.
+    /// The initial term. The term increases by one each time the guard withdraws this director's addresses.
     first_term: u64,
     /// The term and the offers that the machine has.
     offered: (u64, Option<Arc<DesiredRoutes>>),
@@ -134,8 +134,8 @@ pub fn run(lan: &Lan, page: &'static SharedPage, forwarder: &ForwarderCell, sock
         page,
         sockets,
         machine: Machine::default(),
-        // Derive the first term from the wall clock, so that terms increase across restarts even if the boot count
-        // cannot be written to disk.
+        // Derive the first term from the wall clock. Terms then increase across restarts even if the boot
+        // count cannot be written to disk.
         first_term: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
         offered: (0, None),
         requests: Vec::new(),
@@ -314,8 +314,8 @@ impl Responder<'_> {
             }
             Output::CheckLink { urgent } => self.check_link(settings, 0, urgent),
             Output::CheckSecondLink { urgent } => {
-                // Move on to the next interface only if the last check was answered. Otherwise `urgent` is set, and the
-                // same interface is checked again.
+                // `urgent` means that the last check got no answer, so check the same interface again. Otherwise move
+                // on to the next interface.
                 let turns = (self.lan.checked_link() + usize::from(!urgent)..INTERFACES)
                     .chain(1..INTERFACES);
                 let mut turns = turns.filter(|index| {

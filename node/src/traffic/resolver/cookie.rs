@@ -1,4 +1,5 @@
-//! Combines the votes on the claim of a SYN cookie. A missing vote never counts in favour of a claim.
+//! Counts the votes on a *claim*, which is a director's request to open a session with a SYN cookie. A missing vote
+//! never counts in favour of a claim.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use super::live;
 use super::peers::Peers;
 use crate::traffic::syn_cookies::claims::{Vote, has_majority};
 
-/// The time of the last request to each director, and its vote.
+/// For each director, the time at which it was last asked to vote, and its vote if it has replied.
 #[derive(Default)]
 pub(super) struct Tally(BTreeMap<DirectorId, (u64, Option<Vote>)>);
 
@@ -33,12 +34,12 @@ impl Tally {
         self.0.get(of)?.1
     }
 
-    /// The directors whose ledgers may have the claim.
+    /// The directors that may have recorded this claim.
     pub(super) fn holders(&self) -> impl Iterator<Item = DirectorId> {
         self.0.keys().copied().filter(|id| self.vote(id).is_none_or(Vote::is_first))
     }
 
-    /// Calls `send` for the directors whose request is due, and returns the result if the votes suffice.
+    /// Calls `send` for each director that must now be asked to vote. Returns the result once there are enough votes.
     pub(super) fn advance(
         &mut self,
         (now_ns, me): (u64, DirectorId),
@@ -54,7 +55,8 @@ impl Tally {
             Some(_) if matches!(kind, MissKind::OwnCookie(_)) => return Some(ClaimResult::Granted),
             Some(_) => WitnessTable::ranking(bucket, live(cluster)),
         };
-        // To take over a reservation, ask all running directors as well as the arbiters. Any of them may have made the
+        // To take over a cookie that an earlier claim has reserved, ask all running directors, not only the usual
+        // voters. Any of them may have made the
         // reservation, and must get the chance to refuse.
         let takes_over = matches!(kind, MissKind::AbandonedCookie(_));
         let running = || live(cluster).filter(|id| takes_over && !peers.is_silent(*id));
@@ -75,8 +77,9 @@ impl Tally {
         // claim. The same holds for `FirstSinceStart`, the vote of an arbiter that has just started.
         let regular = WitnessTable::ranking(bucket, cluster.members.keys().copied());
         let reliable = regular.iter().filter(|id| self.vote(id) == Some(Vote::First)).count();
-        // Count the regular arbiters that have voted and whose ledgers are complete. If the cookie was granted before,
-        // two regular arbiters have recorded that grant. In a cluster of two, every complete ledger has it.
+        // Count the votes of regular arbiters that have a complete ledger (record of earlier claims). An earlier grant
+        // of this cookie would be in the ledgers of two regular arbiters. In a cluster of two, it would be in every
+        // complete ledger.
         let informed = regular.iter().filter_map(|id| self.vote(id));
         let informed = informed.filter(|vote| *vote != Vote::FirstSinceStart).count();
         let is_granted = match () {
@@ -84,8 +87,8 @@ impl Tally {
             () if votes.contains(&Vote::Reserved) => return Some(ClaimResult::Reserved),
             () if running().any(|id| self.vote(&id).is_none()) => return None,
             () if 2 * reliable > regular.len() => true,
-            // Refuse a contested claim if the missing votes take too long. A silent arbiter may have voted for the
-            // rival claim before it failed, so the rival may already have won.
+            // If a rival has claimed the cookie too and some votes are overdue, refuse this claim. A silent director
+            // may have voted for the rival before failing, so the rival may already have won.
             () if first < votes.len() && now_ns >= self.0.get(&me)?.0 + LIFETIME_NS / 2 => false,
             () if votes.len() < arbiters.len() => return None,
             () if 2 * informed < regular.len() && cluster.format >= Format::TENTH => {
@@ -94,7 +97,8 @@ impl Tally {
             // Refuse the claim if any arbiter has seen a rival claim. If the rival lacks a majority too, both claims
             // are withdrawn, and the client's next segment claims the cookie again.
             () if cluster.format >= Format::TENTH => first == votes.len(),
-            // Leave a contested claim undecided while a regular arbiter is declared down. That arbiter may still be
+            // If a rival has claimed the cookie too, decide nothing while one of the usual arbiters (voting directors)
+            // is declared down. That arbiter may still be
             // running, and its vote may have given the rival claim a majority.
             () if first < votes.len() && arbiters != regular => {
                 return Some(ClaimResult::Undecided);

@@ -16,7 +16,8 @@ const ACCESS: &str = "local all all trust\nhost all open all trust\nhost all old
                       hostssl all clear all reject\n\
                       hostnossl all secure all reject\nhost all all all scram-sha-256\n";
 
-/// Starts a server with three slots for ordinary users. Even if it is killed, it leaves no shared memory behind.
+/// Starts a server that allows three connections from ordinary users. Even if it is killed, it leaves no shared memory
+/// behind.
 fn start(site: &Site, options: &str) -> Server {
     site.start(&format!(
         "unshare --ipc {UNPRIVILEGED} {PROGRAMS}/postgres -D pg -h {ADDRESS} -k $PWD/pg -F -c shared_buffers=1MB \
@@ -111,7 +112,7 @@ async fn passwords_and_tls(site: &Site) {
     assert_eq!(site.run("grep -c 'password authentication failed' log"), "1");
 }
 
-/// Tests that delayed logins occupy at most two of the server's connections. They could otherwise pile up, because
+/// Tests that delayed logins occupy at most two of the server's connections. Such logins could pile up, because
 /// PostgreSQL's `auth_delay` holds a connection even if the client disconnects without sending a password.
 async fn delayed_logins_hold_two_slots(site: &Site) {
     let set_delay = |value: &str| {

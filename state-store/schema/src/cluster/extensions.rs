@@ -22,7 +22,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Extensions {
-    /// The backends and tiers that groups use.
+    /// The backends and priority tiers that the groups have currently selected.
     #[serde(skip_serializing_if = "is_default")]
     pub choices: Choices,
     /// The drains that have a deadline.
@@ -31,7 +31,7 @@ pub struct Extensions {
     /// The third voter of a pair's control group. It is not a director, so it has no sessions and no addresses.
     #[serde(skip_serializing_if = "is_default")]
     pub tie_breaker: Option<Member>,
-    /// The directors of a pair that have stopped in an orderly way, or that an operator has taken over from.
+    /// The directors of a pair that have stopped cleanly, or whose partner has run `take-over`.
     #[serde(skip_serializing_if = "is_default")]
     pub stopped: BTreeSet<DirectorId>,
     /// The data that the two directors of a pair need to merge their cluster states after a take-over.
@@ -45,11 +45,12 @@ pub struct Extensions {
 pub struct Merging {
     /// The logical clock, which counts the changes.
     pub clock: u64,
-    /// The clock when both directors were last up.
+    /// The value of the logical clock when both directors were last up.
     pub agreed: u64,
-    /// The clock at the last change or removal of each item, by kind and name.
+    /// The logical time at which each item was last changed or removed, by the item's kind and name.
     pub stamps: BTreeMap<String, BTreeMap<String, u64>>,
-    /// The items that differed in a merge, and whether the returning director's version was taken.
+    /// The items that differed when the configurations of a pair were merged. The value is true if the merge kept the
+    /// version from the director that rejoined.
     pub differences: BTreeMap<String, bool>,
     /// The configuration's revision after the merge that produced `differences`.
     pub revision: u64,
@@ -62,7 +63,8 @@ impl Extensions {
     }
 }
 
-/// The part of [`Transitions`](crate::availability::Transitions) that new health checks cannot restore.
+/// The part of [`Transitions`](crate::availability::Transitions) that must be stored, because it cannot be recomputed
+/// from new health checks.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Choices {
@@ -72,7 +74,8 @@ pub struct Choices {
     pub active: BTreeMap<GroupId, BackendId>,
     /// The groups that stay on their backup tier until their `failback-delay` has passed.
     pub on_backup: BTreeSet<GroupId>,
-    /// The priority of the tier that each group keeps using until its `failback-delay` has passed. Groups at priority 0
+    /// For each group, the priority tier that it keeps using until its `failback-delay` has passed. Groups at priority
+    /// 0
     /// are omitted.
     pub on_priority: BTreeMap<GroupId, u16>,
     /// The amounts that SRV records add to the priorities of discovered backends.
@@ -101,7 +104,7 @@ pub struct Drain {
     pub remaining_ms: u32,
 }
 
-/// The commands that are encoded by name.
+/// The commands whose encoding identifies variants and fields by name instead of by position.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ExtensionCommand {

@@ -71,8 +71,8 @@ impl Validator<'_> {
         let backends = spec.groups.iter().flat_map(|g| g.backends.iter().map(move |b| (g, b)));
         let links = backends.map(|(g, b)| (format!("{}/{}", g.name, b.name), g.tracked_by(b)));
         let links: HashMap<String, Option<&str>> = links.collect();
-        // Reject `track` together with any health key of key level 1. An API request can contain that combination.
-        // `check_keys` would miss it, because that function skips the oldest keys (`since == 1`).
+        // Reject `track` together with any of the oldest health keys (`since == 1`). An API request can contain that
+        // combination, and `check_keys` skips those keys.
         for (index, GroupSpec { name, health, .. }) in spec.groups.iter().enumerate() {
             let is_set = |key: &&Key| key.since == 1 && !health.same(&Default::default(), key.name);
             if health.check.track.is_some()
@@ -192,7 +192,8 @@ impl Validator<'_> {
 }
 
 impl GroupSpec {
-    /// The backend, as `GROUP/BACKEND`, that `backend` tracks instead of running its own check.
+    /// If `backend` tracks another backend's health instead of running its own check, returns that backend as
+    /// `GROUP/BACKEND`.
     pub fn tracked_by<'s>(&'s self, backend: &'s BackendSpec) -> Option<&'s str> {
         match backend.health.get("track") {
             Some(track) => track.as_text(),
@@ -202,7 +203,7 @@ impl GroupSpec {
     }
 }
 
-/// The groups that a `track` names.
+/// The groups to which any `track` key refers.
 pub(super) fn tracked_groups(spec: &ClusterSpec) -> HashSet<&str> {
     let tracks = spec.groups.iter().flat_map(|group| {
         let of_backends = group.backends.iter().filter_map(|backend| group.tracked_by(backend));
@@ -270,7 +271,7 @@ fn pattern_error(key: &str, value: &Value) -> Option<ValueError> {
     })
 }
 
-/// The error in the value of a step's key.
+/// Validates `text` as the value of `key` in a health check step, and returns any error.
 pub(super) fn step_value(key: &str, text: &str) -> Option<ValueError> {
     not_empty(text).or_else(|| match key {
         "send-hex" | "expect-hex" => hex(text),

@@ -78,7 +78,7 @@ pub enum Location {
     Backend(usize, usize, &'static str),
     /// A discovery source's key. The indexes are those of the group and of the source within the group.
     Discovery(usize, usize, &'static str),
-    /// An owner's key.
+    /// A configuration key of the owner with this index.
     Owner(usize, &'static str),
 }
 

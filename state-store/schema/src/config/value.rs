@@ -192,8 +192,8 @@ impl Setting for Fields {
         }
     }
 
-    /// The highest key level among the map's keys. They are looked up as health keys, because this type is used only
-    /// for a backend's overrides of its group's health check.
+    /// Returns the highest `since` (the version that introduced a key) among the map's keys. The keys are looked up in
+    /// `HEALTH`, because this map only ever holds overrides of a health check.
     fn since(&self) -> u16 {
         let keys = self.keys().filter_map(|name| super::keys::HEALTH.key(name));
         keys.map(|key| key.since).max().unwrap_or(1)

@@ -83,11 +83,11 @@ pub enum ProxyMessage {
     Report(ProxyReport),
     /// Statistics of recent requests. The proxy sends them together with a report, but only if they have changed.
     Traffic(crate::admin::HttpTraffic),
-    /// This proxy's latest charges.
+    /// The rate-limit usage at this proxy since its last such message.
     Charges(Charges),
     /// The answer to [`DirectorMessage::Explain`].
     Explained {
-        /// The ID in the question.
+        /// The `id` of the `Explain` message that this message answers.
         id: u64,
         /// The result.
         explanation: Box<RequestExplanation>,
@@ -191,9 +191,9 @@ pub enum DirectorMessage {
     },
     /// The director's view of the cluster.
     Heartbeat(Heartbeat),
-    /// Another proxy's latest charges.
+    /// The rate-limit usage that another proxy has reported.
     Charges(Charges),
-    /// Requests an explanation.
+    /// Asks the proxy to explain how it would handle a request.
     Explain {
         /// Identifies the question.
         id: u64,

@@ -2,8 +2,8 @@
 //!
 //! An edit has the same effect as a command with the whole resulting configuration. The sender specifies no revision,
 //! so concurrent edits of different items do not conflict. The leader validates the edit against the current revision
-//! and writes that revision into the log entry ([`checks`]). Replicas therefore never apply an edit to a configuration
-//! other than the validated one, and need none of the rules that may differ between releases.
+//! and writes that revision into the log entry ([`checks`]). Replicas therefore apply an edit only to the configuration
+//! that it was validated against. They do not run the validation rules, which may differ between releases.
 
 pub mod checks;
 
@@ -106,7 +106,7 @@ fn find_group<'s>(spec: &'s mut ClusterSpec, name: &str) -> Result<&'s mut Group
     spec.groups.iter_mut().find(|g| g.name == name).ok_or_else(|| unknown("group", name))
 }
 
-/// The index of a discovered backend's source, and the backend's address.
+/// For a discovered backend, returns the index of its discovery source and its address.
 fn origin(group: &GroupSpec, backend: &str) -> Option<(usize, SocketAddr)> {
     let (source, address) = backend.split_once('@')?;
     let source = group.discovery.iter().position(|candidate| candidate.name == source)?;
@@ -158,7 +158,8 @@ fn derive_group(cluster: &mut ClusterState, name: &str) {
     discovery::discard_removed_sources(cluster);
 }
 
-/// Adjusts declared backends in place, because deriving a large group again would copy all its backends.
+/// Updates declared backends in place in the running group, because rebuilding a large group would copy all its
+/// backends.
 fn adjust_derived(cluster: &mut ClusterState, name: &str, changes: &Adjustments) {
     let Some(group) = cluster.groups.get_mut(name) else { return };
     if changes.keys().any(|backend| origin(&group.spec, backend).is_some()) {

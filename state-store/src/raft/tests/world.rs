@@ -158,7 +158,7 @@ impl World {
         director.applied = groups[0].machine.applied.clone();
         (director.peers, director.compared) = Default::default();
         let (disk, peers) = (director.disk.start_process(), director.peers.clone());
-        // As in the daemon, the driver of a single group has no feed.
+        // As in the daemon, a driver that runs only one group has no `Feed` (queue of session changes).
         let feed = (self.groups > 1).then(|| Arc::new(Feed::new(self.groups, &config.limits)));
         director.driver = Some(Driver::new(config, groups, disk, peers, routes, feed, self.now));
     }
@@ -247,7 +247,7 @@ impl World {
         (0..self.directors.len()).for_each(|at| self.record_applied(at, 0));
     }
 
-    /// Runs until a condition holds, which is evaluated after every step.
+    /// Runs until `done` returns true. It is called after every step.
     #[track_caller]
     pub fn until(&mut self, description: &str, mut done: impl FnMut(&World) -> bool) {
         let end = self.now + Duration::from_secs(30);

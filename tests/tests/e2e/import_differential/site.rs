@@ -1,4 +1,5 @@
-//! Runs a file in the real program and its import in Holdfast, side by side in one lab.
+//! Runs two load balancers side by side in one lab: the original program with its configuration file, and Holdfast with
+//! the import of that file.
 //!
 //! Probes for Holdfast come from the lab's first client. The program runs in the namespace of the second client, where
 //! the VIPs and the clients' addresses are local. Both therefore serve the same addresses and use the same servers.
@@ -28,7 +29,7 @@ const ORIGINAL_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The addresses that a generated file may use.
 pub struct Addresses {
-    /// A wildcard address stands for both VIPs.
+    /// The two VIPs. A wildcard address in the generated file stands for both.
     pub vips: [IpAddr; 2],
     /// The address of the servers' machine. The import substitutes it for a server's loopback address.
     pub backend: IpAddr,
@@ -57,8 +58,8 @@ impl Site {
             backend: lab.backends[0].addr,
             dir: lab.dir().to_owned(),
         };
-        // Write the password file twice. The original load balancer reads it beside the generated file, and the lab's
-        // proxies read it in the parent of the machines' folders.
+        // Write the password file twice. The original load balancer expects it next to the generated configuration. The
+        // lab's proxies expect it two levels above their state directories.
         for dir in [&addresses.dir, &lab.proxies[0].state_dir.join("../..")] {
             fs::write(dir.join("staff"), probes::USERS)?;
             fs::set_permissions(dir.join("staff"), PermissionsExt::from_mode(0o644))?;
@@ -270,8 +271,8 @@ impl Imported {
         // A listener with a single port takes precedence over a listener with a port range.
         candidates.max_by_key(|listener| listener.ports().only()).is_none_or(|listener| {
             let http = &listener.options.http;
-            // With trusted proxies, `allow` and `deny` are applied by Holdfast's proxies instead of the director, so
-            // only `trusted_only` causes drops.
+            // If `trusted_proxies` is set, the director leaves `allow` and `deny` to Holdfast's proxies. The director
+            // then drops packets only because of `trusted_only`.
             if !http.trusted_proxies.is_empty() {
                 return http.trusted_only
                     && !http.trusted_proxies.iter().any(|p| p.contains((*client).into()));

@@ -1,4 +1,5 @@
-//! Rotates the keys of SYN cookies, reviews floods and exchanges claims, in place of the daemon's `syn_cookies` module.
+//! Stands in for the daemon's `syn_cookies` module: rotates the keys, tracks SYN floods, and votes on which director
+//! may use a cookie.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,28 +24,28 @@ const REVIEW_INTERVAL_MS: u64 = 1_000;
 /// The progress of a director's claim of a cookie.
 #[derive(Clone, Debug)]
 pub enum ClaimStep {
-    /// The director has sent the claim to the arbiters.
+    /// The director has sent the claim to the directors that vote on it.
     Sent,
     /// The claim was granted with the votes of these directors, which include the claiming director.
     Granted(BTreeSet<u32>),
-    /// Too few arbiters have voted.
+    /// Too few directors have voted on the claim.
     Undecided,
     /// The claim was refused.
     Refused,
 }
 
-/// A step, with the flow and the fingerprint of the cookie.
+/// An event in the claim of a SYN cookie: the flow, the cookie's fingerprint, and the step reached.
 pub type ClaimEvent = (FlowKey, u64, ClaimStep);
 
-/// A process's state of SYN cookies.
+/// The SYN-cookie state of a simulated daemon.
 pub(super) struct Cookies {
     rotation: Rotation,
     pub(super) ledger: Ledger,
     own_keys: OwnKeys,
-    /// The flow and the voters of each claim in progress, by the fingerprint of its cookie.
+    /// The claims in progress, keyed by the cookie's fingerprint. Each value holds the flow and the voting directors.
     pending: BTreeMap<u64, (FlowKey, BTreeSet<u32>)>,
     review_due_ms: u64,
-    /// The listeners that this director defended against a flood at the last review.
+    /// The listeners whose flood defence was active at the last call of `review_cookies`.
     defending: BTreeSet<ListenerId>,
 }
 
@@ -86,7 +87,7 @@ impl Process {
         }
     }
 
-    /// Advances the recovery of the ledger.
+    /// Continues to restore this director's ledger of claimed SYN cookies.
     fn review_ledger(&mut self, now_ms: u64, out: &mut Effects) {
         let Cookies { ledger, rotation, .. } = &mut self.cookies;
         let (lacked_claims, summary) =
@@ -114,7 +115,8 @@ impl Process {
     pub(super) fn review_cookies(&mut self, now_ms: u64, out: &mut Effects) {
         let defending = self.tables.defending_listeners();
         if defending != self.cookies.defending {
-            // Make a review and a summary due now, because the daemon also sends a summary as soon as a flood starts.
+            // Review the cookie state and send a summary now. The real daemon also sends a summary as soon as a flood
+            // starts.
             (self.cookies.defending, self.cookies.review_due_ms, self.due.summary_us) =
                 (defending, 0, 0);
         }
@@ -123,8 +125,8 @@ impl Process {
             self.review_ledger(now_ms, out);
         }
         let secret = || Some(self.cluster.bucket_key.0.to_vec());
-        // While a query is unresolved, also check for missing arbiters between reviews. This matches the daemon, whose
-        // resolver reports missing arbiters immediately.
+        // While a query is unresolved, check on every call whether arbiters (the directors that vote on cookies) are
+        // missing. The real daemon also detects that immediately.
         if (is_due || self.resolver.unresolved() > 0) && self.cluster.format >= Format::NINTH {
             let has_all_claims = |id| match id == self.me {
                 true => !self.cookies.ledger.lacks_claims(),

@@ -1,4 +1,5 @@
-//! Checks that a replicated session is on all replicas of its shard, and on no director that does not need it.
+//! Checks that a replicated session is on all replicas of its shard, and that other directors hold it only if they need
+//! it.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +11,11 @@ use crate::world::World;
 use crate::world::losses::{client, is_open};
 use crate::world::rules::Rule;
 
-/// How long a copy of a session may break this module's rule before the run fails, in microseconds. The rule is checked
-/// only while no replica moves.
+/// How long a copy of a session may be missing or superfluous before the run fails, in microseconds. Copies are checked
+/// only while no replica is moving.
 const GRACE_US: u64 = 3_000_000;
 
-/// A copy of a session that breaks the rule: the director, the session's key and incarnation, and a description of the
-/// defect.
+/// A missing or superfluous copy of a session: the director, the session's key and incarnation, and a description.
 pub(super) type WrongCopy = (u32, FlowKey, Incarnation, &'static str);
 
 impl World {

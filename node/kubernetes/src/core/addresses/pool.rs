@@ -13,7 +13,7 @@ pub struct Pool {
     pub namespaces: Vec<String>,
     /// Whether the pool is used only for Services that explicitly request the pool or one of its addresses.
     pub needs_request: bool,
-    /// Whether only the Services of one namespace may share an address.
+    /// Whether Services must be in the same namespace to share an address.
     pub separates_namespaces: bool,
 }
 

@@ -122,8 +122,9 @@ fn sends_client_address(given: &Annotations) -> bool {
     method.is_some_and(|method| method != ClientAddress::None)
 }
 
-/// Whether the nodes suit `dsr-l2`. A running service keeps that mode as long as it can reach any pod. Otherwise, one
-/// new node in another subnet would switch every Service to full NAT, which hides the clients' addresses.
+/// Whether the nodes suit `dsr-l2`. A Service that already uses `dsr-l2` keeps it as long as any pod is reachable in
+/// that mode. Without this rule, one new node in another subnet would switch every Service to full NAT, which hides the
+/// clients' addresses.
 fn suits_direct_return(inputs: &Inputs<'_>, family: Family) -> bool {
     let included = || inputs.nodes.values().filter(|node| !node.is_excluded);
     if included().all(|node| inputs.is_adjacent(node, family)) {
@@ -165,7 +166,7 @@ impl Path {
         Path { family, mode, uses_node_ports: mode == FullNat && has_node_ports }
     }
 
-    /// Warnings about the Service's fields that this path cannot honour.
+    /// Returns a warning for each field of the Service that cannot be honoured with this way of reaching the pods.
     fn limitations(&self, inputs: &Inputs<'_>, given: &Annotations) -> Vec<Notice> {
         let (service, family, mut warnings) = (inputs.service, self.family, Vec::new());
         let is_chosen = given.listener.contains_key("mode") || sends_client_address(given);

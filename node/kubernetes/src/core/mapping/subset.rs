@@ -1,4 +1,5 @@
-//! Chooses the nodes of a Service with the policy `Cluster`, so that all Services fit into the limit on backends.
+//! Chooses a subset of the nodes for each Service with the traffic policy `Cluster`, so that the total number of
+//! backends stays within the limit.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -50,7 +50,7 @@ pub struct Reconciler {
     entries: BTreeMap<String, Entry>,
     slices: Slices,
     nodes: BTreeMap<String, Node>,
-    /// The kinds that are listed completely and are being watched.
+    /// The kinds of Kubernetes object that the controller has fully listed and is now watching.
     current: BTreeSet<Kind>,
     /// The owner's document without its services, and the time at which the controller requested that document.
     grant: Option<(OwnerDocument, Instant)>,
@@ -236,7 +236,7 @@ impl Reconciler {
         }
     }
 
-    /// Returns whether the services should be listed now, and resets that request.
+    /// Returns and clears the flag that requests a new listing of the services.
     pub fn take_listing_request(&mut self) -> bool {
         std::mem::take(&mut self.wants_listing)
     }
@@ -432,7 +432,7 @@ impl Reconciler {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// The reason why a necessary change has failed, unless Holdfast has accepted another change since.
+    /// Returns the error of a failed change. Failures from before the last accepted change are ignored.
     pub fn failure(&self) -> Option<&str> {
         let mut failures = self.entries.values().filter_map(|entry| entry.failure.as_ref());
         failures.find(|(at, _)| Some(*at) > self.accepted_at).map(|(_, reason)| reason.as_str())

@@ -183,8 +183,8 @@ Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old},
         if !self.scope.has_finalizer(service) && (next.is_some() || entry.running.is_some()) {
             let finalizers = service.metadata.finalizers.iter().chain([&self.scope.finalizer]);
             plan.write = Some(Write::Finalizers(finalizers.cloned().collect()));
-            // Do not allocate a new address before the Service has the finalizer, which guarantees that the address is
-            // released.
+            // Add the finalizer before allocating a new address. The finalizer guarantees that the address is released
+            // when the Service is deleted.
             next.take_if(|_| entry.running.is_none() && service.published().is_empty());
         }
         let expected_generation =
@@ -228,7 +228,8 @@ Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old},
         )
     }
 
-    /// The service to send, if any. After a refusal, it is the most complete variant that Holdfast has not refused.
+    /// Returns the service definition to send to Holdfast, if any. If Holdfast has refused the full definition, returns
+    /// the most complete variant not yet refused.
     fn next_spec(&self, inputs: Inputs<'_>, plan: &mut Plan) -> Option<ServiceSpec> {
         let (entry, mut errors) = (self.entry, self.entry.claim.errors.clone());
         plan.warnings.clone_from(&entry.assignment.warnings);
@@ -298,7 +299,7 @@ Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old},
     }
 }
 
-/// The plan of a leader that cannot list the services.
+/// Returns the plan for a Service when the controller cannot fetch the list of services from the directors.
 pub fn without_directors(scope: &Scope, service: &Service, reason: &str) -> Plan {
     let warnings = vec![unavailable(reason)];
     let state = scope

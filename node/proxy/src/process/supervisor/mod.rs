@@ -35,11 +35,12 @@ const TICK: Duration = Duration::from_millis(250);
 /// The time between two checks for changed password files and error pages.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a new process waits to reach the directors before it lets the old process drain. A director that knows only
-/// the old, stopping process sends the proxy no new connections.
+/// How long a new process waits to reach the directors before it lets the old process drain. If a director knew only
+/// the draining process, it would stop sending new connections to this proxy.
 const INTRODUCTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The limits on the problems in a report, which keep the report within the directors' maximum message size.
+/// The maximum number and length of the problems in a report. These limits keep the report within the directors'
+/// maximum message size.
 const MAX_PROBLEMS: usize = 16;
 const MAX_PROBLEM_CHARS: usize = 500;
 
@@ -68,7 +69,7 @@ pub struct Supervisor {
     /// The parts of the configuration that the server could not apply.
     problems: Vec<String>,
     files_checked: Instant,
-    /// The cluster's drain order that the server is following.
+    /// The cluster's order to drain this proxy, if the server is carrying one out.
     drain: Option<DrainOrder>,
     stopping: bool,
     // This field and the following fields become `None` during shutdown.

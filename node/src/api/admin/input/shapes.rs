@@ -22,7 +22,7 @@ pub struct Shape {
     pub is_closed: bool,
     /// The forms of a tagged object, each with the name and the value of its tag.
     pub variants: Vec<(String, Value, Shape)>,
-    /// Maps the [`spelling`] of each field's name, and of each key of the cluster file, to the field.
+    /// Looks up a field by the normalized [`spelling`] of its name, either in the API or in the cluster file.
     spellings: BTreeMap<String, String>,
     /// Like `spellings`, for the fields of required nested objects. For example, it maps `path` to `check.path`.
     nested: BTreeMap<String, String>,
@@ -32,7 +32,7 @@ pub struct Shape {
 pub struct Shapes {
     pub query: Shape,
     pub body: Shape,
-    /// The fields that only the response of a `GET` has. A client includes them if it sends that response back.
+    /// The fields that appear only in `GET` responses. A client includes them if it sends that response back.
     pub read_only: Vec<String>,
 }
 

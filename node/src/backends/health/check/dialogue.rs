@@ -21,13 +21,15 @@ impl PartialEq for Dialogue {
 }
 
 impl Dialogue {
-    /// Returns at least one exchange. `check` must be the same in every call.
+    /// Returns the exchanges of `check`, which always has at least one. The result is cached, so `check` must be the
+    /// same in every call.
     pub(super) fn exchanges(&self, check: &HealthCheck) -> Result<&[Exchange], Failure> {
         self.0.get_or_init(|| compile(check)).as_deref().map_err(Failure::clone)
     }
 }
 
-/// A request, which may be empty, and the conditions of all steps up to the next request.
+/// A request, which may be empty, and the conditions that its reply must meet. The conditions come from all steps up to
+/// the next request.
 #[derive(Debug, Default)]
 pub(super) struct Exchange {
     /// The 1-based position in `steps` of the step that begins the exchange. It is 0 for the exchange that the check
@@ -65,7 +67,7 @@ impl Exchange {
         !self.expected.is_empty() || !self.rejected.is_empty()
     }
 
-    /// Whether the beginning of a reply is enough for a result.
+    /// Whether the bytes received so far decide if the reply passes or fails.
     pub(super) fn is_decided_by(&self, start: &[u8]) -> bool {
         let is_found = |pattern: &Pattern| pattern.is_in(start);
         !start.is_empty()

@@ -61,8 +61,8 @@ pub(super) struct BackendState {
     /// Whether the latest check ended with [`Failure::Setup`]. This director then does not report on the backend, so
     /// that its outdated result cannot outvote the other directors.
     uncheckable: bool,
-    /// The number of checks in a row that ended with [`Failure::SetupAndBackend`]. After `fall` of them, this director
-    /// reports the backend as unhealthy although it cannot run the whole check.
+    /// The number of checks in a row that ended with [`Failure::SetupAndBackend`]. Once this number reaches `fall`,
+    /// this director reports the backend as unhealthy, even though it cannot run the whole check.
     partial_failures: u8,
     /// Whether the last failed check found a running server that accepts no writes.
     pub(super) was_standby: bool,
@@ -71,8 +71,7 @@ pub(super) struct BackendState {
 }
 
 impl BackendState {
-    /// When another backend takes over this backend's shared check, it starts from the state that this function
-    /// returns.
+    /// Returns the initial state for another backend that takes over a shared health check from this backend.
     pub(super) fn successor(&self) -> BackendState {
         BackendState { tracker: self.tracker.clone(), ..BackendState::default() }
     }

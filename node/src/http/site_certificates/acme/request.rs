@@ -19,7 +19,7 @@ const MAX_HOSTS: usize = 100;
 /// The maximum length of a URL, in bytes.
 pub const MAX_URL_LEN: usize = 1_024;
 
-/// The longest fixed delay for DNS records. No other order proceeds during the delay.
+/// The longest fixed wait for DNS records to propagate. No other ACME order proceeds during the wait.
 const MAX_WAIT_MS: u32 = 3_600_000;
 
 /// Checks the settings, and converts the host names to their canonical form.

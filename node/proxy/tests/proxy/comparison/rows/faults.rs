@@ -1,4 +1,5 @@
-//! Lists the rows in which the backend or the client fails, in each way and at each stage of an exchange.
+//! Lists the test cases in which the backend or the client fails. Each kind of fault is tried at each stage of an
+//! exchange.
 
 use h2::Reason;
 
@@ -131,8 +132,9 @@ fn client() -> Vec<Row> {
             let steps = [&before[..], &[Fail(Client, fault)], &after];
             let row = Row::new(format!("client {name} {stage}"), &steps);
             if has_request && fault == Close {
-                // HTTP/1.0 clients get a separate row with short timeouts. Their request is the connection's last, so
-                // Holdfast treats their close as a half-close. If the backend stays silent, only a timeout ends the
+                // HTTP/1.0 clients get a separate row with short timeouts. Such a client sends only one request per
+                // connection, so Holdfast treats a close after that request as a half-close. If the backend stays
+                // silent, only a timeout ends the
                 // exchange.
                 let is_last = |route: &Route| route.client.version == Version::Http10;
                 let name = format!("client closes {stage} to its last request");

@@ -39,13 +39,14 @@ const PROGRAM_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time limit for removing all records of an order.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// How long the name servers are queried for the records.
+/// How long to wait for new TXT records to appear on the name servers.
 const SPREAD_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The pause between these queries. Name servers cannot notify a client of a change.
+/// The interval between queries for a new TXT record. Polling is needed because name servers cannot notify a client of
+/// a change.
 const SPREAD_POLL: Duration = Duration::from_secs(1);
 
-/// The time that DNS-01 may add to an attempt.
+/// The extra time that an attempt to obtain a certificate may take with the DNS-01 challenge.
 pub(super) fn time_limit(settings: &AcmeSettings) -> Duration {
     let Some(dns) = &settings.dns else { return Duration::ZERO };
     let wait = fixed_wait(dns).unwrap_or(SPREAD_TIMEOUT);
@@ -58,7 +59,7 @@ fn fixed_wait(settings: &DnsSettings<Sealed>) -> Option<Duration> {
 
 /// The means by which records are changed.
 pub enum Method {
-    /// Dynamic updates to this server.
+    /// Sends dynamic DNS updates (RFC 2136) to this server.
     Update(Server),
     /// The program with this name.
     Program(Programs, String),
@@ -71,8 +72,8 @@ enum Change {
 }
 
 /// Manages the TXT records of one certificate. It adds and removes individual values instead of replacing the record
-/// set, because a domain and its wildcard need two values at the same name, and other ACME clients may use that name
-/// too.
+/// set, because one name can hold several values. A domain and its wildcard share a name, and other ACME clients may
+/// use it too.
 pub struct Publisher {
     /// Looks up CNAME records, zones and name servers.
     pub zones: Zones,
