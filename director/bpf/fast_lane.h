@@ -180,7 +180,7 @@ static __always_inline int is_plain_segment(const struct packet *p, const struct
 	       is_within(p->ack, last >> 32, MAX_SEQ_DISTANCE, MAX_SEQ_DISTANCE);
 }
 
-/* Whether a packet can get a new IP header here, which adds `added` bytes. */
+/* Whether the fast lane can give the packet a new IP header. The packet would grow by `added` bytes. */
 static __always_inline int can_push(struct context *ctx, const struct packet *p, const struct rewrite *r, int added)
 {
 	/* Pass the packet to the worker if it needs trailing bytes removed, a payload checksum, or fragmentation. */

@@ -43,13 +43,16 @@ struct stamp {
 	__u16 ticket; /* the low half; without a ticket, whether the packet may be a SYN for a VIP */
 };
 
-/* Precedes a frame on its way to the worker. */
+/* A frame's serial number on a worker's queue. It is stored in front of the frame. */
 struct ticket {
 	__u16 marker, queue;
 	__u32 number;
 };
 
-/* Takes the next ticket of a frame's queue, so that later packets of its direction do not overtake it. */
+/*
+ * Gives a frame a ticket: its serial number on the worker's queue. The flow entry stores the ticket, so that later
+ * packets in the fast lane do not overtake the frame.
+ */
 static __always_inline __u32 take_ticket(struct context *ctx, struct flow_entry *entry)
 {
 	__u32 index = queue_index(ctx), number, in_a_row;
@@ -75,7 +78,7 @@ static __always_inline void prepend_ticket(struct context *ctx, __u32 queue, __u
 
 	/*
 	 * Return early if the fast lane is disabled, because no ticket is needed. The verifier then also skips the
-	 * pointer arithmetic below, which it may forbid on such a system.
+	 * pointer arithmetic below, which some systems forbid.
 	 */
 	if (!setup.enabled)
 		return;
@@ -124,7 +127,7 @@ static __always_inline int defend_family(struct context *ctx, const int is_v6)
 	return syn.listener->slots ? forward_syn(ctx, &syn, is_v6) : answer_syn(ctx, &syn, is_v6);
 }
 
-/* Answers or forwards a TCP packet for a VIP if it is a SYN that gets no session. Otherwise returns -1. */
+/* Applies the SYN flood defence: answers or forwards a SYN without a session. Returns -1 for any other packet. */
 static __always_inline int defend(struct context *ctx)
 {
 	struct link_fields *link = frame_data(ctx);
@@ -189,7 +192,7 @@ int holdfast_tc(struct __sk_buff *skb)
 		return count(DROPPED_MALFORMED, TC_ACT_SHOT);
 	worker = SHAPE(ctx, bucket) % setup.workers;
 	*stamp = (struct stamp){ 2 * port_number(ctx), 0, SHAPE(ctx, bucket), action == TCP_FOR_VIP };
-	/* Take the ticket now, so that later packets cannot overtake this one while it is queued in the pair. */
+	/* Take the ticket now, so that later packets cannot overtake this one while it is in the veth pair. */
 	if (pass.needs_ticket && has_socket(CARD_QUEUES + worker)) {
 		stamp->segments = SHAPE(ctx, extra) < 255 ? SHAPE(ctx, extra) + 1 : 255;
 		stamp->ticket = take_ticket(ctx, pass.entry);

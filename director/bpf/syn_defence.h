@@ -202,7 +202,7 @@ static __always_inline __u64 *note_cell(__u64 fingerprint)
 	return bpf_map_lookup_elem(&syn_notes, &index);
 }
 
-/* Whether the fast lane has a session with a SYN's addresses and ports. Only a worker can replace that session. */
+/* Whether a flow entry exists for a SYN's addresses and ports. Only a worker can replace that entry's session. */
 static __always_inline int has_flow_entry(void *ip, const int is_v6)
 {
 	void *l4 = ip + IP_LEN(is_v6);
@@ -216,7 +216,7 @@ static __always_inline int has_flow_entry(void *ip, const int is_v6)
 	return group && find_entry(group, hash, &key) < GROUP;
 }
 
-/* Whether everything that was read from the plan belongs to one version. */
+/* Whether the plan is unchanged since `syn->version` was read. If so, all values read from it are consistent. */
 static __always_inline int is_plan_unchanged(const struct syn *syn)
 {
 	barrier();

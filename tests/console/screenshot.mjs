@@ -8,7 +8,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { startBrowser } from "./browser.mjs";
 
-/** The traffic that the graphs show before and after the kill. */
+/** How long traffic runs for the graphs, before and after a director is killed. */
 const [BEFORE_MS, AFTER_MS] = [20_000, 8_000];
 
 const [programs, file] = process.argv.slice(2);

@@ -126,8 +126,7 @@ impl Director {
         eventually("the cluster settles", deadline, || Readiness::Settled.check(&self.cluster()?))
     }
 
-    /// Waits until the director reports that the cluster has settled, except that a planned change may still be in
-    /// progress.
+    /// Like `wait_until_settled`, but does not wait for a planned change to end.
     pub fn wait_until_serving(&self) -> Result<()> {
         eventually("the cluster serves", 2 * TIMEOUT, || Readiness::Serving.check(&self.cluster()?))
     }

@@ -136,12 +136,12 @@ impl Lab {
         self.certificate.as_ref().expect("the lab has proxies")
     }
 
-    /// A port of the first spare VIP.
+    /// Returns the socket address of `port` on the first spare VIP.
     pub fn front(&self, port: u16) -> SocketAddr {
         (self.spare_vips[0], port).into()
     }
 
-    /// A port of the backend with this index.
+    /// Returns the socket address of `port` on the backend with this index.
     pub fn server(&self, index: usize, port: u16) -> SocketAddr {
         (self.backends[index].addr, port).into()
     }
@@ -207,7 +207,7 @@ impl Lab {
         self.add_listener(name, at, options)
     }
 
-    /// Starts a TCP exchange from the first client, as soon as a new listener serves.
+    /// Starts a TCP exchange from the first client. Retries until the listener at `to` accepts the connection.
     pub fn exchange(&self, to: SocketAddr) -> Result<Exchange> {
         eventually(&format!("{to} is served"), TIMEOUT, || Exchange::tcp(self.client(), to))
     }

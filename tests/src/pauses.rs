@@ -58,7 +58,7 @@ impl Drop for Step {
     }
 }
 
-/// Begins a step. A command or wait that is nested in another wait belongs to the outer wait's step instead.
+/// Begins a test step, which is one command or wait. Nested steps count as part of the outermost step.
 pub(crate) fn step() -> Step {
     TEST.with_borrow_mut(|test| {
         if test.depth == 0 && !std::thread::panicking() {
@@ -79,7 +79,8 @@ pub(crate) fn failed() {
     });
 }
 
-/// Records whether a pause overlapped the test's failure, as reported by a command that tracks pauses itself.
+/// Records whether a pause overlapped the test's failure. Use this function after running a command that detects pauses
+/// itself.
 pub fn classify(was_paused: bool) {
     TEST.with_borrow_mut(|test| test.classify(was_paused));
 }

@@ -1,6 +1,7 @@
 //! The table of all losses that the lab and the simulation permit. `docs/concepts/limitations.md` is generated from it.
 //!
-//! Every exemption in a verdict or rule names its row. After fixing a known fault, delete the row: the compiler then
+//! Every check that tolerates a loss (an *exemption*) refers to that loss's row in the table. After fixing a known
+//! fault, delete the row: the compiler then
 //! lists the exemptions to remove.
 #![forbid(unsafe_code)]
 
@@ -13,7 +14,7 @@ pub use table::Cause;
 /// Whether a better design could avoid a loss.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// No design avoids the loss, for this reason.
+    /// No design could avoid the loss. The string explains why.
     Inherent(&'static str),
     /// Holdfast could avoid the loss, at least in some of the cases.
     KnownFault,
@@ -37,9 +38,9 @@ pub struct Row {
     pub kind: Kind,
     /// The traffic that may be harmed.
     pub harm: &'static str,
-    /// The reason, as a clause. The lab's reports quote it.
+    /// Why the loss is permitted, phrased as a clause that the lab's reports can quote.
     pub reason: &'static str,
-    /// A step in the lab may lose at most one in this many of the connections at risk.
+    /// A step in the lab may lose at most the fraction `1 / one_in` of the connections at risk.
     pub one_in: u64,
     /// The rates measured in the simulation. Each entry holds the kind of loss, the number of losses per 10,000 seeds,
     /// and the highest number in a single seed.

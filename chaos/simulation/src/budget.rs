@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use crate::world::losses::{Cause, Loss, LossCounts};
 
-/// The maximum number of losses permitted in `seeds` seeds. Losses cluster in a few seeds, so the limit always leaves room
-/// for two worst-case seeds. A loss without a measured rate may occur twice.
+/// The maximum number of losses permitted in `seeds` seeds. Losses are concentrated in a few seeds, so the limit always
+/// leaves room for two worst-case seeds. The limit is 2 if no rate has been measured.
 fn limit(cause: Cause, loss: Loss, seeds: u64) -> u64 {
     let rate = cause.row().rates.iter().find(|rate| rate.0 == loss);
     let (_, losses, max_per_seed) = rate.copied().unwrap_or((loss, 0, 1));

@@ -29,11 +29,12 @@ pub struct Soak {
     pub without: Option<Without>,
     /// Whether to omit the harsher faults, such as a degraded network between directors or a stalled disk.
     pub mild: bool,
-    /// Whether to draw long round trips and loss between the directors.
+    /// Whether to simulate long round trips and packet loss between the directors.
     pub distant: bool,
     /// Whether to run only seeds that use LAN mode. If set, each seed number is multiplied by [`lan::ONE_IN`].
     pub lan: bool,
-    /// Whether to run only seeds with placed shards. If set, each seed number is mapped through
+    /// Whether to run only seeds that store each shard on a subset of the directors. If set, each seed number is mapped
+    /// through
     /// [`placement::nth_seed`].
     pub placed: bool,
     /// Whether to stop at the first failure.

@@ -59,8 +59,8 @@ pub struct ConsoleArgs {
 
 /// The state that all connections share.
 struct Console {
-    /// On loopback, every login uses this client and has its rights. In a team's console, the client only selects the
-    /// directors, and each login brings its own token.
+    /// The admin API client. On loopback, every login has this client's rights. In a team's console, the client only
+    /// determines which directors to contact, and each login has its own token.
     client: Client,
     output: Output,
     site: Site,

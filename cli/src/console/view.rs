@@ -26,12 +26,12 @@ pub const FAILED: usize = 2;
 pub const BITS_IN: usize = 3;
 pub const BITS_OUT: usize = 4;
 
-/// If more listeners than this have traffic, the history of rates is kept only for the listeners whose pages were
-/// viewed recently.
+/// The limit for keeping a history of rates for every listener with traffic. Above it, only recently viewed listeners
+/// have a history.
 const MAX_GRAPHED_LISTENERS: usize = 64;
 
-/// For this long after a director stops serving, any increase in the other directors' sessions is shown as sessions
-/// that they took over.
+/// The duration of a handover after a director stops serving. During this time, any increase in another director's
+/// sessions is shown as sessions taken over.
 const HANDOVER_TIME: Duration = Duration::from_secs(10);
 
 /// The rates at one time.
@@ -62,7 +62,7 @@ pub struct Handover {
     until: Instant,
     /// The last rates that were recorded before the director stopped serving.
     before: Rc<Point>,
-    /// The number of sessions that the director had.
+    /// The director's number of sessions before it stopped serving.
     pub had: u64,
     /// The increase of each other director's sessions.
     pub gains: Vec<(String, u64)>,
@@ -80,7 +80,7 @@ pub struct View {
     /// The reason why a director's counters are missing, by director name. The empty name stands for all directors.
     pub uncounted: BTreeMap<String, String>,
     pub history: VecDeque<Rc<Point>>,
-    /// The listeners whose pages were requested last.
+    /// The listeners whose pages were viewed most recently.
     displayed: Rc<RefCell<VecDeque<String>>>,
     pub drains: BTreeMap<String, DrainStatus>,
     pub handovers: BTreeMap<String, Handover>,
@@ -111,7 +111,7 @@ fn sessions(point: &Point, director: &str) -> Option<u64> {
 }
 
 impl View {
-    /// Keeps a listener's rates for its graph.
+    /// Marks a listener as recently viewed, so that its rates are recorded for its graph.
     pub fn display(&self, listener: &str) {
         let mut names = self.displayed.borrow_mut();
         names.retain(|name| name != listener);

@@ -2,7 +2,7 @@
 
 use holdfast_schema::admin::{Forecast, ListenerForecast};
 
-/// The maximum number of listeners, and of failed checks, that get a line each.
+/// The maximum number of lines in each of the two lists: listeners and failed checks.
 const MAX_LINES: usize = 10;
 
 /// Returns each line, and whether it is a warning.

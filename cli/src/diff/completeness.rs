@@ -99,8 +99,7 @@ fn change_rule(rng: &mut StdRng, rule: &mut RuleSpec) -> String {
     let change = change_key(rng, &mut new);
     let mut given =
         RuleSpec::section().keys().filter(|key| new.to_fields("").contains_key(key.name));
-    // Keep the change only if every key that is set applies to the rule, because a cluster would refuse the rule
-    // otherwise.
+    // Discard the change if the rule would have an inapplicable key, because a cluster refuses such a rule.
     if given.all(|key| new.objection(key).is_none()) {
         *rule = new;
     }
@@ -163,7 +162,7 @@ fn different_configurations_never_share_a_difference() {
     assert!(hidden.is_empty(), "a difference omits these changes: {hidden:#?}");
 }
 
-/// Gives each key of one item several values.
+/// Tests the diff with several values for each key of one configuration item.
 fn check_keys<T: Settings>(item: fn(&mut ClusterSpec) -> &mut T) {
     let (rng, mut base) = (&mut StdRng::seed_from_u64(0), ClusterSpec::default());
     base.listeners.push(Default::default());

@@ -1,4 +1,5 @@
-//! Runs the target that `HOLDFAST_FUZZ` names under libFuzzer, after writing its initial inputs to the folder `corpus`.
+//! Runs a fuzz target under libFuzzer, after writing its initial inputs to the folder `corpus`. The variable
+//! `HOLDFAST_FUZZ` selects the target.
 //! Without that variable, lists the targets.
 #![no_main]
 

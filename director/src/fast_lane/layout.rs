@@ -48,7 +48,8 @@ pub(super) mod word {
     pub const SEQ_ACK: usize = 5;
     /// The time of the last packet.
     pub const SEEN: usize = 6;
-    /// The low half tracks whether a worker still holds packets of this direction. The high half is the splice's delta.
+    /// The low half tracks whether a worker still holds packets of this direction. The high half is `splice.delta`, the
+    /// sequence number offset that a SYN cookie requires.
     /// The XDP program writes only the low half, so a late write cannot change the rewrite of a reused entry.
     pub const ORDER: usize = 7;
 }
@@ -107,7 +108,8 @@ pub(super) mod state {
     pub const ACTION_MASK: u64 = 7;
     /// The bit offset of the four bits that hold the position of the extension in the group.
     pub const EXTENSION_SHIFT: u32 = 43;
-    /// The bit offset of the five bits that hold `splice.window_shift + WINDOW_BIAS`. They are 0 without a splice.
+    /// The bit offset of the five bits that hold `splice.window_shift + WINDOW_BIAS`. They are 0 if the session has no
+    /// splice (the translation that a SYN cookie requires).
     pub const SPLICE_SHIFT: u32 = 47;
     pub const SPLICE_MASK: u64 = 0x1f;
     pub const WINDOW_BIAS: i8 = 8;
@@ -115,7 +117,7 @@ pub(super) mod state {
     pub const REUSE_INCREMENT: u64 = 1 << 52;
 }
 
-/// A state of [`word::ORDER`]: any packet in flight on the queue may belong to this direction.
+/// A state of [`word::ORDER`]: it is unknown whether the worker's queue holds packets of this direction.
 pub(super) const UNKNOWN: u32 = 0;
 
 /// Added to [`word::ORDER`] for each consecutive packet that was passed to the worker. The word's low 16 bits hold the

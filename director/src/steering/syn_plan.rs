@@ -1,5 +1,5 @@
 //! Encodes the *plan*: the listeners whose SYNs the XDP program handles without a session, and their backends. The
-//! layouts are those of `bpf/syn_defence.h`. The workers handle the SYNs of any listener that does not fit.
+//! layouts are those of `bpf/syn_defence.h`. If a listener does not fit in the plan, the workers handle its SYNs.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ pub(super) const SYN_TARGETS: usize = 4_096;
 pub(super) const SYN_SLOTS: usize = 524_288;
 pub(super) const SYN_PAGES: usize = 16_384;
 
-/// The offsets of the fields of `struct syn_plan`, and its length, in words.
+/// The field offsets and the total length of `struct syn_plan`, all in words.
 pub(super) mod offset {
     pub const VERSION: usize = 0;
     pub const COOKIE_KEY: usize = 1;
@@ -53,7 +53,7 @@ fn page_key(vip: &Addr, port: u16) -> PageKey {
     key
 }
 
-/// Encodes the window and the MSS of a listener's cookies.
+/// Encodes the window and the MSS that a listener advertises when it sends a SYN cookie.
 fn offer(tables: &ForwardingTables, listener: &ListenerEntry) -> u32 {
     u32::from(listener.flood.offer.window()) << 16 | u32::from(tables.cookie_mss(listener))
 }
@@ -109,8 +109,8 @@ impl Plan {
                 plan.add_ports(listener, index);
             }
         }
-        // A single-port listener takes precedence over a port range, so overwrite the entry of its port. Do so even if
-        // the listener is not in the plan, because the range's defence would otherwise handle its SYNs.
+        // A single-port listener takes precedence over a port range, so overwrite the entry of its port. Do so even for
+        // an undefended listener, because its SYNs would otherwise get the range's flood defence.
         for (position, listener) in tables.listeners().iter().enumerate() {
             if listener.protocol == Protocol::Tcp
                 && listener.options.ports.is_none()

@@ -23,8 +23,8 @@ use crate::xdp::sys::{self, Ready};
 /// wall clock.
 const LONG_WAIT_MS: i32 = 1_000;
 
-/// The maximum time that a worker sleeps while no thread calls `Pool::supervise`, or while the worker accepts FIN
-/// notices. FIN notices do not wake the worker, so it must poll for them.
+/// The sleep limit for a worker that must poll. A worker polls while it expects FIN notices, because they do not wake
+/// it. It also polls if no thread calls `Pool::supervise`.
 const SHORT_WAIT_MS: i32 = 5;
 
 /// How long a worker polls for FIN notices after it has received a packet with a ticket. A FIN notice reports a FIN
@@ -42,7 +42,7 @@ const STALL_THRESHOLD: Duration = Duration::from_millis(300);
 pub(super) struct Worker<C> {
     /// The worker's number, which is also the number of its queue on the private veth pair.
     pub(crate) queue: u32,
-    /// The first channel is on the private pair.
+    /// The first channel uses the private veth pair, which carries the packets from the tc hook.
     pub(super) channels: Vec<Channel>,
     pub(super) poll_entries: Vec<libc::pollfd>,
     pub(super) control: Arc<Control>,
@@ -52,11 +52,11 @@ pub(super) struct Worker<C> {
     /// The nice value to set for the thread. `None` leaves the nice value unchanged.
     pub(crate) nice: Option<i32>,
     pub(crate) moderation: Moderation,
-    /// The time of the last packet with a ticket.
+    /// When the worker last finished a packet that had a ticket (a serial number from the BPF program).
     pub(crate) ticket_ns: u64,
 }
 
-/// Whether a packet must leave through the card that has this alias.
+/// Whether a packet must leave through this network card. `card` is its alias, a synthetic MAC address.
 #[inline]
 fn leaves_through(card: Option<[u8; 6]>, packet: &[u8]) -> bool {
     card.is_some_and(|alias| packet.get(6..12) == Some(&alias))
@@ -178,8 +178,8 @@ impl<C: PacketCore> Worker<C> {
 
     /// Prepares for a long sleep. Returns false if work may arrive that would not wake the worker.
     fn suspend(&mut self, now_ns: u64) -> bool {
-        // Do not sleep long without a spare chunk. The fill ring may then be empty, so no frame could arrive to wake
-        // the worker. Chunks become free again only when the kernel completes transmissions.
+        // Do not sleep long unless a UMEM chunk is free. Without free chunks the fill ring may be empty, so no frame
+        // could arrive to wake the worker. Chunks become free again only when the kernel completes transmissions.
         let may_sleep = |channel: &Channel| {
             let fins = self.fast_lane.fin_ring(channel.endpoint.index);
             channel.queue_pair.spare_chunks() > 0 && fins.is_none_or(|ring| ring.close())

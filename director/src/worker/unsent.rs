@@ -1,4 +1,4 @@
-//! Detects a driver that does not send the packets that the XDP program forwards. This module does no I/O.
+//! Detects when the network driver fails to transmit the packets forwarded by the XDP program. This module does no I/O.
 
 use crate::xdp::UnsentFrames;
 
@@ -8,8 +8,8 @@ use crate::xdp::UnsentFrames;
 pub(super) const UNSENT_REASON: &str = "the driver does not send the packets that the XDP program forwards; set \
     `xdp-mode = \"tc\"` in the node file, and restart holdfastd";
 
-/// Tracks how many of the fast lane's packets the driver did not send. The inputs are the counters of the driver and of
-/// the fast lane, which cannot be read at the same instant.
+/// Tracks how many of the fast lane's packets the driver did not send. The inputs are the driver's counters and the
+/// fast lane's counters. The two cannot be read at the same instant.
 #[derive(Default)]
 pub(super) struct UnsentTracker {
     /// The driver's error count and the number of forwarded packets, as of the last successful reading.

@@ -11,7 +11,7 @@ use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, s
 
 use super::sys;
 
-/// The kernel's limit for one message.
+/// The maximum number of descriptors that the kernel passes in one message.
 const MAX_DESCRIPTORS: usize = 253;
 
 #[derive(Debug)]
@@ -49,7 +49,7 @@ impl Keeper {
         receive(&self.holder).map(drop)
     }
 
-    /// Duplicates the descriptor that keeps the others open.
+    /// Duplicates the socket that keeps the stored descriptors open.
     pub(crate) fn holder(&self) -> io::Result<OwnedFd> {
         self.holder.try_clone()
     }

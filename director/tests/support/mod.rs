@@ -198,7 +198,8 @@ pub struct Lab {
     pub unresolved: std::collections::BTreeMap<u64, MissQuery>,
 }
 
-/// The result of a query when no other director knows the connection: a claim is granted, and a lookup is denied.
+/// The result of a query when no other director knows the connection: a claim is granted, and a lookup confirms that no
+/// session exists.
 pub fn unopposed(query: &MissQuery) -> Resolution {
     match Resolution::unanswered(query) {
         Resolution::Claim(id, _) => Resolution::Claim(id, ClaimResult::Granted),
@@ -206,7 +207,7 @@ pub fn unopposed(query: &MissQuery) -> Resolution {
     }
 }
 
-/// A refused claim, or an inconclusive lookup.
+/// Returns a negative result for `query`: `Refused` for a claim, or `Unknown` for a lookup.
 pub fn unsuccessful(query: &MissQuery) -> Resolution {
     match Resolution::unanswered(query) {
         Resolution::Claim(id, _) => Resolution::Claim(id, ClaimResult::Refused),

@@ -224,7 +224,7 @@ static __always_inline struct settings *get_settings(void)
 }
 
 /*
- * The changes made to this machine apart from pins, so that they can be reverted. They are recorded in a map and not in
+ * A change to this machine, recorded for later reversal. BPF pins are not recorded. The record is in a map and not in
  * a file, because the record has to disappear at a reboot, as the changes do. No BPF program reads this map.
  */
 struct change {

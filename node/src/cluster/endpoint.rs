@@ -1,4 +1,4 @@
-//! Keeps the TLS settings of an endpoint whose certificate the cluster's CA issues.
+//! Caches an endpoint's TLS settings. The endpoint's certificate is issued by the cluster's CA.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ struct Issued {
 }
 
 impl EndpointTls {
-    /// Returns the settings, and calls `issue` first if they are old, or belong to another CA or address. Returns `None`
+    /// Returns the cached TLS settings. Calls `issue` to replace them if they are due for renewal, or if the CA or the
+    /// address has changed. Returns `None`
     /// while the director has no access to the CA.
     pub fn get(
         &mut self,

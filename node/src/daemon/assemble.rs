@@ -41,7 +41,7 @@ pub struct Daemon {
     pub routing: Arc<Notify>,
 }
 
-/// Opens the resources before any service starts, because opening them can fail.
+/// Assembles the daemon. Resources are opened before any service starts, because opening them can fail.
 pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Daemon> {
     let (netlink, routing) = (Netlink::open()?, Arc::new(Notify::new()));
     if spec.is_lan() {
@@ -121,8 +121,8 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     let format_hold = Arc::new(FormatHold::read(&spec.data_dir));
     let node = Arc::new(Node::new(spec, store, network, saved_cluster));
     if node.me().is_some() {
-        // Record this start in the file of local ports now, in case the daemon fails before it forwards. The next run
-        // trusts that file only if no start is missing from it.
+        // Record this start in the file that tracks used local ports. The next run trusts that file only if it covers
+        // every start, so write it now in case the daemon fails before forwarding begins.
         ports::recorded(&node);
     }
     let forwarder = ForwarderCell::default();

@@ -84,8 +84,8 @@ fn start_attendant(
     })
 }
 
-/// Starts the heartbeat thread. The thread runs until it is explicitly stopped, so that the guard still sees heartbeats
-/// and keeps the routes' TUN device open while a stopping daemon withdraws the routes.
+/// Starts the heartbeat thread. The thread runs until it is explicitly stopped, even during shutdown. The guard
+/// therefore keeps the TUN device open while the daemon withdraws its routes.
 ///
 /// `on_beat` receives the time of each heartbeat, and the length in milliseconds of a stall that preceded it. It must not
 /// block. If it returns true, another thread calls `attend`, which may block.

@@ -64,7 +64,7 @@ impl TrafficTotals {
 }
 
 holdfast_schema::labels! {
-    /// The causes of drops before a packet reaches a packet core.
+    /// The reasons why a packet can be dropped before it reaches a worker's packet core.
     pub enum KernelDrop {
         NoSocket "xdp_no_socket" "A packet for a VIP or LIP arrived on a queue without a socket.";
         Unsent "xdp_unsent"
@@ -184,7 +184,7 @@ impl Forwarder {
         self.interfaces().iter().all(|interface| interface.mode == Some(AttachedMode::Native))
     }
 
-    /// The hook of each data interface. `mode` is the node file's choice.
+    /// Returns the hook (native XDP or tc) that each data interface uses. `mode` is the setting from the node file.
     pub fn hooks(&self, mode: XdpMode) -> Vec<HookStatus> {
         let describe = |InterfaceState { name, mode: attached, fault }: &InterfaceState| {
             let (hook, reason) = match attached {

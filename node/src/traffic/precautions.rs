@@ -1,5 +1,5 @@
-//! Takes a precaution for a while after the cluster or its configuration has changed: this director queries the other
-//! directors before it creates a session for an unknown UDP flow.
+//! Implements a temporary precaution after changes to the cluster or its configuration. While it applies, this director
+//! queries its peers before creating a session for an unknown UDP flow.
 
 use std::sync::Arc;
 use std::time::Duration;

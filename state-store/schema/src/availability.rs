@@ -25,18 +25,18 @@ pub struct Transitions {
     /// unhealthy proxy are reset.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub stopping: BTreeSet<BackendId>,
-    /// The priority of the tier that each group keeps using until its `failback-delay` has passed. Groups at priority 0
+    /// For each group, the backend priority that stays in use until `failback-delay` has passed. Groups at priority 0
     /// are omitted.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub on_priority: BTreeMap<GroupId, u16>,
-    /// The amounts that SRV records add to the priorities of discovered backends.
+    /// For each backend discovered through SRV records, the offset to add to its priority.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub srv_ranks: BTreeMap<BackendId, u16>,
     /// The backend that the leader has selected for each group with `single-active`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub active: BTreeMap<GroupId, BackendId>,
-    /// The groups that keep their stored tier or active backend after a restart, although the chosen backends have not
-    /// passed a health check yet.
+    /// The groups whose stored tier or active backend has not passed a health check since the restart. These groups
+    /// keep the stored choice for now.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub resuming: BTreeSet<GroupId>,
 }
@@ -49,8 +49,7 @@ impl Transitions {
         Transitions { on_backup, on_priority, srv_ranks, active, resuming, ..Default::default() }
     }
 
-    /// The transitions that must survive a restart. `version` is the version of the stored choices that the result
-    /// replaces.
+    /// Returns the fields that must survive a restart. The result replaces the stored `Choices` with version `version`.
     pub fn choices(&self, version: u64) -> Choices {
         // List every field, so that adding a field forces a decision here: store it, or ignore it if losing it in a
         // restart is harmless.
@@ -80,7 +79,8 @@ impl Transitions {
     }
 }
 
-/// Identifies a tier. Lower tiers are used first.
+/// Identifies a *tier*: the backends of a group that have the same priority and backup flag. Lower tiers are used
+/// first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Tier {
     /// Whether the tier consists of backup backends.
@@ -146,8 +146,8 @@ impl Group {
         sizes
     }
 
-    /// The tier that receives the new sessions. If no backend is available, returns the lowest primary tier, so that
-    /// its backends of weight 0 keep their persistent clients.
+    /// The tier that receives the new sessions. If no backend is available, returns the lowest primary tier. Persistent
+    /// clients can then stay on that tier's zero-weight backends.
     pub fn serving_tier(
         &self,
         healthy: &dyn Fn(BackendId) -> bool,

@@ -6,10 +6,10 @@ use regex::bytes::{Regex, RegexBuilder};
 
 use crate::config::ValueError;
 
-/// The limit for a compiled pattern, and for each thread's cache of its states.
+/// The size limit for a compiled pattern. The same limit applies to each thread's cache of automaton states.
 const MAX_BYTES: usize = 256 << 10;
 
-/// Compiles a pattern. The error's message is worded to follow the name of the key that holds the pattern.
+/// Compiles a pattern. An error message has no subject, because the caller puts the key's name in front of it.
 pub fn compile(pattern: &str) -> Result<Regex, ValueError> {
     let mut builder = RegexBuilder::new(pattern);
     builder.unicode(false).size_limit(MAX_BYTES).dfa_size_limit(MAX_BYTES);

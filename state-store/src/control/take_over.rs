@@ -78,8 +78,8 @@ pub fn take_over(record: &mut ControlRecord, me: DirectorId) -> Result<DirectorI
     record.shards.fill(ShardGeneration { generation, first_voter });
     cluster.members.values_mut().for_each(|member| member.down = member.id != me);
     cluster.membership_epoch += 1;
-    // The director with the higher ID skips twice as many IDs, so that the two allocate from different ranges if both
-    // take over.
+    // If both directors take over, they must allocate new IDs from different ranges. The director with the higher
+    // member ID therefore skips twice as far.
     (0..=u8::from(is_second)).for_each(|_| skip_ids(&mut cluster.next));
     let operation = format!("take-over by {}", members::name(cluster, me));
     record_forced(record, &operation, "the other director was down");

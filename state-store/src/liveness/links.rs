@@ -2,7 +2,7 @@
 //!
 //! A link is *broken* if datagrams are lost in either direction, because QUIC needs both. The two members exchange
 //! probes until the link works again. Each heartbeat lists its sender's broken links. Heartbeats also pass through
-//! relays, so each member learns of all links within its part of the cluster.
+//! relays, so each member learns of all links between the members that it can reach.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +19,7 @@ pub type Broken = BTreeMap<DirectorId, bool>;
 #[derive(Debug, Default)]
 struct Link {
     received_ms: Option<u64>,
-    /// The time of the last probe in which the peer reported that it receives nothing.
+    /// When the peer last reported that it receives nothing over this link.
     unreceived_ms: Option<u64>,
     report: Option<(u64, Broken)>,
 }
@@ -68,7 +68,7 @@ impl Links {
         is_recent(Some(*at_ms), now_ms).then_some(broken)
     }
 
-    /// Maps each peer with a broken link to the first relay on the shortest working path to that peer. Peers without
+    /// For each peer whose direct link is broken, returns the first relay on the shortest working path. Peers without
     /// such a path are omitted.
     pub fn detours(&self, now_ms: u64) -> BTreeMap<DirectorId, DirectorId> {
         let (mut unreached, mut detours) = (self.broken(now_ms), BTreeMap::new());

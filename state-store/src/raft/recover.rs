@@ -23,7 +23,8 @@ pub struct Rebuilt {
     pub learners: Vec<u64>,
 }
 
-/// A function that computes the next generation from a state machine's records and its unapplied log entries. If the
+/// A function that computes the initial state of a re-created group. Its inputs are the old state machine's records and
+/// the unapplied log entries. If the
 /// group cannot be re-created, the function returns the reason.
 pub type Rebuild = Box<dyn FnOnce(Records, Vec<Vec<u8>>) -> Result<Rebuilt, String> + Send>;
 
@@ -116,7 +117,7 @@ impl<M: Machine> Driver<M> {
 }
 
 impl<M: Machine> Group<M> {
-    /// The data of the entries up to the index `last` that the state machine has yet to apply.
+    /// Returns the data of the unapplied log entries up to the index `last`.
     fn unapplied_entries(&self, last: u64) -> Result<Vec<Vec<u8>>, String> {
         let (log, next) = (&self.raw.raft.raft_log, self.raw.store().applied() + 1);
         let entries = log

@@ -39,7 +39,7 @@ pub(super) struct Spread {
 }
 
 impl Spread {
-    /// Whether a transfer is pending.
+    /// Whether a leadership transfer is pending.
     pub(super) fn is_waiting(&self) -> bool {
         self.waiting.is_some()
     }

@@ -27,7 +27,8 @@ pub(super) fn control_error(cause: &str) -> StoreError {
     StoreError::Storage { location: "the control group".to_owned(), cause: cause.to_owned() }
 }
 
-/// Computes the control group's next generation. `change` receives the state with all local log entries applied.
+/// Returns a function that computes the initial state of the re-created control group (its next *generation*). `change`
+/// receives the state with all local log entries applied.
 /// `change` must set the new generation number, and return that generation's initial learners.
 pub(super) fn rebuild(
     change: impl FnOnce(&mut ControlRecord, &mut History) -> Result<Vec<DirectorId>, String>

@@ -105,8 +105,8 @@ impl Roles {
         }
     }
 
-    /// Answers a lookup from the witness store and the session table. `is_complete` states whether the table has all of
-    /// the shard's sessions that the requester expects to find on this director.
+    /// Answers a lookup from the witness store and the session table. The requester expects this director to hold
+    /// certain sessions of the shard. `is_complete` states whether `table` has them all.
     pub fn answer(
         &self,
         now_ms: u64,

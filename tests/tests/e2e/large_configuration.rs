@@ -1,5 +1,5 @@
 //! Runs a cluster with the largest permitted configuration: 1,000 listeners and 10,000 backends. The test checks that
-//! the cluster applies it and keeps forwarding. Benchmarks print the cost of idling and of a change.
+//! the cluster applies it and keeps forwarding. Benchmarks print the cost of an idle cluster and the cost of a change.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -69,8 +69,8 @@ fn idle_percent(directors: &[Director]) -> Result<f64> {
 /// Runs a command that changes the configuration, and returns the milliseconds until all directors forward with it.
 fn timed_change(cli: &Path, directors: &[Director], args: &[&str]) -> Result<f64> {
     let start = Instant::now();
-    // Avoid `run`, because it polls too slowly for this measurement. Its deadline is not needed, because the command
-    // has its own time limit.
+    // Avoid `run`, because it polls too slowly for this measurement. The command has its own time limit, so it does not
+    // need the deadline that `run` sets.
     let socket = ["--socket", &directors[0].admin_socket, "--output", "json"];
     let output = Command::new(cli).args(socket).args(args).output()?;
     ensure!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));

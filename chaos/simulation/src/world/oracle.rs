@@ -143,7 +143,8 @@ impl Oracle {
         self.answers.entry((flow, client_isn, isn)).or_default().insert(from);
     }
 
-    /// Records that a client accepted the SYN-ACK with these sequence numbers. Returns whether a backend has sent it.
+    /// Records that a client accepted the SYN-ACK with these sequence numbers. Returns whether that SYN-ACK came from a
+    /// backend.
     fn accepted(&mut self, flow: FlowId, client_isn: u32, isn: u32) -> bool {
         let from = self.answers.get(&(flow, client_isn, isn)).cloned().unwrap_or_default();
         let openings = self.openings.entry(flow).or_default();
@@ -158,8 +159,8 @@ impl Oracle {
         !from.is_empty()
     }
 
-    /// Records that the segment `seq` has completed a backend's handshake, and returns how many backend handshakes the
-    /// segment's opening has completed. If the opening used a SYN cookie, the first handshake determines its backend.
+    /// Records that the segment `seq` has completed a handshake with a backend. Returns the number of such handshakes
+    /// for this connection attempt. With a SYN cookie, the first handshake determines the expected backend.
     pub(super) fn connected(&mut self, flow: FlowId, seq: u32, (backend, side): (u32, u64)) -> u32 {
         let Some((at, _)) = self.opening(flow, seq) else { return 0 };
         let opening = &mut self.openings.entry(flow).or_default()[at];
@@ -171,8 +172,8 @@ impl Oracle {
     }
 
     /// Whether a director can continue the client's latest connection with this record. If the session began with a SYN
-    /// cookie, the record may still be waiting for the backend's SYN-ACK. The backend stops retransmitting its SYN-ACK
-    /// once it receives an ACK, so a record that is still waiting then is unusable.
+    /// cookie, the record may still be waiting for the backend's SYN-ACK. Such a record is unusable once an ACK has
+    /// been forwarded, because the backend then stops retransmitting its SYN-ACK.
     pub(super) fn is_usable(&self, flow: FlowId, record: &SessionRecord) -> bool {
         let latest = self.openings.get(&flow).and_then(|openings| openings.last());
         !record.flags.awaits_backend() || latest.is_none_or(|opening| !opening.is_acknowledged)

@@ -33,7 +33,7 @@ impl World {
         }
     }
 
-    /// Sends a copy, unless all clients have left.
+    /// Replays a client's packet, unless all clients have left.
     pub(super) fn replay(&mut self, packet: Vec<u8>) {
         if self.healed && self.hosts.all_closed() {
             return;

@@ -1,12 +1,13 @@
-//! Cuts arbitrary sets of links between directors. The simulated network has no relays, so the rules must hold without
-//! them.
+//! Cuts arbitrary sets of links between directors. The simulation does not relay messages around cut links, so its
+//! invariants must hold without relaying.
 
 use holdfast_simulation::plan::lan::Wiring;
 use holdfast_simulation::plan::{Fault, Plan};
 use holdfast_simulation::rng::Rng;
 use holdfast_simulation::run;
 
-/// Runs each graph with BGP and in LAN mode. A graph is a bit mask of the links to cut.
+/// Runs the simulation for each set of cut links, both with BGP and in LAN mode. Each element of `graphs` is a bit mask
+/// of the links to cut.
 fn check(directors: u32, graphs: impl Iterator<Item = u64>) {
     for graph in graphs {
         let links = (1..=directors)

@@ -87,8 +87,8 @@ fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
 #[test]
 fn handshakes_survive_the_switch_to_cookies() {
     schedule_seeds(9, |seed| {
-        // The last seed uses five directors in order to reach `CookieRefused`. With three, every director is an arbiter
-        // of every cookie, so its own ledger refuses most duplicate claims before any peer sees them.
+        // The last seed uses five directors in order to reach `CookieRefused`. With three directors, each votes on
+        // every cookie claim, so most duplicate claims are refused locally and never reach a peer.
         let (directors, interval_us) = if seed <= 8 { (3, 500) } else { (5, 250) };
         Plan::scheduled(seed, directors, 150, 13_000..17_000)
             .during(13_000..16_000, Fault::Flood(interval_us))
@@ -98,8 +98,8 @@ fn handshakes_survive_the_switch_to_cookies() {
     .reach(&[CoveragePoint::CookieInFlood, CoveragePoint::CookieRefused]);
 }
 
-/// A client waited for the server's greeting for ever if its ACK was lost, or was dropped because too many packets were
-/// parked.
+/// A client waited forever for the server's greeting if the handshake's final ACK was lost. The same happened if the
+/// director dropped that ACK because too many packets were parked.
 #[test]
 fn servers_that_speak_first_reach_clients_with_cookies() {
     schedule_seeds(8, |seed| {
@@ -124,7 +124,8 @@ fn silent_client_may_hang_when_its_cookies_issuer_dies() {
     .permit_loss(Cause::CookieLost);
 }
 
-/// Two of a cookie's three arbiters restarted and lost its claim. They then outvoted the third arbiter, so a replay of
+/// Three directors, the *arbiters*, vote on each claim to a SYN cookie. Two of them restarted and forgot a claim. They
+/// then outvoted the third arbiter, so a replay of
 /// the cookie opened a second backend connection.
 #[test]
 fn one_arbiter_with_the_claim_stops_a_replay() {
@@ -137,7 +138,8 @@ fn one_arbiter_with_the_claim_stops_a_replay() {
     passed.reach(&[CoveragePoint::ReplayAfterClose, CoveragePoint::ReplayAfterReuse]);
 }
 
-/// All three arbiters restarted one after another, so none of them had the claim of a replayed cookie.
+/// All three directors restarted one after another. A SYN cookie was then replayed, and no director remembered that it
+/// had already been claimed.
 #[test]
 fn claims_survive_a_rolling_restart() {
     let passed = schedule_seeds(2, |seed| {
@@ -439,7 +441,8 @@ fn young_sessions_have_no_witness_while_the_log_stalls() {
     .reach(&[CoveragePoint::WitnessesStalled]);
 }
 
-/// The voter of a pair accepts a change while its link is down, and the other director takes over.
+/// In a two-director cluster, the voting director accepts a change while its link is down. The other director takes
+/// over.
 #[test]
 fn take_over_supersedes_the_revision_of_the_isolated_voter() {
     schedule(|seed| {
@@ -487,8 +490,8 @@ fn restarted_director_recovers_its_reported_sequence_numbers() {
 }
 
 /// A drained director had the clients' sessions, but all traffic went to a director that was cut off from it. The
-/// drained director saw no packets and wrongly expired the sessions. In a second bug, the simulation required a
-/// returning director to have sessions whose clients were gone.
+/// drained director saw no packets and wrongly expired the sessions. The simulation also had a bug: it required a
+/// returning director to hold sessions even if their clients were gone.
 #[test]
 fn sessions_outlast_the_partition_of_the_only_serving_director() {
     replay(Plan::without_attacks, &[2538, 1843]).reach(&[CoveragePoint::LackedOnlyEndedSessions]);

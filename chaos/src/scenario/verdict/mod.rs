@@ -52,7 +52,7 @@ pub struct RunParams {
     pub young_needed: u64,
     /// The lab's timers.
     pub timers: Timers,
-    /// Whether the cluster has more directors than session copies.
+    /// Whether each shard is stored on only a subset of the directors.
     pub is_placed: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Assigns each port of a VIP to the front that receives its traffic in the source program.
+//! Assigns each port of a VIP to the front (listening address) that serves it in the original load balancer.
 //!
 //! Otherwise a wildcard service would receive the clients of a more specific service, which may have other restrictions
 //! or no listener at all.
@@ -18,7 +18,8 @@ use crate::{Class, Error};
 /// For each VIP and protocol, the claimed ports at each level of precedence.
 pub(super) struct Claims(HashMap<(IpAddr, Protocol), Vec<(u8, NumberSet)>>);
 
-/// A front's precedence in the kernel's lookup of sockets and IPVS services. The highest value wins.
+/// Ranks a listening address as the kernel does when several sockets or IPVS services match a packet. The highest value
+/// wins.
 fn precedence(front: &Front) -> u8 {
     2 * match front.host {
         Host::Ipv4OfDualStack => 0,
@@ -52,7 +53,7 @@ impl Claims {
         Ok(Claims(all.into_iter().map(|(key, ranges)| (key, merged(ranges))).collect()))
     }
 
-    /// The ports of a front on a VIP, without those of the fronts that take precedence.
+    /// Returns the ports on `vip` that remain for `front`, after removing the ports claimed with a higher precedence.
     pub fn remaining(
         &self,
         context: &mut Context<'_>,

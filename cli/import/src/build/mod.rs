@@ -139,7 +139,7 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
     repair(context, &mut spec, &mut closed)?;
     tracking::inherit(context, &mut spec.groups, &origins, &mut closed);
     let open_lists = review::close(&mut spec.listeners, &closed);
-    // Validate again, because review rules count against the limits too.
+    // Validate again, because `review::close` may have added rules, which count against the limits too.
     repair(context, &mut spec, &mut closed)?;
     Ok(Built { spec, placeholders: addresses.placeholders, open_lists })
 }

@@ -9,9 +9,10 @@ use crate::{Class, Error};
 const SECTIONS: &str = "global defaults frontend backend listen resolvers peers mailers userlist cache program \
     http-errors ring log-forward log-profile crt-store fcgi-app traces acme";
 
-/// Returns the sections, each with its statements as its block.
+/// Returns one `Statement` per section. The section's contents are in that statement's block.
 ///
-/// The conditions of `.if` are not evaluated. If a branch has a statement that is not harmless, the `.if` itself
+/// The conditions of `.if` are not evaluated. If a branch could affect which clients reach which servers, the `.if`
+/// itself
 /// becomes an unknown statement of the section. If a branch begins a section, the `.if` becomes an unknown section.
 pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement>, Error> {
     let (mut tree, mut variables) = (Tree::default(), Variables::default());

@@ -84,7 +84,7 @@ struct Entry {
     service: VirtualService,
     servers: Vec<Option<(Server, Method)>>,
     positions: HashMap<(Host, u16), usize>,
-    /// Whether a command for the service was not understood completely.
+    /// Whether the importer failed to understand part of a command for this service.
     is_closed: bool,
 }
 
@@ -123,8 +123,9 @@ pub fn read(context: &mut Context<'_>, commands: &[Statement]) -> Result<Model, 
                 let result = key.clone().map(|key| change(context, &mut table, command, key));
                 let entry =
                     key.and_then(|key| table.services[*table.positions.get(&key)?].as_mut());
-                // A command that fails is normally left out. If it contains an unresolved shell variable, close the
-                // services that it may affect instead, because the variable could name any service or server.
+                // A command that fails is normally left out. However, an unresolved shell variable could name any
+                // service or server. If the command has one, mark every service that it may affect as closed to
+                // clients.
                 let has_variable = command.words_from(0).any(|word| word.contains(['$', '`']));
                 match (result, entry) {
                     (Some(Ok(())), None) => {}
@@ -253,8 +254,7 @@ fn virtual_service(
         let reason = "persistence always goes by the client's address";
         context.explain_words(command, index..=index + 1, Class::LeftOut, reason);
     }
-    // Mark `--netmask` as used even if the service has no persistence. The option then has no effect, so no setting is
-    // lost.
+    // Always mark `--netmask` as translated. It has no effect without persistence, so ignoring it then loses nothing.
     option(command, "-M --netmask", prefix_length);
     if let Some(index) = find(command, "-o --ops") {
         context.explain_words(command, index..=index, Class::LeftOut, ONE_PACKET_REASON);

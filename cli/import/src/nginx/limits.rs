@@ -36,8 +36,8 @@ pub struct Zone {
     pub counts: Test,
 }
 
-/// Returns the rule settings for the requests that `module` (`proxy` or `grpc`) forwards, and the zone that limits
-/// their rate.
+/// Translates the settings of an nginx `module` (`proxy` or `grpc`) into a rule. Also returns the rate-limiting zone,
+/// if any.
 pub fn read(
     context: &mut Context<'_>,
     levels: &Levels<'_>,
@@ -98,9 +98,9 @@ fn rate(
         for statement in levels.last("limit_req_status").into_iter().chain([limit]) {
             context.explain(statement, Class::Approximated, RATE_REASON);
         }
-        // nginx does not limit requests that lack the key's header, but a rule cannot always test for that header.
-        // Proxies remove forwarding headers, and with `underscores_in_headers` a condition would miss some spellings of
-        // the name.
+        // If the rate limit is keyed on a header, nginx exempts requests without that header. A Holdfast rule cannot
+        // always test whether the header is present: proxies remove forwarding headers, and `underscores_in_headers`
+        // allows spellings that the test would miss.
         let is_hidden = |name: &str| {
             HttpOptions::is_forwarding_header(&header_name(name))
                 || levels.last("underscores_in_headers").is_some_and(|s| s.word(1) == "on")
@@ -121,7 +121,7 @@ fn rate(
     })
 }
 
-/// Translates `error_page STATUS... PATH`, if a location of that path serves a file.
+/// Translates `error_page STATUS... PATH`, if the `location` block for `PATH` serves a static file.
 fn error_page(
     context: &mut Context<'_>,
     levels: &Levels<'_>,

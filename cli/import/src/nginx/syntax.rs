@@ -7,7 +7,7 @@ use crate::context::{Context, Source};
 use crate::statement::{Place, Statement, Tree, is_one_of};
 use crate::{Class, Error};
 
-/// The standard files of nginx and certbot. They contain no restriction, so an import may skip them.
+/// The standard files of nginx and certbot. They do not restrict access, so the importer may skip them.
 const STANDARD_FILES: &str = "mime.types proxy_params fastcgi_params fastcgi.conf uwsgi_params scgi_params koi-utf \
     koi-win win-utf options-ssl-nginx.conf";
 
@@ -101,8 +101,8 @@ fn file(
     Ok(())
 }
 
-/// Parses the files that an `include` names. Returns false if directives may be missing. In that case the `include`
-/// stays in the tree, where it counts as a restriction.
+/// Parses the included files. Returns false if some of their directives may be missing. The `include` then stays in the
+/// tree, and the importer assumes that it restricts access.
 fn include(
     context: &mut Context<'_>,
     tree: &mut Tree,

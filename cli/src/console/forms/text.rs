@@ -38,7 +38,7 @@ fn unquote(text: &str) -> Result<String, String> {
     })
 }
 
-/// Returns the value, and the argument with which the key's flag would set it.
+/// Parses a form field. Returns the key's value, and the equivalent argument for the key's command-line flag.
 pub fn parse(key: &Key, input: &str) -> Result<(Value, String), String> {
     let lines = || input.lines().map(str::trim).filter(|line| !line.is_empty());
     let argument = match &key.kind {

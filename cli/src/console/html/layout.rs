@@ -9,7 +9,7 @@ use crate::operations::problems::pending_text;
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, url};
 
-/// The path, the label and the outline of the icon of each section.
+/// Each section's URL path, label and icon outline.
 const SECTIONS: [(&str, &str, &str); 10] = [
     ("/", "Overview", "M2 10h4l2-6 4 12 2-6h4"),
     ("/directors", "Directors", "M10 2l7 4v8l-7 4-7-4V6zM10 8v4M8 10h4"),
@@ -62,7 +62,7 @@ impl Page {
     }
 }
 
-/// The document that the browser receives for every address. It contains no data.
+/// Renders the HTML document that is served for every page URL. It contains no data.
 pub fn document() -> Markup {
     html! {
         (DOCTYPE)
@@ -178,7 +178,7 @@ pub fn frame(visit: &Visit, page: Page) -> Markup {
     }
 }
 
-/// The cluster's state, which is above every page.
+/// Renders the cluster status that appears at the top of every page.
 pub fn status(visit: &Visit) -> Markup {
     let view = &visit.view;
     let rows = view.problems();

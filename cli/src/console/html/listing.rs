@@ -113,7 +113,8 @@ impl<'v, T> Listing<'v, T> {
         }
     }
 
-    /// The table and the links to other pages. The columns of [`number_cells`] lie between `before` and `after`.
+    /// Renders the table and the links to other pages. `before` and `after` are the headings to the left and right of
+    /// the [`number_cells`] columns.
     pub fn table(&self, before: &[&str], after: &[&str], rows: Markup) -> Markup {
         let visit = self.visit;
         if self.rows.is_empty() {

@@ -19,7 +19,8 @@ use crate::client::{Client, Response};
 use crate::failure::Failure;
 use crate::operations::coverage;
 
-/// The key level of the first release with forecasts and with external account binding.
+/// The lowest `KEY_LEVEL` (the version of the set of configuration keys) that supports forecasts and ACME external
+/// account binding.
 pub const FORECAST_KEY_LEVEL: u16 = 7;
 
 /// Maximum number of attempts when other clients change the configuration concurrently.
@@ -30,7 +31,7 @@ const MAX_ATTEMPTS: u32 = 5;
 pub struct Options {
     pub force: Option<String>,
     pub message: Option<String>,
-    /// Whether the director must refuse to leave a listener unserved.
+    /// Whether the director must refuse a change that would leave a listener unable to serve.
     pub keep_serving: bool,
     /// The time within which the change must be confirmed.
     pub confirm_within_ms: Option<u32>,
@@ -48,7 +49,7 @@ impl Options {
         })
     }
 
-    /// Adds the switches to the path of a request.
+    /// Appends the query parameter `keep_serving` to a request's path, if that option is set.
     pub async fn path(&self, client: &Client, path: &str) -> Result<String, Failure> {
         if !self.keep_serving {
             return Ok(path.to_owned());
@@ -142,7 +143,7 @@ pub async fn validate_on_cluster(
     }
 }
 
-/// A command's change of a configuration.
+/// A function that applies a command's change to a configuration.
 pub trait Change: Fn(&mut ClusterSpec) -> Result<(), Failure> {}
 
 impl<F: Fn(&mut ClusterSpec) -> Result<(), Failure>> Change for F {}
@@ -173,7 +174,7 @@ fn changed_spec(old: &ClusterSpec, change: &impl Change) -> Result<ClusterSpec, 
     if errors.is_empty() { Ok(spec) } else { Err(Failure::spec(&errors)) }
 }
 
-/// Waits before the attempt that follows a conflict.
+/// Waits before retrying after a conflict.
 async fn pause(attempt: u32) {
     tokio::time::sleep(Duration::from_millis(20) * attempt).await;
 }

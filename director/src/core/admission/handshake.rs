@@ -147,7 +147,8 @@ impl Core {
         chooser.choose(Method::hashed(tables, listener, key)).ok().map(|_| (copy, refusals))
     }
 
-    /// Replaces a frame with the copy of the client's SYN, and opens a session with another backend for that SYN.
+    /// Retries a connection with another backend: overwrites `frame` with the saved copy of the client's SYN, and opens
+    /// a new session.
     #[cold]
     pub(in crate::core) fn retry_syn(
         &mut self,

@@ -26,11 +26,11 @@ use crate::tables::ListenerEntry;
 use crate::wire::TcpFlags;
 use crate::wire::emit::BareSegment;
 
-/// If an acknowledgement number is within this distance of an open session's sequence numbers, the segment belongs to
-/// that session, even if it happens to carry a valid cookie.
+/// A segment belongs to an open session if its acknowledgement number is within this distance of the session's sequence
+/// numbers. This holds even if the segment happens to carry a valid cookie.
 const SAME_CONNECTION_DISTANCE: u32 = 1 << 16;
 
-/// The result of claiming the cookie of a flow's waiting segments.
+/// The result of claiming a SYN cookie. It applies to the segments that waited for the claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::core) enum CookieOutcome {
     /// This director may open one session with the cookie.
@@ -41,12 +41,12 @@ pub(in crate::core) enum CookieOutcome {
     Undecided(Cookie),
     /// A director has reserved the cookie, and may have failed before it registered a session.
     Reserved(Cookie),
-    /// The session with this stamp may complete its backend's handshake.
+    /// The session may complete its handshake with the backend. The value is the session's incarnation stamp.
     Committed(u64),
 }
 
 impl CookieOutcome {
-    /// The state after an attempt to open the session.
+    /// Turns `Granted` into `Spent`, after an attempt to open the cookie's session.
     pub(in crate::core) fn used(self) -> CookieOutcome {
         if let CookieOutcome::Granted(cookie) = self { CookieOutcome::Spent(cookie) } else { self }
     }
@@ -99,8 +99,8 @@ impl Core {
         Some(Verdict::Transmit)
     }
 
-    /// Handles a client's segment if it acknowledges a cookie that has not been used. `replaces` is an earlier session
-    /// with the same key.
+    /// Handles a client's segment if it acknowledges a cookie that has not been used. `replaces` identifies any earlier
+    /// session with the same flow key.
     pub(in crate::core) fn accept_cookie(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -131,8 +131,8 @@ impl Core {
         }
         let verify = |keys: Option<CookieKeys>| keys?.verify(key, segment.seq, segment.ack);
         let shared = verify(self.table.cookie_keys.get());
-        // A granted cookie is accepted even if it no longer verifies, because the keys may have changed during the
-        // claim.
+        // If this director's claim to the cookie was granted, accept the cookie even if it no longer verifies. The keys
+        // may have changed while the claim was pending.
         let claimed = Some(Cookie::new(segment.ack.wrapping_sub(1)));
         let granted = claimed.filter(|cookie| ctx.claim == Some(CookieOutcome::Granted(*cookie)));
         let Some(cookie) = shared.or(granted).or_else(|| verify(self.table.cookie_keys.own()))
@@ -160,9 +160,9 @@ impl Core {
                 // failed, and the client may have reused its port for a later connection.
                 _ if is_reserved && !is_free => return None,
                 None if is_undecided || is_reserved => MissKind::Reset,
-                // An undecided claim normally resets the client, because opening a session could run its request twice.
-                // If a director has not answered the lookup, only drop the segment, because that director may have the
-                // session.
+                // If it is unknown whether the cookie was used, the client is normally reset, because a new session
+                // could run its request twice. Here a director has not answered and may have the session, so just drop
+                // the segment.
                 Some(Outcome::Unanswered) if is_undecided => {
                     return Some(self.drop(DropReason::MissTimeout));
                 }
@@ -171,7 +171,8 @@ impl Core {
                     return Some(self.repeat_reset(ctx, frame, key));
                 }
                 _ => {
-                    // Validate the segment before the claim. An invalid segment would otherwise spend the cookie, and
+                    // Validate the segment before claiming its cookie, which can be used only once. An invalid segment
+                    // would otherwise spend the cookie, and
                     // its retransmission could not open the session.
                     if let Some(refusal) = self.check_first_packet(ctx, frame, key, meta) {
                         return Some(refusal);
@@ -230,8 +231,8 @@ impl Core {
         if listener.mode != ForwardingMode::FullNat {
             return None;
         }
-        // Rate-limit the attempts against an open connection, because an attacker who guessed a valid cookie would end
-        // that connection.
+        // Rate-limit cookie checks while the connection is open. An attacker who guessed a valid cookie would end that
+        // connection.
         let is_limited = is_open && ctx.claim.is_none();
         if is_limited && self.guess_budget.take(Some(&key.src), ctx.now_ns).is_err() {
             return None;
@@ -269,9 +270,9 @@ impl Core {
             }
             ClaimResult::Undecided => {
                 self.counters.add(Count::CookiesUndecided, 1);
-                // If the claim has timed out, some directors are silent. In that case, treat the cookie as spent for
-                // these segments only, so that a later segment can claim it again. `Undecided` would try to reset the
-                // client, but a reset needs answers from all directors.
+                // A timeout means that some directors did not answer. `Undecided` would try to reset the client, but a
+                // reset needs answers from all directors. Use `Spent` instead: it applies only to the waiting segments,
+                // so a later segment can claim the cookie again.
                 let was_unanswered = ctx.now_ns >= flow.queried_ns + CLAIM_NS;
                 if was_unanswered { CookieOutcome::Spent } else { CookieOutcome::Undecided }
             }

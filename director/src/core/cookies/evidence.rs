@@ -17,7 +17,7 @@ use crate::tables::ListenerEntry;
 const CREDITS_PER_HANDSHAKE: u32 = 8;
 const MAX_CREDITS: u32 = 1_024;
 
-/// Whether a full-NAT session's client has not yet acknowledged the SYN-ACK, so that its address may be forged.
+/// Whether this is a full-NAT session whose SYN-ACK is still unacknowledged. If so, the client's address may be forged.
 fn is_unacknowledged(session: &Session<'_>) -> bool {
     let numbers = || session.seq_numbers(Side::Client).zip(session.seq_numbers(Side::Backend));
     session.mode() == ForwardingMode::FullNat
@@ -39,7 +39,7 @@ impl Core {
         }
     }
 
-    /// Records that a client has answered its SYN-ACK, although a limit prevents the ACK from being forwarded.
+    /// Records a client's handshake ACK that cannot be forwarded because of a limit.
     pub(in crate::core) fn note_limited_ack(
         &self,
         ctx: &BatchContext<'_>,
@@ -63,7 +63,7 @@ impl Core {
         }
     }
 
-    /// Counts a handshake that a client has completed, and credits that client.
+    /// Counts a completed handshake, and adds to the client's credits (see the module's documentation).
     #[inline(never)]
     pub(in crate::core) fn count_completed(
         &self,
@@ -82,7 +82,7 @@ impl Core {
         }
     }
 
-    /// Whether a client has credits.
+    /// Whether a client has any credits left. Clients earn credits by completing handshakes.
     pub(in crate::core) fn is_known_client(&self, ctx: &BatchContext<'_>, client: &Addr) -> bool {
         let credits =
             self.table.fast_lane().and_then(|notes| notes.note(ctx.tables.source_hash(client)));

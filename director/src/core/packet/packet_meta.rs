@@ -69,14 +69,15 @@ impl Meta {
         matches!(&self.content, Content::Transport(segment) if segment.flags.has(TcpFlags::RST))
     }
 
-    /// Whether the ICMP error in `frame` has the type and code given for its IP version. `self` must describe `frame`.
+    /// Whether the ICMP error in `frame` has the expected type and code: `v4` for IPv4, or `v6` for IPv6. `self` must
+    /// describe `frame`.
     pub(in crate::core) fn reports(&self, frame: &[u8], [v4, v6]: [[u8; 2]; 2]) -> bool {
         let start = ethernet::HEADER_LEN + usize::from(self.ip_header_len);
         let expected = if self.is_v6 { v6 } else { v4 };
         frame.get(start..).is_some_and(|message| message.starts_with(&expected))
     }
 
-    /// The sequence number of the TCP segment that the ICMP error in `frame` quotes, or `None` for a "packet too big"
+    /// Returns the sequence number of the TCP segment quoted in an ICMP error. Returns `None` for a "packet too big"
     /// error. `self` must describe `frame`.
     pub(in crate::core) fn undelivered_seq(&self, frame: &[u8]) -> Option<u32> {
         let message = frame.get(ethernet::HEADER_LEN + usize::from(self.ip_header_len)..)?;

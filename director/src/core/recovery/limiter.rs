@@ -1,6 +1,7 @@
 //! Decides which queries a worker may start, so that neither a flood nor new connections delay a failover.
 //!
-//! All queries share one budget and one waiting room, but a query of a lower [`Priority`] may use only a part of each.
+//! All queries share one *budget* (a rate limit) and one *waiting room* (a buffer for packets that await an answer). A
+//! query of a lower [`Priority`] may use only a part of each.
 //! A packet that may be forged also needs a token from an *allowance*: a token bucket that gains extra tokens when its
 //! queries find sessions.
 
@@ -18,20 +19,23 @@ use crate::rate_limit::{BudgetError, PrefixBudget, Rate, TokenBucket};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::core) enum Priority {
     /// The session probably exists, and the packet is dropped unless the session is found. The query may use the whole
-    /// budget and the whole waiting room.
+    /// budget (the rate limit for queries) and the whole waiting room (the buffer for waiting packets).
     Established,
-    /// A SYN cookie has proved the client's address. The query needs no budget, and may use three quarters of the
-    /// waiting room.
+    /// A SYN cookie has proved the client's address. The query is exempt from the rate limit, and may use three
+    /// quarters of the buffer for waiting packets.
     Verified,
-    /// The packet begins a connection, or has a record to fall back on. The query may use half of the budget and half
+    /// The packet begins a connection, or can use a local copy of its session if the query fails. The query may use
+    /// half of the budget and half
     /// of the waiting room.
     Optional,
-    /// Nothing shows that the session exists. The query needs a token from an allowance, and then has the same limits
+    /// There is no evidence that the session exists. The query needs a token from an allowance, and then has the same
+    /// limits
     /// as an `Established` query.
     Unproven,
 }
 
-/// A key that was seen while its allowance was low. It is remembered in order to recognize retransmissions.
+/// A flow key that was seen while its class of queries was short of tokens. It is remembered in order to recognize
+/// retransmissions.
 #[derive(Clone, Copy, Default)]
 struct Sighting {
     tag: u16,
@@ -43,9 +47,9 @@ struct Sighting {
 /// One worker's limiter.
 pub(in crate::core) struct Limiter {
     budget: PrefixBudget,
-    /// The rates of the allowances for first packets and for retransmissions.
+    /// The rates of the two allowances (token buckets): one for first packets, and one for retransmissions.
     rates: [Rate; 2],
-    /// Both allowances for each [`class`].
+    /// Two token buckets for each [`class`], in the same order as `rates`.
     allowances: Box<[[TokenBucket; 2]; 256]>,
     sightings: Vec<Sighting>,
     hasher: RandomState,
@@ -64,8 +68,8 @@ fn class(ctx: &BatchContext<'_>, MissQuery { key, kind, .. }: &MissQuery) -> usi
     }
 }
 
-/// Whether a query costs and earns five times the usual number of tokens. This applies to fragments, whose lookups go
-/// to every director, and to UDP, where even legitimate new flows cause lookups that find nothing.
+/// Whether a query costs and earns five times the usual number of tokens. Fragment lookups are costly because they go
+/// to every director. UDP lookups are costly because they find nothing even for legitimate new flows.
 fn is_costly(query: &MissQuery) -> bool {
     matches!(query.kind, MissKind::Fragment | MissKind::Udp) && !query.is_fetch
 }
@@ -77,7 +81,7 @@ fn client<'k>(ctx: &BatchContext<'_>, key: &'k FlowKey) -> Option<&'k Addr> {
     (key.is_fragment() || ctx.tables.is_vip(&key.dst)).then_some(&key.src)
 }
 
-/// The key without a fragment's identification, which differs in every packet.
+/// Returns `key`, with the IP identification cleared if it is a fragment's key. That field differs between datagrams.
 pub(super) fn sender_key(key: &FlowKey) -> FlowKey {
     if key.is_fragment() { FlowKey { src_port: 0, dst_port: 0, ..*key } } else { *key }
 }
@@ -106,8 +110,7 @@ impl Limiter {
         key: &FlowKey,
         priority: Priority,
     ) -> Result<(), DropReason> {
-        // Like optional queries, fragments may use only half of the budget, because every fragmented packet needs a
-        // query of its own.
+        // Queries for fragments may use only half of the budget, because every fragmented packet needs its own query.
         let leaves_half = priority == Priority::Optional || key.is_fragment();
         let (quarters, budget) = match priority {
             Priority::Verified if ctx.waited.is_some() => (4, Ok(())),
@@ -125,7 +128,7 @@ impl Limiter {
         }
     }
 
-    /// Admits the query of a flow that is about to wait.
+    /// Applies the limits to a new query, before the flow's packets begin to wait for the answer.
     pub(super) fn admit(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -134,8 +137,8 @@ impl Limiter {
         priority: Priority,
     ) -> Result<(), DropReason> {
         self.check(ctx, room, &flow.key, priority)?;
-        // A fetch is a lookup in a shard that this director does not store. Every flow that fails over to this director
-        // may need a fetch, so fetches are charged afterwards, and only if they find nothing.
+        // A fetch is a lookup in a shard that this director does not store. After a failover, every moved flow may need
+        // a fetch. A fetch therefore counts against the limits only once it has found nothing.
         flow.is_on_credit = flow.query.is_fetch && priority != Priority::Optional;
         let needs_token = priority == Priority::Unproven
             && !(flow.is_on_credit && self.finds_sessions(ctx, &flow.query));
@@ -148,13 +151,14 @@ impl Limiter {
         Ok(())
     }
 
-    /// Whether queries of this class tend to find sessions, as shown by an allowance that is at least half full.
+    /// Whether queries of this class tend to find sessions. This is assumed if the class's token bucket is at least
+    /// half full.
     pub(super) fn finds_sessions(&self, ctx: &BatchContext<'_>, query: &MissQuery) -> bool {
         self.allowances[class(ctx, query)][0].is_half_full(&self.rates[0], ctx.now_ns)
     }
 
     /// Takes a token from the query's allowance, and returns whether the query is admitted. Once half of the allowance
-    /// is spent, a query may be delayed for a larger batch unless its packet is a retransmission.
+    /// is spent, queries may be delayed to form larger batches. Queries for retransmitted packets are not delayed.
     fn take_allowance(&mut self, ctx: &BatchContext<'_>, query: &mut MissQuery) -> bool {
         let (hash, sightings) =
             (self.hasher.hash_one(sender_key(&query.key)), self.sightings.len());
@@ -190,7 +194,7 @@ impl Limiter {
         is_admitted
     }
 
-    /// Credits the allowances after an `Unproven` query has found its session.
+    /// Adds tokens to the allowances (token buckets) after an `Unproven` query has found its session.
     pub(super) fn on_found(&mut self, ctx: &BatchContext<'_>, query: &MissQuery) {
         let weight = if is_costly(query) { 1 + FOUND_CREDIT } else { 1 };
         for (allowance, rate) in self.allowances[class(ctx, query)].iter_mut().zip(&self.rates) {
@@ -200,8 +204,8 @@ impl Limiter {
     }
 
     /// Records that a query has found nothing. An unanswered query suggests that the peers are overloaded, so it costs
-    /// extra tokens from the allowance for first packets. A key's retransmissions may cause only two queries, but an
-    /// unanswered query does not count towards that limit.
+    /// extra tokens from the allowance for first packets. It also does not count towards the limit of two queries for a
+    /// flow's retransmissions.
     pub(super) fn on_futile(&mut self, ctx: &BatchContext<'_>, flow: &Flow, is_unanswered: bool) {
         let allowance = &mut self.allowances[class(ctx, &flow.query)][0];
         if flow.is_on_credit {
@@ -221,7 +225,7 @@ impl Limiter {
         }
     }
 
-    /// Whether a recent fetch went unanswered by all replicas.
+    /// Whether no replica answered a recent fetch (a lookup in a shard that this director does not store).
     pub(super) fn is_overloaded(&self, now_ns: u64) -> bool {
         now_ns < self.overloaded_until_ns
     }

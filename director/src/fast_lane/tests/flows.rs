@@ -105,7 +105,7 @@ impl Flow {
         })
     }
 
-    /// The sequence and acknowledgement numbers that a side sends after [`Flow::last_packet`], as that side sees them.
+    /// The `(seq, ack)` that a side sends after [`Flow::last_packet`], before any translation by the director.
     pub(super) fn next_numbers(&self, side: usize) -> (u32, u32) {
         let (seq, ack) = self.last_packet().seq_ack;
         let splice = self.splice(side).filter(|_| side == 1);
@@ -198,7 +198,7 @@ impl Flow {
     }
 }
 
-/// Edits a segment that [`frame`] has built in the way that `splice` should, to produce the expected output.
+/// Computes the expected output by applying `splice` to a segment built by [`frame`].
 fn splice_segment(l4: &mut [u8], splice: Splice, side: usize) {
     let window = f64::from(u16::from_be_bytes([l4[14], l4[15]]));
     let window = (window * 2f64.powi(splice.window_shift.into())).ceil() as u16;

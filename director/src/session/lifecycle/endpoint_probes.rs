@@ -22,8 +22,8 @@ const DRAIN_IDLE_MS: u64 = TIME_WAIT_LINGER_MS as u64 * 9 / 8;
 const DRAIN_PASSES: u32 = 8;
 
 impl Step<'_> {
-    /// Whether this director sends a session's probes. The shard's leader inherits that duty from an owner that has
-    /// departed, because no director adopts a session without traffic.
+    /// Whether this director sends a session's probes. Normally the owner sends them. If the owner has departed, the
+    /// shard's leader does, because an idle session gets no new owner.
     fn is_responsible(&self, slot: Slot, bits: u64) -> bool {
         let record = self.table.record(slot);
         bits & state::OWNED != 0
@@ -62,8 +62,8 @@ impl Step<'_> {
         }
     }
 
-    /// Probes the client of a cookie session that has no backend connection. The client's ACK resumes the handshake at
-    /// the director that receives it, or is answered with a reset.
+    /// Probes the client of a cookie session that has no backend connection. The client replies with an ACK. The
+    /// director that receives this ACK either resumes the handshake or resets the client.
     pub(in crate::session) fn probe_unconnected_client(&mut self, slot: Slot, version: u64) {
         let session = self.table.session(slot);
         let is_responsible = session.record.last_local_packet() != 0
@@ -81,7 +81,8 @@ impl Step<'_> {
         DEAD_BACKEND_PROBE_MS + u64::from(self.table.sessions()) * 2_000 / PROBES_PER_SECOND
     }
 
-    /// Ends a session whose backend is fenced. One director probes the client and the backend. Each reply to a probe is
+    /// Ends a session if its backend is fenced, that is, may no longer receive traffic. One director probes the client
+    /// and the backend. Each reply to a probe is
     /// answered with a reset. A session whose client does not reply ends after some probes.
     pub(super) fn end_if_fenced(&mut self, slot: Slot, version: u64, bits: u64) {
         let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
@@ -112,9 +113,9 @@ impl Step<'_> {
     }
 
     /// Probes an idle client whose backend is draining, because the connection may have ended without any director
-    /// noticing. In that case the client replies with a reset, which closes the session. The probes stop once the drain
-    /// has lasted for one idle timeout, because any other reply counts as activity, and continued probing would keep
-    /// the session from expiring.
+    /// noticing. In that case the client replies with a reset, which closes the session. Any other reply counts as
+    /// activity, so endless probing would keep the session from expiring. The probes therefore stop one idle timeout
+    /// after the drain began.
     pub(super) fn probe_client_of_draining_backend(&mut self, slot: Slot, version: u64, bits: u64) {
         let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
         let draining_ms = || self.forwarding.draining_for_ms(session.backend(), now_ms);

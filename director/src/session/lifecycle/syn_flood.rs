@@ -8,7 +8,8 @@
 //!
 //! The backend of an evicted session is sent a reset. Without the reset, the backend would keep retransmitting its
 //! SYN-ACK to a local port that is soon reused. The client may have completed the handshake through another director,
-//! so the director first repeats the SYN. If the connection is half-open, the backend answers with a SYN-ACK and is
+//! so this director repeats the SYN before it sends the reset. If the connection is half-open, the backend answers with
+//! a SYN-ACK and is
 //! then reset. If it is established, the backend answers with an ACK (RFC 5961 section 4.2), which makes the director
 //! query its peers for the session.
 #![forbid(unsafe_code)]
@@ -31,9 +32,8 @@ use crate::tables::CLASS_PORTS;
 /// The number of half-open sessions that are chosen as candidates for eviction. The oldest candidate is evicted.
 const CANDIDATES: usize = 4;
 
-/// The search for a session to evict continues, up to `MAX_CANDIDATES`, while all candidates were active within this
-/// many milliseconds. A backend retransmits its SYN-ACK after one and three seconds, so this time gives a client whose
-/// ACK was lost two more attempts.
+/// Eviction tries to spare sessions that were active within this time, by examining up to `MAX_CANDIDATES` sessions. A
+/// backend retransmits its SYN-ACK after 1 s and 3 s, so a client gets two more chances if its ACK was lost.
 const RETRANSMISSIONS_MS: u64 = 4_000;
 const MAX_CANDIDATES: usize = 16;
 
@@ -61,7 +61,8 @@ struct Candidate {
     is_tentative: bool,
 }
 
-/// Chooses the session to evict for a new session of `protocol`. Tentative sessions are evicted first. Otherwise the
+/// Chooses the session to evict for a new session of `protocol`. Tentative sessions, which may belong to a flood, are
+/// evicted first. Otherwise the
 /// candidates are grouped into TCP and UDP, and the oldest session of the larger group is evicted. A flood of one
 /// protocol therefore spares the other protocol's sessions.
 fn victim(
@@ -69,7 +70,8 @@ fn victim(
     now: u64,
     candidates: impl Iterator<Item = Candidate>,
 ) -> Option<Candidate> {
-    // Each group holds a count of candidates and its oldest candidate. Index 1 is for `protocol`, and index 0 for the
+    // For each protocol, track the number of candidates and the oldest candidate. Index 1 is for `protocol`, and index
+    // 0 for the
     // other protocol.
     let mut groups: [(usize, Option<Candidate>); 2] = [(0, None); 2];
     let mut chosen = None;
@@ -100,7 +102,7 @@ impl SessionTable {
         half_open >= (self.max_half_open / 2).min(FLOOD_THRESHOLD)
     }
 
-    /// Whether half of the pool is in use.
+    /// Whether the number of half-open sessions has reached 50% of its limit.
     pub(crate) fn is_pool_crowded(&self) -> bool {
         self.counts.half_open.load(Ordering::Relaxed) >= self.max_half_open / 2
     }
@@ -114,9 +116,9 @@ impl SessionTable {
     ) -> Result<usize, OpenError> {
         let add = |n: u32| (n < self.max_half_open).then(|| n + 1);
         let half_open = &self.counts.half_open;
-        // Other directors' half-open sessions can fill seven eighths of the table, so the table could fill up before
-        // the local pool reaches its limit. Once only a sixteenth of the table is free, evict a session instead of
-        // growing the pool. Skip this for a tiny table, which has too few candidates to distinguish a flood from real
+        // Other directors' half-open sessions can occupy 7/8 of the table. The table can therefore fill up before this
+        // director reaches `max_half_open`, so start evicting once only 1/16 is free. Skip this for a tiny table, which
+        // has too few candidates to distinguish a flood from real
         // clients.
         let reserve = self.slab.capacity() / 16;
         if reserve as usize >= MAX_CANDIDATES
@@ -125,8 +127,8 @@ impl SessionTable {
         {
             self.evict_from_pool(reply, false);
         } else if self.is_nearly_full() && self.is_flooded() {
-            // Evict a tentative session, so that the last slots stay free for other sessions, including those of other
-            // directors.
+            // Evict a session that may belong to the flood. This keeps the last slots free for legitimate sessions from
+            // any director.
             self.evict_from_pool(reply, true);
         }
         let reserve_in_pool =

@@ -47,8 +47,8 @@ impl SessionSink for SessionTable {
 
     fn refused(&self, key: &FlowKey, incarnation: &Incarnation) {
         // The store knows that the session has closed. This director missed the close, because it was restarting or was
-        // not subscribed to the session. If the local copy stayed, it would delay every flush until the store forgets
-        // the close, and would then be stored as an open session.
+        // not subscribed to the session. The local copy must go, because every flush would wait for it to be
+        // replicated. Once the store had forgotten the close, it would even accept the copy as an open session.
         let (_guest, now) = (self.slab.epochs.guest(), self.now());
         let ended = self.with_record(&PackedKey::new(key), Wait::Yes, |record, target| {
             let version = record.live_version()?;

@@ -1,4 +1,4 @@
-//! Tests the order in which priorities and the scheduler `first` use backends.
+//! Tests the order in which backends are chosen, both with priorities and with the scheduler `first`.
 
 use super::director::*;
 

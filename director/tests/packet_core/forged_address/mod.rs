@@ -44,8 +44,8 @@ struct Attack {
     replies: Vec<Vec<u8>>,
     /// The frames that the client has sent from its current port. They are kept so that the client can replay them.
     sent: Vec<Vec<u8>>,
-    /// For each SYN cookie that the director has sent to the current port, the sequence and acknowledgement numbers of
-    /// the segment that completes the handshake.
+    /// One entry per SYN cookie sent to the client's current port. Each holds the `(seq, ack)` that would complete the
+    /// handshake.
     cookies: Vec<(u32, u32)>,
     claimed: Vec<MissKind>,
 }
@@ -112,8 +112,8 @@ impl Attack {
             6..=8 => self.backend.cookie_for(seq.wrapping_add(shift)),
             _ => self.rng.random(),
         };
-        // Assume the worst case: the client sometimes replays an earlier cookie, and otherwise compensates for the
-        // director's translation of acknowledgement numbers.
+        // Model the strongest attacker. The client either replays an earlier cookie, or adjusts its acknowledgement
+        // number for the director's translation.
         let delta = self.case.session(Protocol::Tcp).map_or(0, |session| session.isn_delta);
         let (seq, ack) = match self.cookies.choose(&mut self.rng) {
             Some(first_segment) if self.rng.random_ratio(1, 4) => *first_segment,

@@ -1,5 +1,5 @@
-//! Declares the fields of Kubernetes' objects that the controller uses. Omitting the others saves memory, and makes an
-//! irrelevant update, such as a node's heartbeat, compare as equal.
+//! Declares the fields of Kubernetes' objects that the controller uses. Omitting the other fields saves memory. It also
+//! means that an irrelevant update, such as a node's heartbeat, leaves the parsed object unchanged.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -109,7 +109,7 @@ struct LoadBalancerStatus {
 pub struct Ingress {
     pub ip: String,
     pub ip_mode: String,
-    /// The ports, if one of them has an error.
+    /// The ports' status. Empty unless a port has an error.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<serde_json::Value>,
 }
@@ -197,7 +197,7 @@ pub struct Node {
     pub is_cordoned: bool,
     /// Whether the node is about to be deleted.
     pub is_leaving: bool,
-    /// Whether the labels exclude the node. The controller's options decide this.
+    /// Whether the node's labels exclude it from load balancing. This field is set in `options.rs`.
     pub is_excluded: bool,
 }
 

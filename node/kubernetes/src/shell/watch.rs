@@ -1,5 +1,6 @@
 //! Lists and watches one kind of object. Unlike kube's watcher, this module reports when a watch is interrupted and
-//! when it recovers. The controller needs both to decide whether it is ready and may delete services.
+//! when it recovers. The controller uses these reports to decide whether it is ready, and whether it may delete
+//! services.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -31,8 +32,8 @@ fn path(kind: Kind) -> &'static str {
     }
 }
 
-/// The label selector, which excludes the EndpointSlices of headless Services. They can be large, and never belong to a
-/// load balancer.
+/// The label selector, which excludes the EndpointSlices of headless Services. Those slices can be large, and never
+/// belong to a load balancer.
 fn selector(kind: Kind) -> Option<&'static str> {
     (kind == Kind::EndpointSlice).then_some("!service.kubernetes.io/headless")
 }

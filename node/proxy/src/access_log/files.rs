@@ -78,8 +78,8 @@ impl Files {
         }
     }
 
-    /// Saves the number of days for which a listener's logs are kept. Errors are ignored, because the file matters only
-    /// after a restart and is rewritten whenever old logs are expired.
+    /// Saves the number of days for which a listener's logs are kept. Errors are ignored: the saved value is needed
+    /// only after a restart, and each cleanup of old logs saves it again.
     fn store_days(&self, listener: &str) {
         if let Some(days) = self.days.get(listener) {
             let _ = fs::write(self.directory.join(listener).join(DAYS_FILE), format!("{days}\n"));

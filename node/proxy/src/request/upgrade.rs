@@ -18,14 +18,14 @@ pub(super) fn offered(headers: &HeaderMap) -> Option<HeaderValue> {
 }
 
 fn may_pass(protocol: &[u8]) -> bool {
-    // Check every word of the item, because a lenient server could recognise a forbidden protocol in a malformed item
-    // or in the name of a draft version, such as `h2c-14`.
+    // Check every word of the item. A lenient server might recognise a forbidden protocol inside a malformed item, or
+    // inside a draft name such as `h2c-14`.
     let mut words = protocol.split(|byte| !byte.is_ascii_alphanumeric());
     !protocol.is_empty()
         && !words.any(|word| FORBIDDEN.iter().any(|name| word.eq_ignore_ascii_case(name)))
 }
 
-/// The protocol that a response with status 101 has selected, if the request has offered it.
+/// Returns the protocol selected by a 101 response, provided that the request offered that protocol.
 pub(super) fn selected(headers: &HeaderMap, offered: &HeaderValue) -> Option<HeaderValue> {
     let selected = headers.get(UPGRADE)?;
     let mut offered = offered.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii);

@@ -1,7 +1,8 @@
 //! Finds the first matching rule without testing every rule.
 //!
-//! Each rule is indexed by the condition that it shares with the fewest other rules. A request looks up the hashes of its
-//! host's suffixes, its path's prefixes, its fields and its client's prefixes, and tests only the rules that it finds. A
+//! Each rule is indexed by the condition that it shares with the fewest other rules. For each request, the matcher
+//! hashes the host's suffixes, the path's prefixes, the fields and the client's address prefixes. It then tests only
+//! the rules indexed under those hashes. A
 //! collision of hashes therefore costs a test, but cannot change the result.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -46,7 +47,8 @@ impl Hash {
     }
 }
 
-/// A part of a request whose hash is looked up. A variant's number is the length of the suffix or prefix to hash.
+/// A part of a request that is hashed for an index lookup. Numeric fields give the length of the suffix or prefix to
+/// hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Probe {
     Host,
@@ -60,7 +62,7 @@ enum Probe {
 pub(super) struct Matcher {
     pub rules: Vec<Conditions>,
     probes: BTreeSet<Probe>,
-    /// The positions of the rules for each hash, in ascending order.
+    /// Maps the hash of a literal condition, such as a host name, to ascending positions in `rules`.
     indexed: BTreeMap<Hash, Vec<usize>>,
     /// The expressions of the rules that have no selective literal condition, and the positions of those rules.
     regexes: Option<(RegexSet, Vec<usize>)>,
@@ -133,7 +135,7 @@ impl Matcher {
         Ok(matcher)
     }
 
-    /// The position of the first rule that matches the subject if its path is normalized to `path`.
+    /// Returns the position of the first rule that matches `subject`. `path` is the request's normalized path.
     pub fn first(&self, subject: &Subject, path: &[u8]) -> Option<usize> {
         if self.rules.len() <= FEW_RULES {
             return self.rules.iter().position(|rule| rule.hold(subject, path));

@@ -42,8 +42,8 @@ impl Trust {
         self.header.as_ref().filter(|name| *name != FORWARDED && *name != "x-forwarded-for")
     }
 
-    /// If the peer is a trusted proxy, sets `origin` to the client that its headers name, and removes the list items
-    /// that the client itself has supplied. Returns whether the peer's headers are trusted.
+    /// If the peer is a trusted proxy, sets `origin` to the client address in the forwarding header. Also removes any
+    /// entries of that header that came from the client itself. Returns whether the peer's headers are trusted.
     pub fn resolve(&self, origin: &mut Origin, headers: &mut HeaderMap) -> bool {
         let Some(name) = self.header.as_ref().filter(|_| self.trusts(origin.client.ip())) else {
             return false;
@@ -103,15 +103,15 @@ fn from_last<'a>(
     headers.get_all(name).into_iter().rev().flat_map(|field| split_from_end(field.as_bytes(), b','))
 }
 
-/// Splits a text at the separators outside quoted strings. It is read backwards, so that a quotation mark that the
-/// client has left open cannot hide the items that proxies have appended.
+/// Splits a text at the separators outside quoted strings. The text is read backwards. Otherwise an unclosed quote from
+/// the client could hide the items appended by proxies.
 fn split_from_end(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     let mut rest = Some(text);
     std::iter::from_fn(move || {
         let (text, mut is_quoted) = (rest?, false);
         let found = (0..text.len()).rfind(|at| {
-            // The scan runs backwards, so it leaves a quoted string at the opening quotation mark. A mark that follows
-            // a backslash inside the string is escaped, and does not count.
+            // Track whether the scan is inside a quoted string. Inside a string, a quotation mark after a backslash is
+            // escaped and is ignored.
             is_quoted ^= text[*at] == b'"' && !(is_quoted && text[..*at].ends_with(b"\\"));
             text[*at] == separator && !is_quoted
         });
@@ -120,7 +120,7 @@ fn split_from_end(text: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The first parameter of this name in an item of `Forwarded` (RFC 7239 section 4).
+/// Finds the first parameter called `name` in one item of a `Forwarded` header (RFC 7239 section 4).
 fn parameter<'a>(item: &'a [u8], name: &str) -> Option<&'a [u8]> {
     let values = split_from_end(item, b';').filter_map(|pair| {
         let (key, value) = pair.split_at_checked(name.len())?;

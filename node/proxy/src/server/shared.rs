@@ -25,7 +25,7 @@ pub(crate) struct Shared {
     pub accepted: AtomicU64,
     pub requests: AtomicUsize,
     pub rates: Rates,
-    /// The origin of the times in `rates`.
+    /// The times in `rates` are measured from this instant.
     pub started: Instant,
     /// Limits the threads that compute password hashes.
     pub password_checks: Arc<Semaphore>,

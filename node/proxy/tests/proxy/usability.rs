@@ -1,4 +1,4 @@
-//! Tests the report of backends that the proxy cannot use.
+//! Tests how the proxy reports unusable backends.
 
 use std::time::Duration;
 
@@ -71,8 +71,8 @@ async fn foreign_host_of_a_client_is_not_probed() {
     for _ in 0..5 {
         assert_eq!(proxy.get("/", &["Host: other.test"]).await.status(), 502);
     }
-    // Wait for a probe's request. It reaches the backend only if the probe uses the host for which the TLS handshake
-    // succeeded.
+    // Wait until the proxy's probe reaches the backend. That happens only if the probe uses the valid host, and not
+    // `other.test`.
     eventually(|| echo.requests() > 1).await;
     assert!(proxy.server.unusable_backends().is_empty());
 }

@@ -16,7 +16,7 @@ use super::cluster::body;
 use super::error::ApiError;
 use crate::api::features::Api;
 
-/// The limit for the URL and the headers, which keeps the answer within the size of a proxy's message.
+/// The size limit for the URL and the headers. It ensures that the proxy's answer fits in one message.
 const MAX_BYTES: usize = 16 << 10;
 
 pub async fn explain(

@@ -111,8 +111,8 @@ pub async fn put_service(
         let scope = checks::scope(&cluster.spec, &change.spec, &[]);
         let old = cluster.services.get(&name).map(|s| checks::scope(&cluster.spec, &s.spec, &[]));
         changed_items::require_unredacted(&old.unwrap_or_default(), &scope)?;
-        // The cluster's format needs no separate check. This call fails unless the owner has a grant, and any format
-        // that can store a grant can also encode the command.
+        // The cluster's format needs no separate check. This call fails unless the owner is declared, and every format
+        // that supports owners also supports this command.
         checks::check_service(&api.node.store.with_current_subnets(&cluster), &name, &change)?;
         key_support::require(&api.node, &cluster, &scope)?;
         if let Some(problem) = tunnel_mtu_problems(&api, &scope).pop() {
@@ -172,7 +172,7 @@ pub(super) fn require_grants(cluster: &ClusterState, spec: &ClusterSpec) -> Resu
     Err(ApiError::new(ErrorCode::Precondition, format!("after this change, {problem}"), hint))
 }
 
-/// Warns if a service is outside its owner's grant, or if an owner's last token has expired or will expire soon.
+/// Warns if a service exceeds its owner's permissions, or if an owner's last token has expired or will expire soon.
 pub(super) fn warnings(cluster: &ClusterState, now_s: u64) -> Vec<String> {
     let ungranted = first_of(checks::outside_grants(cluster, &cluster.spec));
     let ungranted = ungranted.map(|problem| {

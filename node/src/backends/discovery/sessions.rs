@@ -23,7 +23,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// Queries which of these backends have no open sessions.
+    /// Asks which of these backends have no open sessions.
     IdleBackends {
         /// The discovery version in which the backends drain.
         version: u64,
@@ -38,7 +38,8 @@ pub enum Request {
 pub enum Response {
     /// The backends that have no open sessions.
     IdleBackends(BTreeSet<BackendId>),
-    /// Like `IdleBackends`, from a director that does not store the listed shards. This response needs format 9.
+    /// Like `IdleBackends`, but the answer does not cover the listed shards, because the sender does not store them.
+    /// This response needs format 9.
     IdleExceptIn(BTreeSet<BackendId>, Vec<ShardId>),
 }
 
@@ -66,8 +67,8 @@ pub(super) fn vanished(cluster: &ClusterState) -> BTreeSet<BackendId> {
 }
 
 /// Whether a session may still carry data. With direct server return, even a closing session counts unless it was
-/// reset, because the backend may keep sending after the client's FIN. After the drain's deadline (`is_overdue`), only
-/// established connections that have not been reset yet count.
+/// reset, because the backend may keep sending after the client's FIN. After the drain's deadline (`is_overdue`), a
+/// session counts only if it is established and has not been reset yet.
 fn needs_backend(mode: ForwardingMode, flags: SessionFlags, is_overdue: bool) -> bool {
     match is_overdue {
         true => flags.established() && !flags.ending(),

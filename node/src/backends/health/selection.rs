@@ -14,8 +14,8 @@ pub fn select(
     healthy: &BTreeMap<BackendId, bool>,
     transitions: &Transitions,
 ) -> Option<BackendId> {
-    // For the first selection, unchecked backends count as candidates. The selection then waits for the result of the
-    // best candidate, instead of changing again a moment later.
+    // For the first selection, unchecked backends count as candidates. If the best candidate is unchecked, wait for its
+    // health check, so that the selection does not change again a moment later.
     let may_be_healthy = |id| healthy.get(&id).copied().unwrap_or(current.is_none_or(|c| c == id));
     let tier = group.serving_tier(&may_be_healthy, transitions);
     let mut candidates = group.in_order();

@@ -25,14 +25,14 @@ fn planned_names(content: &CertificateContent) -> Option<&[String]> {
     }
 }
 
-/// Describes the listeners whose rules name hosts that no certificate covers.
+/// Returns a warning for each listener that lacks a certificate for a host in its rules.
 pub fn warnings(cluster: &ClusterState) -> impl Iterator<Item = String> {
     cluster.spec.listeners.iter().filter_map(|listener| {
         Coverage::of(listener, |name| current_names(content(cluster, name)?)).warning(listener)
     })
 }
 
-/// The reason why no client can verify an `https` listener.
+/// If no client could verify the certificate of an `https` listener, returns the reason.
 pub fn listener_problem(
     cluster: &ClusterState,
     listener: &ListenerSpec,
@@ -55,8 +55,8 @@ pub fn losses(
     now_s: i64,
 ) -> Option<String> {
     let old = content(cluster, name)?;
-    // Report nothing if a CA would replace a server certificate or vice versa, because the control group refuses that
-    // change for a certificate in use.
+    // Report nothing if a CA would replace a server certificate or vice versa. The control group already refuses that
+    // change if the certificate is in use.
     let chain = old.chain().filter(|_| old.is_authority() == new.is_authority())?;
     let new_names = planned_names(new)?;
     if old.is_authority() {

@@ -4,9 +4,9 @@
 //! device and its routes. Closing the device is called a *release*. The daemon does not hold the device itself, for two
 //! reasons. A dying process closes its descriptors only after freeing its memory, which takes seconds, and a frozen
 //! process never closes them. The guard locks its memory and allocates nothing after startup. The guard watches for the
-//! daemon's death, and the heartbeats that the daemon's threads write to shared memory.
+//! daemon's death, and monitors the heartbeats that the daemon's threads write to shared memory.
 //!
-//! In LAN mode there is no device. The guard releases by broadcasting a frame that the daemon has prepared.
+//! In LAN mode there is no device. A release then consists of broadcasting a frame that the daemon has prepared.
 //!
 //! [`watch`] decides when to release the routes, [`run`] is the guard process, [`tun`] creates the device, and
 //! [`child`] manages the guard from within the daemon.

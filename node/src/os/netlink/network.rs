@@ -16,7 +16,8 @@ use super::rules::PolicyRule;
 pub struct Network {
     /// The data interfaces with their names.
     pub links: Vec<(String, Link)>,
-    /// The data interfaces that have had a default route through a BGP peer since the start, for IPv4 and for IPv6.
+    /// For IPv4 and for IPv6, the data interfaces that have had a default route through a BGP peer at any time since
+    /// startup.
     pub uplinks: [BTreeSet<String>; 2],
     /// The next hops.
     pub hops: Arc<Hops>,
@@ -34,7 +35,8 @@ pub struct Network {
 /// address and its interface.
 pub type RouterSessions = BTreeMap<(IpAddr, Option<String>), bool>;
 
-/// A handle for passing the watcher the neighbours to resolve and the states of the BGP sessions. Clones refer to the
+/// A handle for sending inputs to the network watcher: the neighbours to resolve, and the states of the BGP sessions.
+/// Clones refer to the
 /// same watcher.
 #[derive(Clone, Debug, Default)]
 pub struct ResolutionRequests {
@@ -102,8 +104,8 @@ impl Network {
             .collect()
     }
 
-    /// The condition of the best gateway of an address family's least specific route, which is usually the default
-    /// route.
+    /// Finds the least specific route in an address family, usually the default route. Returns the best condition among
+    /// that route's gateways.
     pub fn condition(&self, family: usize) -> Option<Condition> {
         self.hops
             .gateways

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-/// How long this director's own checks must find no healthy backend for a VIP before the VIP counts as unserved.
+/// A VIP counts as unserved once it has had no healthy backend for this long, according to this director's own checks.
 const UNSERVED_MS: u64 = 3_000;
 
 /// The VIPs without a healthy backend, each with the time at which that condition began.

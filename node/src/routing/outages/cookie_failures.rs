@@ -9,7 +9,7 @@ use holdfast_schema::admin::OutageKind;
 use super::drops::{self, MIN_ROUNDS_WITH_DROPS, WINDOW_ROUNDS};
 use super::report::{Finding, Report};
 
-/// A listener's totals on this director.
+/// A snapshot of one listener's counters on this director.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Sample {
     accepted: u64,
@@ -40,12 +40,13 @@ impl Sample {
     }
 }
 
-/// One listener's samples of the last rounds.
+/// The most recent samples of one listener's counters.
 #[derive(Debug, Default)]
 pub(super) struct CookieFailures(VecDeque<Sample>);
 
 impl CookieFailures {
-    /// Records one round. Returns the main reason if most connections have failed for several rounds.
+    /// Records a sample of the counters. If most connections have failed in several sampling intervals, returns the
+    /// most frequent reason.
     pub(super) fn record(&mut self, sample: Sample) -> Option<Failure> {
         self.0.push_back(sample);
         if self.0.len() > WINDOW_ROUNDS + 1 {
@@ -62,8 +63,8 @@ impl CookieFailures {
     }
 }
 
-/// Adds a listener's failure to the report. It counts as an outage if `drops::remedy` knows its reason, and as a
-/// warning otherwise.
+/// Adds a listener's failure to the report. The failure is an outage if `drops::remedy` has a remedy for `reason`, and
+/// a warning otherwise.
 pub(super) fn add_to(report: &mut Report, listener: &str, reason: Failure) {
     let message = format!(
         "most connections through listener {listener} are refused after their SYN cookie (`{}`). {}",

@@ -169,7 +169,8 @@ impl Drops {
         self.leading_without(&[])
     }
 
-    /// Like `leading`, as if the packets with the `ignored` reasons had not arrived.
+    /// Returns the most frequent drop reason. Packets dropped for an `ignored` reason are left out, even from the
+    /// total.
     fn leading_without(&self, ignored: &[&str]) -> Option<LeadingDrop> {
         let (first, last) = (self.0.front()?, self.0.back()?);
         let omitted: u64 = ignored.iter().map(|reason| last.since(first, reason)).sum();

@@ -1,4 +1,5 @@
-//! Decides from probes whether the routers can do without this director's routes. This module does no I/O.
+//! Uses probe results to decide whether the routers can deliver traffic without this director's routes. This module
+//! does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,9 +19,9 @@ const FIRST_ATTEMPTS: u32 = 3;
 pub enum Handover {
     /// The routes must stay as they are, because it is not yet known which probes are answered.
     Starting,
-    /// A VIP has reached only this director.
+    /// The probes for a VIP have reached this director, but no other director yet.
     Vips(String),
-    /// A LIP has reached only this director.
+    /// The probes for a LIP have reached this director, but no other director yet.
     Lips(String),
     /// The probes for every address have reached another director. Addresses whose probes were never answered are
     /// ignored.
@@ -45,11 +46,11 @@ enum Seen {
     Elsewhere,
 }
 
-/// The results for each pair of an address and a router.
+/// The probe results for each combination of address and router.
 pub(super) struct Evidence {
     pub probes: Vec<Probe>,
     seen: Vec<Seen>,
-    /// The number of probes for VIPs, which come first.
+    /// The number of VIP probes. They are at the start of `probes`.
     vips: usize,
     me: u16,
     rounds: u32,
@@ -70,21 +71,21 @@ impl Evidence {
         Evidence { seen: vec![Seen::Nowhere; probes.len()], probes, vips, me, rounds: 0 }
     }
 
-    /// Picks a *control* for each router: a probe that has reached another director before. A lost probe counts only if
-    /// the control, or a later probe through that router, is answered in the same round.
+    /// Picks a *control* for each router: a probe that has reached another director before. A probe counts as lost only
+    /// if its router delivered the control or a later probe in the same round.
     fn controls(&self) -> BTreeMap<&Router, usize> {
         let moved = (0..self.seen.len()).filter(|index| self.seen[*index] == Seen::Elsewhere);
         moved.map(|index| (&self.probes[index].router, index)).collect()
     }
 
-    /// The indexes of the next round's probes. The controls come last, so that a rate limit drops them before any other
-    /// probe.
+    /// The indexes of the next round's probes. The control probes (see `controls`) come last, so that a rate limit
+    /// drops them before any other probe.
     pub fn due(&self) -> Vec<usize> {
         let is_due = |index: &usize| self.seen[*index] != Seen::Elsewhere;
         (0..self.seen.len()).filter(is_due).chain(self.controls().into_values()).collect()
     }
 
-    /// Records the responder of each answered probe. `routers` lists the routers that still work.
+    /// Records which director answered each probe. `routers` lists the routers that still work.
     pub fn record(&mut self, answered: &BTreeMap<usize, u16>, routers: &[Router]) -> Handover {
         let controls = self.controls();
         let next = |(index, (probe, seen)): (usize, (&Probe, &Seen))| match (
@@ -96,8 +97,8 @@ impl Evidence {
             (_, Some(responder)) if *responder == self.me => Seen::Here(0),
             (_, Some(_)) => Seen::Elsewhere,
             (Seen::Here(losses), None) => {
-                // Also accept as a control any answered probe that was sent later through the same router. This is
-                // needed if no other director has routes, because `controls` is then empty.
+                // Count the loss only if this router delivered its control probe (see `controls`) or any later probe.
+                // Later probes are needed because `controls` is empty when no other director has routes.
                 let mut later =
                     answered.range(index..).map(|(later, _)| &self.probes[*later].router);
                 let control = controls.get(&probe.router).is_some_and(|c| answered.contains_key(c))
@@ -134,8 +135,8 @@ mod tests {
     use super::super::delivery::tests::targets;
     use super::*;
 
-    /// Runs rounds on director 1. Each round lists the directors that answer the probes for a VIP and two LIPs, where 9
-    /// stands for a lost probe.
+    /// Runs rounds of probes on director 1. Each element is `(responders, repetitions)`. The responders are the IDs of
+    /// the directors that answer for the VIP and the two LIPs; 9 means that the probe is lost.
     fn run(rounds: &[([u16; 3], u32)]) -> Handover {
         let t = targets();
         let (mut evidence, mut state) =

@@ -41,7 +41,7 @@ const LEADERLESS_MS: u64 = 2_500;
 struct Inputs {
     network: Arc<Network>,
     health: Arc<HealthVersion>,
-    /// The version of the leases for active backends, and those leases.
+    /// The leases for active backends, as `(version, leases)`.
     leases: (u64, Leases),
     /// The LIPs for which another host on the LAN answers.
     conflicting_lips: BTreeSet<IpAddr>,

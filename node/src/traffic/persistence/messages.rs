@@ -8,7 +8,7 @@ use super::exchange::{Page, Update};
 use super::selection::Selection;
 use crate::cluster::Call;
 
-/// The broadcast of bindings.
+/// A message that is broadcast to the other directors.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Message {

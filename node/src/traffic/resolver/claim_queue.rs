@@ -1,7 +1,7 @@
 //! Queues the claims of SYN cookies for one arbiter (a director that votes on claims) while the previous request to
 //! that arbiter is unanswered.
 //!
-//! Claims are batched because each request costs much more CPU time than an additional claim in a request.
+//! Batching saves CPU time, because adding a claim to a request is much cheaper than sending another request.
 
 use holdfast_director::core::tuning::BULK_NS;
 

@@ -28,7 +28,7 @@ impl Peer {
 pub(super) struct Peers(BTreeMap<DirectorId, Peer>);
 
 impl Peers {
-    /// Takes the transport's view of the other members.
+    /// Updates the peers from the status that the transport reports.
     pub(super) fn update(&mut self, all: &[PeerStatus]) {
         self.0.retain(|id, _| all.iter().any(|status| status.id == *id));
         for status in all {

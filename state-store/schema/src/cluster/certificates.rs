@@ -126,7 +126,7 @@ pub struct AcmeSettings {
 pub const DNS_KEY_LEVEL: u16 = 6;
 
 /// How the TXT records of the DNS-01 challenge are published. Exactly one of `key` and `program` is set.
-// `K` is the form of the key file, which is plain in a request and sealed in the state.
+// `K` holds the key file: as plaintext in a request, or encrypted in the cluster state.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DnsSettings<K> {

@@ -85,7 +85,7 @@ pub(super) fn check(settings: &impl Keys, key: &str) -> Option<ValueError> {
     })
 }
 
-/// The error in the variables or the regular expression of a value.
+/// Checks the variables or the regular expression inside a value, and returns any error.
 fn embedded_error(key: &str, text: &str) -> Option<ValueError> {
     let test = match key {
         "redirect" | "forward-auth-login" | "rewrite" => return Template::parse(text).err(),

@@ -27,7 +27,7 @@ impl<'r> Paths<'r> {
         }
     }
 
-    /// Returns the path conditions that match at least the same paths as `self`. The list is incomplete: it has no
+    /// Returns conditions that match every path that `self` matches. The list is incomplete: it has no
     /// `path-start` conditions for shorter prefixes of the path.
     pub(super) fn supersets(self) -> impl Iterator<Item = Paths<'r>> {
         let (Paths::Exact(path) | Paths::Below(path) | Paths::Start(path)) = self;
@@ -151,7 +151,7 @@ impl Validator<'_> {
         }
     }
 
-    /// Warns about the settings that read a header which the proxy has removed. This is only a warning, because an
+    /// Warns if a setting depends on a header that the proxy removes. This is only a warning, because an
     /// already stored configuration may contain such settings.
     fn warn_about_owned_headers(&mut self, index: usize, listener: &ListenerSpec) {
         let (http, owned) = (&listener.options.http, listener.owned_headers());

@@ -83,8 +83,8 @@ fn kind_in(document: &DeTable<'_>) -> Option<FileKind> {
 /// A file with this many syntax errors and few assignments has another format, and gets a single error.
 const FOREIGN_ERRORS: usize = 5;
 
-/// The maximum number of errors, after which the reader ignores the rest of the file. The same value limits the length
-/// of a list of tables.
+/// The maximum number of errors, after which the reader ignores the rest of the file. It is also the maximum length of
+/// a TOML array of tables.
 const MAX_ERRORS: usize = 100_000;
 const MAX_TABLES: usize = 100_000;
 
@@ -169,7 +169,7 @@ enum Class {
     Missing,
     /// A key or value is wrong.
     Value,
-    /// Further errors were not recorded.
+    /// Marks that the check stopped after `MAX_ERRORS` errors.
     Stopped,
 }
 

@@ -32,10 +32,10 @@ pub struct ClusterSpec {
 }
 
 impl ClusterSpec {
-    /// The key level that introduced `[[owner]]`.
+    /// The lowest `KEY_LEVEL` (the version of the set of configuration keys) that supports `[[owner]]`.
     pub const OWNERS_SINCE: u16 = 6;
 
-    /// The key level that introduced `session-copies`.
+    /// The lowest `KEY_LEVEL` that supports `session-copies`.
     pub const COPIES_SINCE: u16 = 6;
 
     /// The oldest format that can encode this configuration.
@@ -57,8 +57,7 @@ impl ClusterSpec {
             let (http, item) =
                 (&listener.options.http, || format!("listener \"{}\"", listener.name));
             collect_above(listener, level, item, &mut used);
-            // Check these two keys by value as well, because some of their values were introduced at a higher key level
-            // than the key itself.
+            // These two keys gained new values in later releases, so the required `KEY_LEVEL` depends on the value.
             let decrypts =
                 listener.protocol == super::ListenerProtocol::Tls && !http.certificates.is_empty();
             for (key, since) in [

@@ -19,8 +19,8 @@ fn read(path: impl AsRef<Path>) -> String {
     std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()))
 }
 
-/// Collects the public names on a reference page: each heading that is a command, and the name in each table row as
-/// `HEADING: NAME`. A metric's name includes its type and labels. For a flag, only the long name is kept.
+/// Collects the public names on a reference page. These are the commands in its headings, and one `HEADING: NAME` for
+/// each table row. A metric's name includes its type and labels. For a flag, only the long name is kept.
 fn rows(page: &str) -> BTreeSet<String> {
     let (mut rows, mut heading) = (BTreeSet::new(), String::new());
     let text = read(Path::new("docs").join(page)).replace('`', "");

@@ -9,7 +9,7 @@ const SOURCE: &str = "[[group.discovery]]\nhost = 'app.test'\nport = 80\nname = 
 
 #[test]
 fn invalid_keys_get_line_cause_and_remedy() {
-    // Each case has the keys of the listener, the group and its second backend, and then the expected cause. `#!` marks
+    // The columns are: listener keys, group keys, keys of the second backend, and the expected cause. `#!` marks
     // the line of the error.
     let cases: &[(&str, &str, &str, &str)] = &[
         ("", "", "priority = 65536 #!", "65535"),

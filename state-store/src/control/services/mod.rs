@@ -45,7 +45,7 @@ pub fn unknown(name: &ServiceName) -> Refusal {
     Refusal { code: RefusalCode::NotFound, message: format!("there is no service {name}"), hint }
 }
 
-/// Refuses a change that is based on another generation than the current one. An absent service has generation 0.
+/// Refuses a change if `expected` differs from the service's current generation. An absent service has generation 0.
 pub fn require_generation(
     cluster: &ClusterState,
     name: &ServiceName,
@@ -73,8 +73,8 @@ fn put(
     require_generation(cluster, name, change.expected_generation)?;
     let vips = addresses::allocate(cluster, grant(cluster, &name.owner)?, name, change)?;
     let new = Service { generation: 0, spec: change.spec.clone(), vips, deleted: false };
-    // Discard any deleted service that still drains on the same VIP and port, so that an application can be reinstalled
-    // under another name without waiting.
+    // A deleted service may still be draining on the same VIP and port. Discard it, so that an application can be
+    // reinstalled under another name without waiting.
     discard_deleted(cluster, |_, other, old| {
         let mut shared = new.vips.iter().filter(|vip| old.vips.contains(vip));
         other != name
@@ -96,7 +96,7 @@ fn store(cluster: &mut ClusterState, name: &ServiceName, mut service: Service) {
     let over_tcp = listeners.iter().filter(|l| l.protocol != ListenerProtocol::Udp);
     let over_tcp: BTreeSet<&String> = over_tcp.map(|listener| &listener.group).collect();
     let derive = |spec: GroupSpec| {
-        // Give a group without TCP listeners no time to drain, because UDP flows do not end by themselves.
+        // A group without TCP listeners gets no time to drain, because UDP flows do not end by themselves.
         let deadline_ms = if over_tcp.contains(&spec.name) { deadline_ms } else { 0 };
         (spec.name.clone(), derive_group(cluster, spec, deadline_ms))
     };

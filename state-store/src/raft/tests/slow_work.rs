@@ -124,7 +124,8 @@ fn sink_is_incomplete_until_it_has_received_group_state() {
     pair.until_all(0, "the sink is synced", |group| group.state.is_sink_complete());
 }
 
-/// A leader's reply that completes a subscriber's listing of a shard with this many sessions.
+/// Builds the last page of the session listing that a leader sends to a subscriber. `sessions` is the shard's total
+/// number of sessions.
 fn last_page(group: &Group<MemoryMachine>, sessions: u64) -> Input {
     let reply = Reply {
         shard: group.replica_key.group,

@@ -1,6 +1,7 @@
 //! Stores other directors' young sessions in a bounded in-memory table.
 //!
-//! An owner registers each session with its witnesses repeatedly. A witness *hands over* an orphan by proposing it to
+//! The forwarding director (the *owner*) repeatedly registers each session with the session's witnesses. A witness
+//! *hands over* an orphan by proposing it to
 //! its shard.
 
 use std::collections::{BTreeMap, HashMap};
@@ -449,7 +450,7 @@ impl YoungTable {
         false
     }
 
-    /// Evicts the oldest half-open session of TCP or UDP, whichever has more half-open sessions. The oldest record is
+    /// Evicts the oldest half-open session from whichever protocol, TCP or UDP, has more of them. The oldest record is
     /// the least useful, because a real handshake needs its record for only one round trip.
     fn evict_half_open(&mut self, now_ms: u64) -> bool {
         let longest = self.half_open.iter().max_by_key(|queue| queue.len());

@@ -1,4 +1,5 @@
-//! Defines the probes, and sends them. Grammars take their addresses, ports, hosts and paths from the same lists.
+//! Defines the probes, and sends them. The generated configurations and the probes take their addresses, ports, hosts
+//! and paths from the same lists.
 
 use std::fmt;
 use std::io::{ErrorKind, Read, Write};
@@ -58,7 +59,7 @@ impl Endpoint {
 #[derive(Clone)]
 pub struct Probe {
     endpoint: Endpoint,
-    /// The client that a PROXY header names. The probe has no such header if this is `None`.
+    /// The client address to send in a PROXY header. The probe has no such header if this is `None`.
     claimed: Option<Ipv4Addr>,
     host: &'static str,
     /// `None` for a TLS handshake.
@@ -207,7 +208,7 @@ impl fmt::Display for Reply {
     }
 }
 
-/// Sends all probes from a namespace, and then waits for their responses for at most `patience` in all.
+/// Sends all probes from a namespace, and waits for the responses. `patience` limits the total wait.
 pub fn send(
     netns: &str,
     servers: &Servers,

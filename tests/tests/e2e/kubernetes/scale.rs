@@ -96,8 +96,8 @@ fn controller_restart_changes_nothing(bed: &Testbed) -> Result<()> {
     let (services, objects) = (bed.owner()?.services, bed.api().list(SERVICES)?);
 
     bed.take_controller()?.stop()?;
-    // Create a Service with an invalid scheduler. Its warning shows that the new controller is working, without causing
-    // any change on the directors.
+    // Create a Service with an invalid scheduler. The resulting warning shows that the new controller is working. The
+    // Service changes nothing on the directors.
     let marker =
         bed.service_with("the-marker", Policy::Cluster, annotation("scheduler", "fastest"))?;
     let started = Instant::now();

@@ -18,17 +18,18 @@ use nix::sys::time::TimeSpec;
 
 use super::SERVICE;
 
-/// The flows begin over this many seconds.
+/// The flows' start times are spread over this many seconds.
 const RAMP_SECONDS: usize = 8;
 const BURSTS_PER_SECOND: usize = 500;
 
-/// The history of one datagram. Arrivals have the kernel's timestamps, so they exclude the wait for the test's threads.
+/// The history of one datagram. Arrival times are kernel timestamps, so they exclude any scheduling delay of the test's
+/// threads.
 #[derive(Clone, Default)]
 pub struct Datagram {
     pub sent: OnceLock<SystemTime>,
     /// The number of the backend that received the datagram, and the LIP and local port from which it came.
     pub path: OnceLock<(u8, SocketAddr)>,
-    /// The time from the arrival at the backend until the backend sent its reply.
+    /// How long the backend took to reply after the datagram arrived.
     pub held: OnceLock<Duration>,
     pub answered: OnceLock<SystemTime>,
 }
@@ -73,7 +74,8 @@ fn send(socket: &UdpSocket, flow: usize, index: usize) -> Result<()> {
     Ok(())
 }
 
-/// Passes each datagram's index, source and time of arrival to `handle`, until sending has ended and the socket is silent.
+/// Calls `handle` with the index, source and arrival time of each datagram. Returns once sending has ended and no more
+/// datagrams arrive.
 fn receive(
     socket: &UdpSocket,
     has_ended: &AtomicBool,

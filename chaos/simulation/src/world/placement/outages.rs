@@ -13,7 +13,7 @@ use crate::world::paths::key_of;
 use crate::world::trace::FlowId;
 
 impl World {
-    /// Whether director `id` is outside a packet's shard, and can reach no running director that stores the shard.
+    /// Whether director `id` neither stores a packet's shard nor can reach a running director that does.
     pub(in crate::world) fn is_cut_off_from_shard(&self, id: u32, packet: &[u8]) -> bool {
         let Some(key) = self.plan.placement.as_ref().and_then(|_| key_of(packet)) else {
             return false;
@@ -74,9 +74,9 @@ impl World {
                 && failed.iter().all(|id| placement.domain(*id) == placement.domain(failed[0]))
     }
 
-    /// Whether the shard of this key has lost its majority, and the cluster has not regained a quorum since then. A
-    /// quorum that began before the loss is ignored for one second, because directors need that long to notice the
-    /// loss.
+    /// Whether the shard of this key has lost its majority, and the cluster has not regained a quorum since then.
+    /// Directors need a second to notice the loss, so they may still report the old quorum. It is ignored during that
+    /// second.
     pub(in crate::world) fn has_lost_majority(&self, key: &FlowKey) -> bool {
         let lost_us = self.shards.majority_lost_us.get(&self.shards.of(key));
         lost_us.is_some_and(|lost_us| match self.quorum_since_us {

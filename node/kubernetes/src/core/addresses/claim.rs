@@ -1,5 +1,5 @@
-//! Reads a Service's requirements for its addresses. Another load balancer's annotation has the same meaning here as in
-//! that load balancer.
+//! Reads a Service's requirements for its addresses. The annotations of other load balancers keep their original
+//! meaning.
 
 use std::net::IpAddr;
 
@@ -42,7 +42,8 @@ pub struct AddressClaim {
     pub needs_all_families: bool,
     pub requested: Vec<IpAddr>,
     pub pool: Option<String>,
-    /// The name of another load balancer's annotation that requests the addresses or the pool. The field is `None` if
+    /// The annotation that requests the addresses or the pool, if it belongs to another load balancer. The field is
+    /// `None` if
     /// the Service also has `loadBalancerIP`, or Holdfast's annotation `vips` or `pool`.
     pub foreign: Option<&'static str>,
     pub key: Option<String>,
@@ -50,7 +51,8 @@ pub struct AddressClaim {
     /// whereas the annotations of other load balancers only permit it.
     pub must_share: bool,
     pub errors: Vec<String>,
-    /// Whether an annotation for addresses is wrong or misspelt. The Service then keeps its addresses, and gets no others.
+    /// Whether an address annotation is invalid or misspelt. If so, the Service keeps its current addresses and gets no
+    /// new ones.
     pub is_frozen: bool,
     /// The other namespaces whose Services may share this Service's address. `None` sets no restriction.
     consent: Option<Vec<String>>,

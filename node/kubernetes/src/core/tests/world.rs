@@ -27,7 +27,7 @@ pub struct World {
     pub objects: BTreeMap<(Kind, String), Value>,
     pub owner: OwnerDocument,
     pub events: Vec<Notice>,
-    /// The kinds of the requests, except for Events, conditions and successful dry runs.
+    /// The kind of each request. Events, condition updates and successful dry runs are not logged.
     log: Vec<&'static str>,
     /// Whether the backends of a service pass their checks.
     pub works: fn(&ServiceSpec) -> bool,
@@ -341,7 +341,8 @@ impl World {
         Outcome::Done(new)
     }
 
-    /// Checks the VIPs and the limits, and applies the real rules for listeners and groups.
+    /// Models Holdfast's validation of a service. Checks the VIPs and the limits, and runs the production checks on the
+    /// listeners and groups.
     fn admit(&mut self, name: &str, change: &ServiceChange) -> Result<ServiceDocument, String> {
         check_name(name)?;
         let spec: ServiceSpec = serde_json::from_value(json!(change.spec)).unwrap();
@@ -416,7 +417,7 @@ impl World {
             .join(" ")
     }
 
-    /// The service of `web`.
+    /// The Holdfast service that was created for the Kubernetes Service `web`.
     pub fn spec(&self) -> &ServiceSpec {
         let found =
             self.owner.services.iter().find(|service| service.name == service_name("shop", "web"));
@@ -443,7 +444,7 @@ impl World {
         groups.collect::<Vec<_>>().join(" | ")
     }
 
-    /// The status and the reason of the condition of `web`.
+    /// Returns the fields `status` and `reason` from the last status condition of the Service `web`.
     pub fn condition(&self) -> String {
         let conditions = self.service("web")["status"]["conditions"].as_array().unwrap();
         ["status", "reason"].map(|key| conditions.last().unwrap()[key].as_str().unwrap()).join(" ")

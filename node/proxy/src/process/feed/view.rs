@@ -8,15 +8,15 @@ use holdfast_schema::proxy::{DirectorMessage, DrainOrder, Heartbeat, Position};
 
 use crate::process::saved::State;
 
-/// How long the source (the director that sends the configuration) may lag behind another director before it is
-/// replaced. A shorter lag can appear even between the heartbeats of two up-to-date directors.
+/// The proxy switches to another director if its source (the director that sends the configuration) lags for this long.
+/// Even an up-to-date source can appear to lag briefly, because the directors send heartbeats at different times.
 const LAG_LIMIT: Duration = Duration::from_millis(400);
 
 /// The consequence of a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Effect {
     None,
-    /// The member list or its position has changed, but not the configuration.
+    /// The list of directors or its version (`enrolled_at`) has changed. The configuration has not.
     Membership,
     /// The state has a new configuration.
     Config,
@@ -63,8 +63,8 @@ impl View {
         let effect = match message {
             DirectorMessage::Heartbeat(heartbeat) => self.heartbeat(from, heartbeat),
             DirectorMessage::Config { position, config } => {
-                // Accept only the current source. Health changes do not advance the position, so a late message from a
-                // former source may be stale even if its position is current.
+                // Accept a configuration only from the current source. `position` alone cannot show that a former
+                // source's message is stale, because health changes do not advance it.
                 if self.source == Some(from) && position >= self.position() {
                     self.state.config = Some((position, *config));
                     self.state.enrolled_at = self.state.enrolled_at.max(position);

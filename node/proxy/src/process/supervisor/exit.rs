@@ -1,5 +1,5 @@
-//! Shuts the process down gracefully. The process follows the feed until its last connection has closed, so that
-//! backend health stays current and the cluster can count its connections.
+//! Shuts the process down gracefully. The process stays connected to the configuration feed until its last client
+//! connection has closed. Backend health thus stays current, and the cluster can count the remaining connections.
 
 use std::time::Duration;
 

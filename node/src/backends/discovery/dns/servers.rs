@@ -1,7 +1,7 @@
 //! Sends a DNS lookup to a list of name servers.
 //!
 //! Each server is queried over TCP before UDP, because Consul shortens a UDP answer without setting the truncation
-//! flag. The library's own pool prefers UDP, and gives up when one server refuses the query.
+//! flag. Hickory's own server pool is not used, because it prefers UDP and gives up when one server refuses the query.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::proto::rr::{Name, Record, RecordType};
 
-/// The time after which a lookup without an answer is also sent over the next route.
+/// After this long without an answer, a lookup also tries the next server or transport protocol.
 pub(super) const HEAD_START: Duration = Duration::from_millis(250);
 
 /// The records of one name and type, or the reason why the lookup failed. A name that does not exist has no records.
@@ -24,7 +24,8 @@ pub(super) type Lookup = Result<Vec<Record>, String>;
 /// The name servers of one query. A *route* is a server together with a transport protocol.
 pub(super) struct Servers {
     routes: Vec<TokioResolver>,
-    /// The route that answered last. Later lookups begin with it, so that a silent route delays a query only once.
+    /// The index of the route that answered most recently. Later lookups begin with it, so that a silent route delays a
+    /// query only once.
     preferred: AtomicUsize,
     head_start: Duration,
 }
@@ -89,8 +90,8 @@ impl Servers {
             let has_kind = records.iter().any(|record| record.record_type() == kind);
             return Ok(if has_kind { records } else { Vec::new() });
         }
-        // Prefer a server's error response, which explains more than a transport error. Ties are broken by route and
-        // not by order of arrival, because every change of the error text has to be replicated.
+        // Prefer a server's error response, which explains more than a transport error. Break ties by route index,
+        // which keeps the error text stable. Every change of that text has to be replicated.
         let cause = errors.iter().max_by_key(|(route, e)| (matches!(e, NetError::Dns(_)), *route));
         let cause = cause.map(|(_, error)| error.to_string()).unwrap_or_default();
         Err(format!("the {kind} lookup of {} failed: {cause}", name.to_ascii()))

@@ -1,10 +1,10 @@
 //! Decides whether a director counts as cut off from its cluster.
 
-/// The time for which the contact must be lost before this director counts as cut off. The time is longer than an
-/// election, which takes 1.5 s and must not move traffic.
+/// A director counts as cut off after this long without contact. The value exceeds the 1.5 s that an election takes, so
+/// that elections do not move traffic.
 const CUT_OFF_MS: u64 = 4_000;
 
-/// The time for which the contact must be back before this director no longer counts as cut off.
+/// A director stops counting as cut off once contact has been restored for this long.
 const RECONNECTED_MS: u64 = 1_000;
 
 /// The recent history of one kind of contact.

@@ -1,5 +1,5 @@
-//! Checks a PostgreSQL server. The server reports that it is starting up or shutting down before it authenticates the
-//! client, so the check detects those states without a password. Only after the login does the server report that all
+//! Checks a PostgreSQL server. The check needs no password to detect a server that is starting up or shutting down,
+//! because the server reports those states before authentication. Only after the login does the server report that all
 //! unreserved connection slots are taken.
 
 mod scram;
@@ -15,10 +15,10 @@ use crate::backends::health::target::Target;
 /// Protocol version 3.0.
 const VERSION: [u8; 4] = [0, 3, 0, 0];
 
-/// The message SSLRequest.
+/// PostgreSQL's `SSLRequest` message.
 const TLS_REQUEST: [u8; 8] = [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f];
 
-/// The message Terminate.
+/// PostgreSQL's `Terminate` message.
 const TERMINATE: &[u8] = b"X\0\0\0\x04";
 
 /// The length of a message's type and length.
@@ -31,7 +31,7 @@ const MAX_MESSAGES: usize = 100;
 /// error and internal error. Other errors concern the check's user or database.
 const FAULT_CLASSES: [&str; 4] = ["53", "57", "58", "XX"];
 
-/// The class of the codes for a refused login.
+/// The SQLSTATE class (the first two characters of an error code) that indicates a refused login.
 const DENIED_CLASS: &str = "28";
 
 /// The prefix of the failure message when no rule in `pg_hba.conf` admits the client.
@@ -40,7 +40,7 @@ const NOT_ADMITTED: &str = "PostgreSQL error 28000";
 /// The code for a message that the server cannot parse.
 const PROTOCOL_VIOLATION: &str = "08P01";
 
-/// The requests in an authentication message.
+/// The subtype codes of PostgreSQL's `Authentication` message.
 const ACCEPTED: u8 = 0;
 const CLEARTEXT: u8 = 3;
 const MD5: u8 = 5;
@@ -60,7 +60,7 @@ pub(super) async fn check(
     let is_refused =
         matches!(&result, Err(Failure::Backend(text)) if text.starts_with(NOT_ADMITTED));
     // Retry without TLS, because `pg_hba.conf` may admit the user only on unencrypted connections. Do not retry if the
-    // password was already sent (`hides_replies`), because the server has then rejected it.
+    // password was already sent (`hides_replies`), because the refusal then means that the password was rejected.
     if is_refused && has_tls && !requires_tls && !connection.hides_replies {
         dialer.connection = None;
         return log_in(dialer.connect().await?, target, password).await;
@@ -109,7 +109,7 @@ async fn log_in(
     Err(Failure::backend("the PostgreSQL login did not end"))
 }
 
-/// Switches to TLS if the server offers it, and returns whether it does.
+/// Switches to TLS if the server offers it. Returns whether TLS is now in use.
 async fn negotiate_tls(connection: &mut Connection, target: &Target) -> Result<bool, Failure> {
     connection.send(&TLS_REQUEST).await?;
     let length = |bytes: &[u8]| match bytes {

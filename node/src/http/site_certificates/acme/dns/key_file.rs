@@ -11,7 +11,7 @@ use crate::http::site_certificates::inspect::Problem;
 /// The maximum size of a key file.
 const MAX_BYTES: usize = 4 << 10;
 
-/// The permitted difference between the clocks, as RFC 8945 recommends.
+/// The permitted clock skew between this director and the name server. RFC 8945 recommends this value.
 const FUDGE_S: u16 = 300;
 
 /// Matches a comment, a quoted word or a bare word. Braces and semicolons only separate words.
