@@ -271,15 +271,16 @@ impl Director {
         &self.sessions
     }
 
-    /// The hook that is called when a worker has queued a query. While the consumer is
-    /// [dormant](Director::set_dormant), the hook is also called when a worker has queued a young session. At other
-    /// times, the consumer must poll often for young sessions. If a worker's ring of young sessions overflows, a
+    /// The hook that is called when a worker has queued a query. In [dormant](Director::set_dormant) mode, the hook is
+    /// also called when a worker has queued a young session. Otherwise the daemon must poll often for young sessions.
+    /// If a worker's ring of young sessions overflows, a
     /// counter records each session that did not fit.
     pub fn on_queries(&self) -> &Hook {
         &self.consumer.wake
     }
 
-    /// Sets whether queuing a young session calls the hook [`Director::on_queries`]. After enabling this, poll once
+    /// If `dormant` is true, workers also call the hook [`Director::on_queries`] when they queue a young session. After
+    /// enabling this, poll once
     /// more before a long wait, because a worker may just have queued a session.
     pub fn set_dormant(&self, dormant: bool) {
         self.consumer.dormant.store(dormant, Ordering::Relaxed);

@@ -6,7 +6,7 @@
 
 use holdfast_schema::config::limits;
 
-/// The port of the local link.
+/// The port number of the *local link*, the veth pair between the director and this machine's kernel.
 pub const LOCAL: u8 = limits::INTERFACES as u8;
 
 /// The number of ports that can use native XDP.

@@ -1,4 +1,4 @@
-//! Measures how a director with many sessions gives them to a new director: `join_bench [SESSIONS]`.
+//! Measures the transfer of many sessions to a joining director: `join_bench [SESSIONS]`.
 //!
 //! Two stores run in one process, with real session tables, RocksDB, and QUIC on the loopback interface. There are no
 //! workers and no sweep. In a cluster of two, the new director's share is all sessions.

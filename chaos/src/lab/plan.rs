@@ -233,7 +233,7 @@ fn default_mtu() -> u16 {
     1500
 }
 
-/// Whether a directory has the binaries of a release before 0.3.0, which was the first with a proxy.
+/// Whether `bin_dir` holds a release older than 0.3.0. Such releases have no proxy.
 pub fn is_early_release(bin_dir: &Path) -> bool {
     !bin_dir.join("holdfast-proxy").is_file()
 }

@@ -104,7 +104,7 @@ impl Client {
         }
     }
 
-    /// Describes the socket or the context.
+    /// Describes where requests go: the path of the local socket, or the name of the remote context.
     pub fn target(&self) -> String {
         match &self.target {
             Target::Socket(path) => format!("socket {}", path.display()),

@@ -1,4 +1,5 @@
-//! Defines the model that every reader produces. Its values may still exceed Holdfast's limits, and its addresses may
+//! Defines the intermediate model into which every imported configuration is parsed. Its values may still exceed
+//! Holdfast's limits, and its addresses may
 //! be unusable in a cluster.
 
 use std::net::{IpAddr, Ipv4Addr};
@@ -21,7 +22,8 @@ use super::{Class, values};
 pub struct Model {
     pub services: Vec<Service>,
     pub pools: Vec<Pool>,
-    /// The fronts of the services that have no translation. No other service may receive their clients.
+    /// The listening addresses of the services that could not be translated. No other service may receive their
+    /// clients.
     pub reserved: Vec<Front>,
     /// Set if the source program moves its addresses between machines on a LAN.
     pub lan: Option<Lan>,
@@ -113,7 +115,8 @@ impl Rule {
     }
 }
 
-/// A set of fronts that share their settings and servers. It becomes one listener for each address and protocol.
+/// A set of listening addresses (*fronts*) that share their settings and servers. It becomes one listener for each
+/// address and protocol.
 #[derive(Clone, Debug)]
 pub struct Service {
     pub origin: Origin,
@@ -134,7 +137,7 @@ pub struct Service {
     pub protocol: Option<ListenerProtocol>,
     /// Whether the program connects to the servers with TLS.
     pub server_tls: bool,
-    /// Whether the service's listeners are closed.
+    /// Whether the service's listeners refuse all clients until an operator has reviewed them.
     pub is_closed: bool,
 }
 
@@ -212,7 +215,7 @@ impl Service {
         options.reset_dead_after_ms = ListenerOptions::default().reset_dead_after_ms;
     }
 
-    /// Closes the listeners because a setting is lost.
+    /// Makes the listeners refuse all clients, because `setting` could not be translated.
     pub fn close(&mut self, context: &mut Context<'_>, setting: &Origin, cause: &str) {
         self.is_closed = true;
         context.note_closure(setting, cause);
@@ -239,20 +242,21 @@ pub struct Pool {
     pub single_active: Option<Origin>,
     /// Whether the source program answers the pool's requests itself when the pool has no servers.
     pub answers: bool,
-    /// The `backend-*` keys of the group. Its other keys are not set.
+    /// The settings for connections to the servers. Only the `backend-*` keys of this `GroupSpec` are set.
     pub connection: GroupSpec,
-    /// Whether the listeners and rules that use the pool are closed.
+    /// Whether the listeners and rules that use the pool refuse all clients until an operator has reviewed them.
     pub is_closed: bool,
 }
 
 impl Pool {
-    /// Closes the listeners and rules that use the pool because a setting is lost.
+    /// Makes the pool's listeners and rules refuse all clients, because `setting` could not be translated.
     pub fn close(&mut self, context: &mut Context<'_>, setting: &Origin, cause: &str) {
         self.is_closed = true;
         context.note_closure(setting, cause);
     }
 
-    /// Translates an ordered list of standby servers, of which the source program uses only the first available one.
+    /// Makes the servers in `order` backups with successive priorities, because the source program uses only the first
+    /// available standby server.
     pub fn stand_by(&mut self, order: impl IntoIterator<Item = usize>) {
         for (position, index) in order.into_iter().enumerate() {
             let server = &mut self.servers[index];
@@ -304,7 +308,7 @@ pub struct Server {
     pub drain: bool,
     pub max_connections: Option<u32>,
     pub health: HealthSpec,
-    /// The line of the server whose check this server follows.
+    /// If this server takes its health from another server (haproxy's `track`), the line that defines the other server.
     pub tracks: Option<usize>,
 }
 
@@ -339,7 +343,7 @@ pub fn check_count(count: u32) -> u8 {
     u8::try_from(count).unwrap_or(u8::MAX)
 }
 
-// Texts that several readers use as the reason in their notes.
+// Explanations that the importers of several programs use in their notes.
 pub const IDLE_REASON: &str = "became `idle-timeout`, after which an idle TCP connection is probed, \
     and is kept if both ends respond";
 pub const CONNECT_REASON: &str =
@@ -372,9 +376,9 @@ pub const KEEP_ALIVE_REASON: &str =
     "proxies keep connections open for `idle-timeout`, and reuse those to servers";
 pub const DENIED_REASON: &str = "a listener tests only the client's address, so it denies every client that this \
     may refuse; correct `allow` and `deny`";
-/// The reason given for closing listeners or rules when a setting is neither translated nor known to be harmless.
+/// The reason shown when listeners or rules refuse all clients because an unknown setting was not translated.
 pub const UNKNOWN_CAUSE: &str = "may decide which clients reach which servers";
-/// The reason given for closing listeners or rules when a part of a health check is not translated.
+/// The reason shown when listeners or rules refuse all clients because part of a health check was not translated.
 pub const CHECK_CAUSE: &str =
     "the imported check lacks this, and might pass on servers that the original excludes";
 pub const TLS_REASON: &str =

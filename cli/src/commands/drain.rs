@@ -76,7 +76,8 @@ pub async fn run(
     })
 }
 
-/// Before a director is removed, waits for any running move of its replicas to finish. Returns whether the director is
+/// Waits until a director's replicas have finished moving to other directors, so that it can be removed. Returns
+/// whether the director is
 /// drained.
 pub async fn wait_for_replicas(
     context: &Context,
@@ -169,8 +170,8 @@ fn line(status: &DrainStatus) -> String {
     let activity = problems::drain_activity(&status.step);
     let DrainStatus { name, unreplicated, owned, votes, .. } = status;
     let mut line = match status.state {
-        // Omit the counts of sessions and votes for a drained director. Its remaining sessions are idle and replicated,
-        // and the command's final line states whether the director may be switched off.
+        // Omit the counts of sessions and votes for a drained director. The director's remaining sessions are idle and
+        // replicated. The last line of the output tells the operator whether it may be switched off.
         MemberState::Drained => return format!("{name}: drained"),
         _ if ["proxy", DrainStatus::MOVING_REPLICAS].contains(&&*status.step) => {
             format!("{name}: {activity}")

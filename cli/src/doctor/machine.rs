@@ -30,7 +30,7 @@ pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
             report.problem(Check::Interface, format!("interface {name} does not exist"), remedy);
             continue;
         };
-        // Skip a failed uplink that another uplink replaces, because the daemon already warns about it.
+        // Skip a failed uplink if another uplink has taken over, because the daemon already warns about the failure.
         let replaced = format!("interface {name} has no link; another uplink");
         if !link.has_carrier && subject.warnings.iter().any(|warning| warning.contains(&replaced)) {
             continue;

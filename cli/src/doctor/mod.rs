@@ -52,7 +52,7 @@ pub struct Subject {
     pub daemon_runs: bool,
     /// `native` or `skb`, if the daemon forwards.
     pub xdp_mode: Option<String>,
-    /// The hooks, if the daemon reports them.
+    /// The status of the XDP and tc hooks, if the daemon reports it.
     pub hooks: Vec<holdfast_schema::admin::HookStatus>,
     /// The other directors, with their names.
     pub peers: Vec<(String, SocketAddr)>,
@@ -62,7 +62,7 @@ pub struct Subject {
     pub uses_ipv6: bool,
     /// Whether the default routes will come from BGP sessions that have yet to start.
     pub awaits_routes: bool,
-    /// The lines that the node file's policies need in BIRD's configuration.
+    /// The lines that BIRD's configuration must contain to implement the policies in the node file.
     pub policy_rules: Option<String>,
     /// The daemon's warnings.
     pub warnings: Vec<String>,

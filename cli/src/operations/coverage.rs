@@ -1,4 +1,4 @@
-//! Notes the host names that a change of the configuration leaves without a certificate.
+//! Warns when a configuration change leaves host names without a certificate.
 
 use std::collections::HashMap;
 

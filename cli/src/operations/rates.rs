@@ -68,7 +68,7 @@ impl Sample<'_> {
     }
 }
 
-/// Adds the known numbers to `sum`.
+/// Adds `numbers` to `sum` element by element, skipping those that are `None`.
 pub fn add(sum: &mut Numbers, numbers: Numbers) {
     for (sum, number) in sum.iter_mut().zip(numbers) {
         *sum = number.map(|number| sum.unwrap_or(0.0) + number).or(*sum);

@@ -1,4 +1,4 @@
-//! Reads servers as people paste them: rows of a spreadsheet, URLs, host names, or lists with commas.
+//! Parses pasted lists of servers: spreadsheet rows, URLs, host names or comma-separated values.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
@@ -44,7 +44,7 @@ fn cells(line: &str) -> Vec<&str> {
         .collect()
 }
 
-/// The columns that a row of headings names.
+/// Parses a header row, and returns the meaning of each column.
 fn headings(cells: &[&str]) -> Option<Vec<Column>> {
     let column = |cell: &&str| match cell.to_lowercase().replace([' ', '-', '_'], "").as_str() {
         "name" | "server" | "servername" | "backend" | "host" | "hostname" => Column::Name,
@@ -200,7 +200,8 @@ fn parse(text: &str) -> Result<Vec<Server>, String> {
         .ok_or_else(|| "enter at least one server".to_owned())
 }
 
-/// Adds servers to a group. A host name becomes a DNS source. URLs with `https` make an empty group use TLS.
+/// Adds servers to a group. A host name becomes a DNS source. If the group is empty and all new servers have `https`
+/// URLs, the group is set to use TLS.
 pub fn add(group: &mut GroupSpec, text: &str, default_port: Option<u16>) -> Result<(), String> {
     let servers = parse(text)?;
     let mut names: HashSet<String> = group

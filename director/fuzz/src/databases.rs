@@ -50,7 +50,8 @@ fn contains(bytes: &[u8], text: &str) -> bool {
     bytes.windows(text.len()).any(|window| window == text.as_bytes())
 }
 
-/// Asserts the properties, and returns whether the server passed the check.
+/// Runs a database check against a fake server that sends `replies`, and asserts the check's invariants. Returns
+/// whether the server passed.
 fn passes(kind: u8, options: u8, replies: &[u8]) -> bool {
     let (kind, has) = ([Redis, Mysql, Postgresql][usize::from(kind % 3)], |bit| options & bit != 0);
     let check = HealthCheck {

@@ -7,7 +7,7 @@ use crate::syn_cookie::Cookie;
 use crate::wire::tcp_fields::{ACKNOWLEDGEMENT, SEQUENCE, WINDOW, header_len, update_checksum};
 use crate::wire::{Delta, TcpFlags, tcp};
 
-/// The changes to the segments of one direction.
+/// The translation of sequence numbers and windows for one direction of a session that began with a SYN cookie.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Splice {
     /// The number that is added to the backend's sequence numbers, and subtracted from the client's acknowledgements.
@@ -59,8 +59,8 @@ impl Splice {
         }
     }
 
-    /// Restores the sequence number of a backend's segment that an ICMP error quotes, because the backend validates that
-    /// number (RFC 5927 section 4.1).
+    /// Translates the sequence number quoted in an ICMP error back to the value that the backend sent. The backend
+    /// validates that number (RFC 5927 section 4.1).
     pub(super) fn restore_quote(self, quoted: &mut [u8]) -> Option<()> {
         let field: &mut [u8; 4] = quoted.get_mut(SEQUENCE..)?.first_chunk_mut()?;
         *field = u32::from_be_bytes(*field).wrapping_sub(self.delta).to_be_bytes();

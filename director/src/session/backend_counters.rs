@@ -103,7 +103,8 @@ impl SessionTable {
         if in_share { bits | state::IN_SHARE } else { bits & !state::IN_SHARE }
     }
 
-    /// Applies the rule for this director's share to `budget` slots from `first` on. Returns the next slot, if any.
+    /// Recomputes the `IN_SHARE` bit for up to `budget` slots, starting at `first`. Returns the slot at which to
+    /// continue, if any.
     pub fn recount(&self, first: u32, budget: u32) -> Option<u32> {
         let (end, high_water) = (first.saturating_add(budget), self.slab.high_water());
         let _guest = self.slab.epochs.guest();

@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 
 use super::offer::Offer;
 
-/// The number of incomplete handshakes within a second that starts the defence. The threshold is raised by the number
+/// The defence starts when more than this many handshakes stay incomplete within a second. The threshold is raised by
+/// the number
 /// of handshakes completed in the previous second, because a busy listener with distant clients has that many in
 /// progress.
 const START_THRESHOLD: i64 = 512;
@@ -30,7 +31,8 @@ const CONTINUE_RATE: u64 = 100;
 /// starts if at least this many SYN-ACKs a second, and at least half of all SYN-ACKs, stay unanswered.
 const LIMITED_RATE: u64 = 5;
 
-/// The number of reviews that must find a flood before it is reported. A burst of real connections shows up in only one
+/// A flood is reported only after this many of the daemon's once-a-second reviews have detected it. A burst of real
+/// connections shows up in only one
 /// review.
 const CONFIRMING_REVIEWS: u32 = 2;
 
@@ -43,14 +45,14 @@ const UNCONFIRMED_CALM_MS: u64 = 2_000;
 /// The shortest interval over which rates are computed.
 const MIN_REVIEW_MS: u64 = 900;
 
-/// A listener's counts on one director.
+/// One director's SYN flood statistics for a listener.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct SynCounts {
     /// SYNs that were answered with a cookie or, without full NAT, forwarded without a session.
     pub stateless: u64,
     /// The handshakes counted in `stateless` that a client has completed.
     pub accepted: u64,
-    /// Segments without a session or a valid cookie that arrived while the listener issued cookies.
+    /// Segments that had neither a session nor a valid cookie. They are counted only while the listener issues cookies.
     pub rejected: u64,
     /// During a flood, the most recent number of incomplete handshakes per second.
     pub flood_rate: Option<u64>,
@@ -61,7 +63,7 @@ struct Review {
     at_ms: u64,
     begun: u64,
     completed: u64,
-    /// The number of reviews that have found the current flood.
+    /// The number of periodic reviews that have detected the current flood.
     findings: u32,
     rate: u64,
     /// Whether `rate` is high enough for a flood to count as continuing.
@@ -74,7 +76,8 @@ struct Review {
 pub struct FloodWatch {
     begun: AtomicU64,
     completed: AtomicU64,
-    /// Counts since the last review. `syns` counts the full-NAT SYNs that got no cookie, and `limited` counts how many
+    /// The next three counters cover the time since the last call of `review`. `syns` counts the full-NAT SYNs that got
+    /// no cookie, and `limited` counts how many
     /// of those SYNs the rate limit refused. `repeated` counts the unanswered SYN-ACKs that backends retransmitted.
     syns: AtomicU64,
     limited: AtomicU64,
@@ -84,7 +87,8 @@ pub struct FloodWatch {
     tolerated: AtomicI64,
     flooded: AtomicBool,
     confirmed: AtomicBool,
-    /// Whether another director defends the listener. If so, one review suffices to confirm a flood on this director.
+    /// Whether another director has detected a flood on this listener. If so, this director confirms a flood after one
+    /// periodic review instead of `CONFIRMING_REVIEWS`.
     elsewhere: AtomicBool,
     heavy: AtomicBool,
     /// Whether a worker has been overloaded during the confirmed flood. The flood then counts as heavy regardless of
@@ -105,7 +109,7 @@ impl FloodWatch {
         self.flooded.load(Relaxed)
     }
 
-    /// Whether clients may still complete handshakes that a director has begun without a session.
+    /// Whether clients may still complete handshakes whose SYNs were handled without a session.
     pub(crate) fn is_expected(&self, now_ms: u64) -> bool {
         now_ms < self.expected_until_ms.load(Relaxed)
     }
@@ -118,7 +122,8 @@ impl FloodWatch {
         self.expected_until_ms.store(until_ms, Relaxed);
     }
 
-    /// Whether the flood is heavy. The XDP program then issues the cookies, and the workers keep no record of them.
+    /// Whether the flood is *heavy*: it has exceeded `HEAVY_THRESHOLD` or overloaded a worker. The XDP program then
+    /// issues the cookies, and the workers keep no record of them.
     pub fn is_heavy(&self) -> bool {
         self.heavy.load(Relaxed) || self.is_overloading()
     }
@@ -132,12 +137,14 @@ impl FloodWatch {
         self.overloading.load(Relaxed)
     }
 
-    /// Records that a worker is overloaded. Returns whether that makes a flood heavy.
+    /// Records that a worker is overloaded during a confirmed flood. Returns false if no flood is confirmed, or if the
+    /// overload was already recorded.
     pub(crate) fn note_overload(&self) -> bool {
         self.is_confirmed() && !self.overloading.swap(true, Relaxed)
     }
 
-    /// Counts handshakes that now wait for their clients. Returns whether a flood begins or becomes heavy.
+    /// Records `count` new handshakes that await the client's ACK. Returns true if they cross the threshold for a flood
+    /// or for a heavy flood.
     pub fn count_begun(&self, count: u64) -> bool {
         let begun = self.begun.fetch_add(count, Relaxed) + count;
         let incomplete = begun.wrapping_sub(self.completed.load(Relaxed)).cast_signed();

@@ -1,4 +1,4 @@
-//! Defines the state that a session keeps of its SYN cookie.
+//! Defines the per-session state for connections that began with a SYN cookie.
 
 use std::hash::Hasher;
 
@@ -17,9 +17,10 @@ const BACKEND_SCALE_SHIFT: u32 = 8;
 /// Set once the backend has answered. Recording the answer sets bits but never clears any, as [`SessionRecord::merge`]
 /// requires.
 const ANSWERED: u32 = 1 << 12;
-/// The offset of the 16 bits that hold the [segment limit](Cookie::segment_limit), or 0.
+/// The offset of the 16-bit [segment limit](Cookie::segment_limit). These bits are 0 if there is no limit.
 const LIMIT_SHIFT: u32 = 16;
-/// The smallest segment limit. It leaves room for data after the longest options.
+/// The minimum value of `Cookie::segment_limit`. It leaves room for data even in a segment with the longest TCP
+/// options.
 const MIN_LIMIT: u16 = 64;
 
 /// The values needed to translate between a session's two handshakes: the client's with a director, and the director's
@@ -27,8 +28,8 @@ const MIN_LIMIT: u16 = 64;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Cookie {
     /// The number that is added to the backend's sequence numbers. Until the backend answers, it is the sequence number
-    /// that the client expects next. This initial value is right for a reset with which the backend refuses the SYN,
-    /// because such a reset has the sequence number 0.
+    /// that the client expects next. If the backend refuses the SYN, its reset has sequence number 0, so this initial
+    /// value translates the reset correctly.
     pub(crate) delta: u32,
     pub(crate) options: u32,
 }
@@ -43,7 +44,8 @@ impl Cookie {
         Cookie { delta: record.isn_delta, options: record.cookie_options }
     }
 
-    /// The number by which all directors identify a flow's unanswered cookie.
+    /// A keyed hash of the flow and its cookie, which is the same on all directors. Use it only before the backend has
+    /// answered.
     pub fn fingerprint(self, flow: &FlowKey, key: &BucketKey) -> u64 {
         let mut hasher = SipHasher13::new_with_key(&key.0);
         hasher.write([flow.src.0, flow.dst.0].as_flattened());
@@ -70,7 +72,7 @@ impl Cookie {
         Cookie { options: self.options | u32::from(limit) << LIMIT_SHIFT, ..self }
     }
 
-    /// The MSS that the backend requires, if the cookie may have announced a larger one.
+    /// The backend's MSS limit. It is set only if the cookie's SYN-ACK may have announced a larger MSS to the client.
     pub(crate) fn segment_limit(self) -> Option<u16> {
         Some((self.options >> LIMIT_SHIFT) as u16).filter(|limit| *limit >= MIN_LIMIT)
     }
@@ -79,7 +81,8 @@ impl Cookie {
         SynOptions::unpack(self.options as u8, is_v6)
     }
 
-    /// The number of bits by which a side's windows are shifted to the left for their receiver.
+    /// The left shift that converts an advertised window to the scale that its receiver expects. A negative value means
+    /// a right shift.
     pub(crate) fn window_shift(self, from_backend: bool) -> i8 {
         let scale = |offset: u32| (self.options >> offset & 15) as u8;
         match (scale(0), scale(BACKEND_SCALE_SHIFT), from_backend) {

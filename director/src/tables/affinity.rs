@@ -1,7 +1,7 @@
 //! Applies session persistence to the listeners and backends of the forwarding tables.
 //!
-//! Listeners that share a persistence table may use different groups. A binding then stands for a *server*, which is
-//! the bound backend's IP address, and each listener uses its own group's backend with that address.
+//! Listeners that share a persistence table may use different groups. A client is then bound to a *server* (a backend's
+//! IP address) rather than to one backend. Each listener uses the backend with that address in its own group.
 
 use std::sync::Arc;
 

@@ -19,7 +19,7 @@ const LONG_HEADER: u8 = 0x80;
 pub(crate) struct QuicLb {
     config_id: u8,
     id_len: usize,
-    /// The cipher, and the length of server ID and nonce together.
+    /// The cipher, and the combined length of the server ID and the nonce.
     encryption: Option<(Aes128, usize)>,
     backends: BTreeMap<Vec<u8>, BackendId>,
 }
@@ -67,7 +67,7 @@ impl QuicLb {
 fn decrypt_four_passes(cipher: &Aes128, ciphertext: &[u8]) -> Option<[u8; QUIC_PLAINTEXT_BYTES]> {
     let (len, mut text) = (ciphertext.len(), [0; QUIC_PLAINTEXT_BYTES]);
     text.get_mut(..len)?.copy_from_slice(ciphertext);
-    // Yields the position of each byte of a half, and the bits of that byte that belong to the half.
+    // Yields `(index, mask)` for each byte in the left or right half of `text`. The mask selects that half's bits.
     let half = |is_left: bool| {
         let (range, middle) =
             if is_left { (0..len.div_ceil(2), 0xf0) } else { (len / 2..len, 0x0f) };

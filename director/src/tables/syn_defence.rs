@@ -1,4 +1,4 @@
-//! Derives from a listener's settings how its SYNs are handled during a flood.
+//! Decides how a listener's SYNs are handled during a flood, based on its settings.
 
 use std::collections::BTreeSet;
 
@@ -12,17 +12,19 @@ use crate::syn_cookie::FloodWatch;
 use crate::wire::ip::header_len_of;
 use crate::wire::{proxy, tcp};
 
-/// The largest MTU that a cookie's SYN-ACK assumes for a backend that has not been chosen yet.
+/// The upper bound on the backend MTU from which a cookie's MSS is computed. The backend has not been chosen at that
+/// point.
 const MAX_MTU: u16 = 1_500;
 
-/// How long cookies (`COOKIE_MS`) and hashed handshakes (`HASHED_MS`) are still accepted after the last director has
-/// returned to opening a session for each SYN.
+/// How long clients may still complete stateless handshakes after all directors have ended their SYN flood defence.
+/// `COOKIE_MS` applies to SYN cookies, and `HASHED_MS` to SYNs that were forwarded by hash.
 const COOKIE_MS: u64 = 60_000;
 const HASHED_MS: u64 = 30_000;
 
 impl ListenerEntry {
-    /// Whether SYNs currently get no session: with full NAT they get a cookie, and otherwise they are forwarded by a
-    /// hash. Returns false if the listener has no backend, so that its `no-backend` setting handles the SYNs.
+    /// Whether SYNs are currently handled without creating a session. Full NAT answers them with a cookie, and the
+    /// other modes choose a backend by hash. Returns false if the listener has no backend, so that its `no-backend`
+    /// setting handles the SYNs.
     #[inline]
     pub fn has_stateless_syns(&self) -> bool {
         let is_enabled = match self.options.syn_cookies {
@@ -47,14 +49,16 @@ impl ListenerEntry {
 }
 
 impl ForwardingTables {
-    /// The listeners whose SYNs get no session on this director because of a flood.
+    /// The listeners that are under a SYN flood, and whose SYNs this director therefore handles without creating
+    /// sessions.
     pub fn defending_listeners(&self) -> BTreeSet<ListenerId> {
         let automatic = self.listeners.iter().filter(|l| l.options.syn_cookies == SynCookies::Auto);
         automatic.filter(|l| l.has_stateless_syns()).map(|l| l.id).collect()
     }
 
-    /// Updates the state of the listeners' SYN defences. Call this every second, and when an argument or the tables
-    /// change. `elsewhere` holds the [listeners](Self::defending_listeners) that other directors defend, and
+    /// Updates the state of the listeners' SYN defences. Call this every second, and whenever the tables, `elsewhere`
+    /// or `is_current` change. `elsewhere` holds the [listeners](Self::defending_listeners) that other directors
+    /// defend, and
     /// `is_current` states whether this director receives all replicated sessions.
     pub fn review_defences(&self, now_ms: u64, elsewhere: &BTreeSet<ListenerId>, is_current: bool) {
         self.listeners.iter().for_each(|l| l.flood.set_elsewhere(elsewhere.contains(&l.id)));
@@ -79,7 +83,7 @@ impl ForwardingTables {
     }
 
     /// The largest segment that a client may send to a backend whose MSS is `backend_mss`. Returns `None` if
-    /// `backend_mss` is 0, or if no cookie's SYN-ACK can have announced an MSS above this limit.
+    /// `backend_mss` is 0, or if the MSS in a cookie's SYN-ACK can never exceed this size.
     pub(crate) fn segment_limit(&self, listener: &ListenerEntry, backend_mss: u16) -> Option<u16> {
         let limit = self.cookie_mss_for(listener, backend_mss);
         (backend_mss != 0 && limit < self.cookie_mss_for(listener, u16::MAX)).then_some(limit)

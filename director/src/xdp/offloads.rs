@@ -1,4 +1,5 @@
-//! Decides which receive offloads an interface must not use, and switches them (linux/ethtool.h). Offloads are looked
+//! Lists the receive offloads that an interface must not use, and turns them off or on (linux/ethtool.h). Offloads are
+//! looked
 //! up by name, because their numbers differ between kernel releases.
 
 use std::io;
@@ -9,7 +10,7 @@ const ETHTOOL_GFEATURES: u32 = 0x3a;
 const ETHTOOL_SFEATURES: u32 = 0x3b;
 /// The set of strings that names the offloads.
 const ETH_SS_FEATURES: u32 = 4;
-/// The number of offloads that one block of a request describes.
+/// The number of offloads in one block of an ethtool feature request.
 const BLOCK_BITS: usize = 32;
 
 /// Offloads that interfere with forwarding.
@@ -17,12 +18,13 @@ const BLOCK_BITS: usize = 32;
 pub(super) enum Offload {
     /// The card merges packets (LRO).
     Lro,
-    /// The kernel chains packets, each of which keeps its headers. The director would rewrite only the first packet of
-    /// a chain.
+    /// List GRO: the kernel chains packets together, and each packet keeps its headers. The director would rewrite only
+    /// the first packet of a chain.
     GroList,
     /// The card strips VLAN tags, which would make the frames of all VLANs look alike.
     VlanStripping,
-    /// The kernel leaves checksums and segmentation to the card. The workers would receive such packets unfinished.
+    /// The kernel leaves checksums and segmentation to the card. The workers would receive packets without complete
+    /// checksums or segmentation.
     TransmitChecksums,
 }
 
@@ -43,7 +45,7 @@ impl Offload {
         }
     }
 
-    /// What happens while the offload is enabled.
+    /// Describes the problem that this offload causes while it is enabled.
     pub(super) fn harm(self) -> &'static str {
         match self {
             Offload::Lro | Offload::GroList => "merged packets are dropped",
@@ -52,7 +54,8 @@ impl Offload {
         }
     }
 
-    /// Returns the number of blocks in a request, the offload's block, and its mask within that block.
+    /// Finds the offload in ethtool's feature bitmap. Returns the number of 32-bit blocks, the index of the offload's
+    /// block, and the offload's mask.
     fn locate(self, ethtool: &mut Ethtool<'_>) -> io::Result<(usize, usize, u32)> {
         let names = names(ethtool, ETH_SS_FEATURES)?;
         let bit = names.iter().position(|name| name == self.name());
@@ -62,7 +65,7 @@ impl Offload {
 
     pub(super) fn is_on(self, ethtool: &mut Ethtool<'_>) -> io::Result<bool> {
         let (blocks, block, mask) = self.locate(ethtool)?;
-        // A block has four words: the available, requested, active and unchangeable offloads.
+        // The reply has four bit masks for each block of 32 offloads: available, requested, active and unchangeable.
         let mut words = vec![ETHTOOL_GFEATURES, blocks as u32];
         words.resize(2 + 4 * blocks, 0);
         Ok(request(ethtool, &words, 0)?.0[2 + 4 * block + 2] & mask != 0)

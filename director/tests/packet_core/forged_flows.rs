@@ -15,7 +15,7 @@ use super::support::*;
 
 const CAPACITY: u32 = 800;
 
-/// The number of a flood's sessions that are opened before the flood is detected.
+/// The number of forged sessions that are opened before the flood is detected.
 const UNDETECTED: usize = CAPACITY as usize / 8 + 1;
 
 pub(super) fn member(id: DirectorId) -> Member {

@@ -79,8 +79,8 @@ static __always_inline int read_toa(struct bpf_sock_ops *ops, struct client *cli
 }
 
 /*
- * Whether a connection comes from a director's full NAT. A connection to a VIP does not, whatever its source is:
- * with direct server return, the client has written both the source address and the options.
+ * Whether a connection comes from a director's full NAT. Always false for a connection to a VIP, which uses direct
+ * server return: its client could forge both the source address and the TCP options.
  */
 static __always_inline int is_from_full_nat(struct bpf_sock_ops *ops)
 {

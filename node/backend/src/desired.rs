@@ -32,7 +32,7 @@ pub struct DesiredState {
     pub mss_limits: BTreeMap<SocketAddr, u16>,
     /// The MSS limits of the direct TCP listeners with `ports` that this machine serves. `mss_limits` takes precedence.
     pub mss_blocks: BTreeMap<PortBlock, u16>,
-    /// The longest idle timeout of each VIP's listeners, including VIPs that this machine does not serve.
+    /// For each VIP, the longest idle timeout among its listeners. Includes VIPs that this machine does not serve.
     pub idle_timeouts: BTreeMap<IpAddr, Duration>,
     /// This machine's addresses in the groups of direct listeners.
     pub direct_addresses: BTreeSet<IpAddr>,

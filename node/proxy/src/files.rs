@@ -69,7 +69,7 @@ impl Files {
         }))
     }
 
-    /// The names of the password files with which no client can log in.
+    /// The names of the password files that failed to load or contain no users.
     pub fn failed_password_files(&self) -> Vec<String> {
         let has_failed = |file: Arc<File>| {
             file.kind == Kind::Passwords && file.passwords().is_none_or(|all| all.is_empty())

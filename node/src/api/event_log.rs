@@ -1,4 +1,4 @@
-//! Keeps this director's recent events across restarts, and merges those of all directors.
+//! Keeps this director's recent events across restarts, and merges the event lists of all directors.
 
 use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! Defines what every feature of the daemon uses: this director's view of the cluster, its events and its shutdown.
+//! Defines the state that all features of the daemon share: this director's view of the cluster, change notifications
+//! and shutdown progress.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -32,13 +33,14 @@ pub enum Shutdown {
     Stopping,
 }
 
-/// A feature's requests to another director. The JSON names of all features' requests must differ.
+/// A type of request that one of the daemon's features sends to another director. Each request's JSON name must be
+/// unique across all features.
 pub trait Call: Serialize + DeserializeOwned {
     /// The responses to these requests.
     type Response: Serialize + DeserializeOwned;
 }
 
-/// The response to a request of any feature that has failed.
+/// The response to a failed request. All features use this type.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Failure {
@@ -80,7 +82,7 @@ pub struct Node {
     pub store: Store,
     /// Next hops and gateways.
     pub network: watch::Receiver<Arc<Network>>,
-    /// The latest summaries.
+    /// The latest status summary of each director.
     pub summaries: Summaries,
     /// The cluster state that the previous run saved. It is used while the store has no state yet.
     saved_cluster: Option<Arc<ClusterState>>,
@@ -160,9 +162,9 @@ impl Node {
         (control.leader.is_some() && control.leader == self.me()).then_some(control.term)
     }
 
-    /// Whether the control group has a leader, which updates the configuration and the backends' health. Every shard
-    /// must have a leader too, with one exception. If each shard is stored on only some directors, only the control
-    /// group is checked, because a shard can then lose its majority without affecting those updates.
+    /// Whether the control group and all shards have leaders. If each shard is stored on a subset of the directors,
+    /// only the control group is checked. A shard can then lose its majority while the control leader keeps updating
+    /// the configuration and the backends' health.
     pub fn has_leader(&self) -> bool {
         self.store.has_quorum()
             || self.cluster().is_some_and(|cluster| cluster.is_placed())
@@ -215,7 +217,7 @@ impl Node {
     }
 }
 
-/// Parses another director's response. The error is the cause.
+/// Parses another director's response. On failure, returns a message that states the cause.
 pub fn parse_response<T: DeserializeOwned>(response: &[u8]) -> Result<T, String> {
     serde_json::from_slice(response).map_err(|error| match serde_json::from_slice(response) {
         Ok(Failure::Error(cause)) => cause,

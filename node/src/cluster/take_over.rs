@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// Merges these changes.
+    /// Asks the leader to merge these changes, which a take-over has discarded.
     Archive(Vec<Superseded>),
 }
 
@@ -56,7 +56,8 @@ pub async fn run(node: Arc<Node>) {
     }
 }
 
-/// The warnings about a merge, which last until the next change of the configuration.
+/// Returns the warnings from merging a pair's configurations after a take-over. They are shown until the configuration
+/// changes again.
 pub fn warnings(node: &Node) -> Vec<String> {
     let Some(cluster) = node.cluster() else { return Vec::new() };
     let merging = &cluster.extensions.merging;

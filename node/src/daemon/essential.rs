@@ -33,7 +33,7 @@ impl Essential {
         });
     }
 
-    /// Spawns `work` as an essential thread.
+    /// Runs `work` on a new thread. The daemon exits if that thread terminates unexpectedly.
     pub fn spawn_thread(
         self,
         name: &str,

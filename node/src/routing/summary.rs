@@ -17,7 +17,7 @@ use crate::http::site_certificates::keys;
 use crate::traffic::forward::ForwarderCell;
 use crate::traffic::syn_cookies::SynCookies;
 
-/// The features that a summary describes.
+/// Builds this director's status summary from the state of these features.
 pub struct SummaryBuilder {
     pub(crate) node: Arc<Node>,
     pub(crate) format_hold: Arc<FormatHold>,

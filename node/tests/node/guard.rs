@@ -52,7 +52,7 @@ impl Daemon {
         Daemon::start_with(ns, &[])
     }
 
-    /// Starts the stand-in with additional environment variables.
+    /// Starts a process that stands in for the daemon, with `variables` added to its environment.
     fn start_with(ns: &Namespace, variables: &[(&str, &str)]) -> Daemon {
         let mut child = ns
             .exec(std::env::current_exe().unwrap())
@@ -223,7 +223,8 @@ fn routes_are_withdrawn_on_command_or_when_guard_is_killed() {
     assert_eq!(daemon.next_release_reason(), "guard-failed");
 }
 
-/// With a timeout of 5 s, the guard checks the heartbeats only every 500 ms, but it must obey a command sooner. This
+/// With a timeout of 5 s, the guard checks the heartbeats only every 500 ms. A command must take effect without waiting
+/// for the next check. This
 /// must also work with a daemon of release 0.3.0, which may start the new guard after a package upgrade. That daemon
 /// passes /dev/null as the standard input and does not wake the guard.
 #[test]

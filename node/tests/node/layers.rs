@@ -9,7 +9,8 @@ fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-/// The modules that a table of the page lists, lowest first. A row with `layer/` in its first column lists the modules
+/// Returns the modules in the table under `heading` in docs/ARCHITECTURE.md, lowest layer first. A row with `layer/` in
+/// its first column lists the modules
 /// of that folder, and any other row lists modules of the crate's root.
 fn documented_order(heading: &str) -> Vec<Module> {
     let page = std::fs::read_to_string(repository().join("docs/ARCHITECTURE.md")).unwrap();
@@ -82,7 +83,8 @@ fn imports(source: &str, module: &Module) -> Vec<Module> {
     paths
 }
 
-/// Describes each import by `module` of a module that comes later in `order`.
+/// Returns a message for each forbidden import in `module`. An import is forbidden if its target comes later in
+/// `order`.
 fn violations(order: &[Module], module: &Module, source: &str) -> Vec<String> {
     let rank = |path: &Module| order.iter().position(|listed| path.starts_with(listed));
     let has_modules = |layer: &Module| order.iter().any(|m| m != layer && m.starts_with(layer));

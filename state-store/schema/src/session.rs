@@ -111,7 +111,7 @@ impl SessionFlags {
         self.has(Self::ESTABLISHED)
     }
 
-    /// Whether the client has completed its handshake, with the backend or with a SYN cookie.
+    /// Whether the client has completed its handshake, either with the backend or by acknowledging a SYN cookie.
     #[inline]
     pub fn is_verified(self) -> bool {
         self.established() || self.has(Self::SYN_COOKIE)

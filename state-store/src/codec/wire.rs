@@ -175,7 +175,7 @@ pub struct Lookups {
     pub lookups: Vec<Lookup>,
 }
 
-/// A [`Request::Miss`] in a batch.
+/// One query in a batch of session queries. It is equivalent to a [`Request::Miss`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub struct Lookup {
     /// Matches the reply to the query.
@@ -184,7 +184,7 @@ pub struct Lookup {
     pub key: FlowKey,
     /// The session's shard, or an [`AckTag`](crate::witness::AckTag).
     pub shard: u16,
-    /// Whether the shard's leader must confirm its leadership before it denies the session.
+    /// Whether the shard's leader must confirm its leadership before it answers "no such session".
     pub confirm: bool,
 }
 

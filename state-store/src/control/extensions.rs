@@ -1,4 +1,5 @@
-//! Stores the groups' choices of backends, the time left for drains, and the orderly stops of directors.
+//! Records each group's active backend or failover tier, the time left for each drain, and which directors have stopped
+//! cleanly.
 
 use std::collections::BTreeMap;
 

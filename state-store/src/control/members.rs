@@ -75,7 +75,7 @@ fn new_replica(cluster: &mut ClusterState) -> ReplicaId {
     replica
 }
 
-/// Refuses a join that would result in a tie-breaker without exactly two directors.
+/// Checks a join against the rule that a cluster with a tie-breaker must have exactly two directors.
 pub fn check_tie_breaker(cluster: &ClusterState, is_tie_breaker: bool) -> Result<(), Refusal> {
     let (message, hint) = match (&cluster.extensions.tie_breaker, cluster.members.len()) {
         (Some(Member { name, .. }), directors) if is_tie_breaker || directors == 2 => (

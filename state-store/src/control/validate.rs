@@ -36,8 +36,8 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
                 break;
             }
             check_connected(cluster.format, spec, &member.name, &member.connected, &mut invalid);
-            // Ignore the problems that the running configuration already has, so that a director that has lost an
-            // interface does not block unrelated changes.
+            // Ignore problems that the running configuration already has. Otherwise a director with a missing interface
+            // would block unrelated changes.
             if invalid.len() > before && lan::applies(cluster.format, &member.connected) {
                 let mut known = Vec::new();
                 for running in [&cluster.spec, &services::checks::running(cluster)] {
@@ -128,7 +128,7 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
     }
 }
 
-/// Runs [`check`], plus the rules that only the leader checks, regardless of the cluster's format.
+/// Runs [`check`] and the leader's additional checks. The additional checks run in every cluster format.
 pub(super) fn check_as_leader(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> {
     check_with_members(cluster, spec)?;
     proxies::check_addresses(cluster, spec)?;

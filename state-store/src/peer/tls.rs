@@ -107,7 +107,7 @@ fn idle(after: Duration) -> Option<quinn::IdleTimeout> {
     after.try_into().ok()
 }
 
-/// Leaves room for a relay's header within an IPv6 packet of 1,500 bytes.
+/// Caps MTU discovery, so that a datagram plus a relay's header fits in a 1,500-byte IPv6 packet.
 fn mtu_discovery() -> quinn::MtuDiscoveryConfig {
     let mut config = quinn::MtuDiscoveryConfig::default();
     config.upper_bound(1_452 - super::relay::OVERHEAD);

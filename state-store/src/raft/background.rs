@@ -14,8 +14,8 @@ use super::log::PreparedSnapshot;
 use super::machine::{Machine, Switch};
 use crate::storage::{self, Batch, Database, Tag};
 
-/// The maximum number of large images that a driver holds for followers. An image counts until its recipients have
-/// stored it.
+/// The maximum number of large snapshot images that a driver holds for followers. An image counts towards the limit
+/// until its recipients have stored it.
 const MAX_IMAGES: usize = 4;
 /// The maximum number of snapshots that a driver loads at the same time.
 const MAX_LOADS: usize = 2;
@@ -72,7 +72,8 @@ impl<M: Machine> Group<M> {
         self.raw.store().prepared.as_ref().filter(|p| image::count(&p.image) > self.inline_records)
     }
 
-    /// Sends an image that has been built, and frees a large image that no follower needs any more.
+    /// Sends a snapshot image once the background task has built it. Also frees a large image when no follower needs it
+    /// any more.
     fn poll_image(&mut self, now: Duration) -> Result<(), String> {
         if let Some((to, task)) = self.building.take_if(|(_, task)| task.is_finished()) {
             let prepared = PreparedSnapshot { created_at: now, ..task.join()? };
@@ -127,7 +128,8 @@ fn replace_records(
 }
 
 impl<M: Machine> Driver<M> {
-    /// Whether a group may start to build a large image. If not, raft-rs repeats the request after the next heartbeat.
+    /// Whether a group may start to build a large snapshot image. If not, raft-rs repeats the request after the next
+    /// heartbeat.
     pub(super) fn may_build_image(&self, at: usize) -> bool {
         let has_image =
             |group: &&Group<M>| group.building.is_some() || group.large_image().is_some();
@@ -136,7 +138,7 @@ impl<M: Machine> Driver<M> {
             && (has_image(&group) || self.groups.iter().filter(has_image).count() < MAX_IMAGES)
     }
 
-    /// Collects the finished images, and starts to load waiting snapshots.
+    /// Collects the snapshot images that have been built, and starts loading received snapshots.
     pub(super) fn poll_background(&mut self, now: Duration) -> Result<(), String> {
         let tasks = self.groups.iter().filter_map(|group| group.loading.as_ref());
         let mut loads = tasks.filter(|task| !task.is_finished()).count();

@@ -63,7 +63,7 @@ impl Router {
         self.drivers[driver_of(group, self.groups, self.drivers.len())].send(input)
     }
 
-    /// Returns each driver's items, in their original order.
+    /// Partitions `items` into one list per driver, preserving their order.
     fn split<T>(&self, items: Vec<T>, group: fn(&T) -> u16) -> impl Iterator<Item = Vec<T>> {
         let mut parts: Vec<Vec<T>> = self.drivers.iter().map(|_| Vec::new()).collect();
         for item in items {

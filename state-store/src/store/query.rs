@@ -1,4 +1,4 @@
-//! Carries the lookups of this director's resolver to other directors, and answers their lookups.
+//! Sends this director's session queries to other directors, and answers their queries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ impl Store {
         Some(recipients.with_voters(cluster, config).with_forwarders(cluster, local))
     }
 
-    /// Sets the receiver of the answers to this director's lookups.
+    /// Sets the callback that receives the answers to this director's lookups.
     pub fn on_answers(&self, receive: AnswerSink) {
         *self.shared.answers.write() = Some(receive);
     }
@@ -103,7 +103,7 @@ impl Store {
         self.request(&member, to, &request, timeout).await.ok().map(answer_from_response)
     }
 
-    /// Passes a director's replies to the receiver.
+    /// Passes the replies from director `from` to the callback that `on_answers` has set.
     pub(super) fn deliver(&self, from: DirectorId, Replies { replies }: Replies) {
         if let Some(receive) = &*self.shared.answers.read() {
             receive(
@@ -126,8 +126,8 @@ impl Store {
         response_from_answer(self.compute_answer(member, &lookup).await)
     }
 
-    /// Replies to a batch of queries. Denials that require confirmed leadership are sent later, after one confirmation
-    /// for each shard.
+    /// Replies to a batch of queries. A "no such session" answer that requires confirmed leadership is sent later.
+    /// Leadership is confirmed once per shard for the whole batch.
     pub(super) fn answer_lookups(&self, member: &Arc<Member>, from: DirectorId, batch: Lookups) {
         let mut replies = Vec::with_capacity(batch.lookups.len());
         let mut unconfirmed: BTreeMap<u16, Vec<Lookup>> = BTreeMap::new();
@@ -170,9 +170,9 @@ impl Store {
     /// Answers from the local state. `as_leader` states whether a quorum has confirmed this director's leadership.
     fn current_answer(&self, member: &Member, lookup: &Lookup, as_leader: bool) -> Answer {
         let Some(view) = self.shared.published.view() else { return Answer::Unknown };
-        // A requester assumes that every director in the shard's placement has all of the shard's sessions, and trusts
-        // its denials. If this director is in the placement but is still only a subscriber, it must therefore treat its
-        // sessions as incomplete.
+        // A requester trusts a "no such session" answer from any director in the shard's placement. This director may
+        // be in the placement before it has a replica, while it is still a subscriber. It must then treat its sessions
+        // as incomplete.
         let is_listed = || {
             view.cluster.replicas(ShardId(lookup.shard)).is_none_or(|all| all.contains(&member.me))
         };

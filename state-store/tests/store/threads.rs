@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use crate::lab::{Lab, Node, SHARDS, TIMEOUT, Table, key, record};
 
-/// A table that blocks when it receives all sessions of shard 0.
+/// A session table that blocks when the store installs a non-empty snapshot of shard 0.
 struct SlowTable {
     table: Arc<Table>,
     has_blocked: AtomicBool,

@@ -60,7 +60,7 @@ fn connections_survive_the_loss_of_a_router_and_of_a_rack() -> Result<()> {
         Ok(())
     };
     std::thread::scope(|scope| {
-        // Give the thread the test's name, because a pause of the machine is attributed to a test by its thread's name.
+        // Name the thread after the test, because pauses of the machine are attributed to tests by thread name.
         let name = std::thread::current().name().unwrap_or_default().to_owned();
         let router = std::thread::Builder::new()
             .name(name)

@@ -11,8 +11,8 @@ use holdfast_tests::{Background, Lab, binary, eventually, run, script, temp_dir}
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A script that runs the test named `$2` from the test program `$0`, with the binaries in `$1`. It first mounts both
-/// paths under /run, because they may be below /tmp, which it hides. The shell remains as PID 1 to reap orphaned
+/// A script that runs the test named `$2` from the test program `$0`, with the binaries in `$1`. The script hides /tmp,
+/// which may contain both paths, so it first mounts them under /run. The shell remains as PID 1 to reap orphaned
 /// processes.
 const ISOLATED: &str = r#"
 while mountpoint -q /run/netns; do umount --lazy /run/netns; done
@@ -35,7 +35,7 @@ fn isolate() -> Result<Option<ResourceSnapshot>> {
     if std::env::var_os("HOLDFAST_ISOLATED").is_some() {
         return ResourceSnapshot::snapshot().map(Some);
     }
-    // A pause of the machine cannot cause a leftover, so a failure of this test is never retried.
+    // Never retry this test after a failure, because a pause of the machine cannot make a lab leave resources behind.
     holdfast_tests::pauses::classify(false);
     let mut unshare = Command::new("unshare");
     unshare.args(["--net", "--pid", "--mount-proc", "--propagation=private", "--kill-child"]);

@@ -23,8 +23,8 @@ impl World {
         self.directors.iter().any(|director| self.is_known_at(director, flow, is_open))
     }
 
-    /// Whether `director` has a usable session that belongs to the latest connection of the client socket `flow` and satisfies
-    /// `predicate`.
+    /// Whether `director` has a usable session that satisfies `predicate`. Only the latest connection from the client
+    /// socket `flow` is considered.
     pub(super) fn is_known_at(
         &self,
         director: &Director,

@@ -21,14 +21,14 @@ use crate::workload::flood::{Flood, FloodKind, FloodTotals, MAX_SECONDS, Target}
 /// The total rate of all floods of a step, in packets per second.
 const RATE: u32 = 20_000;
 
-/// The time by which a flood precedes the burst of young connections, in milliseconds.
+/// How long a flood runs before the step opens its burst of new connections, in milliseconds.
 const LEAD_MS: u64 = 1_500;
 
 /// The forwarding modes that are flooded in addition to full NAT. If all modes were flooded, each listener would
 /// receive too few packets to start its flood defence.
 const MODES: [&str; 3] = ["dnat", "dsr-l2", "dsr-ipip"];
 
-/// The echo listeners for one kind of packet.
+/// Returns the echo listeners that a flood of this kind targets.
 fn targets(plan: &Plan, kind: FloodKind) -> Vec<Target> {
     let is_udp = matches!(kind, FloodKind::Udp | FloodKind::Fragment);
     let (index, port) = if is_udp { (1, UDP_PORT) } else { (0, ECHO_PORT) };
@@ -71,7 +71,7 @@ impl Drop for CpuShare {
 }
 
 impl Run {
-    /// Lets a flood run until the burst is due.
+    /// Raises this process's CPU share, then lets the flood run for `LEAD_MS`.
     pub(super) async fn lead_with_flood(&mut self) -> Result<Option<CpuShare>> {
         let share = CpuShare::raise();
         self.watch_for(LEAD_MS).await?;

@@ -30,7 +30,7 @@ pub struct Facts {
     pub port: Option<u16>,
     /// Whether haproxy may apply the rules before the client's first data has arrived.
     pub lacks_content: bool,
-    /// Whether the rules are those of a backend.
+    /// Whether the rules come from a `backend` section of haproxy.
     pub is_backend: bool,
     /// Whether connections begin with a PROXY header.
     pub has_proxy_header: bool,
@@ -55,7 +55,7 @@ pub fn start(rule: &Statement) -> usize {
     rule.words_from(0).position(|word| matches!(word, "if" | "unless")).unwrap_or(rule.len())
 }
 
-/// An assumed result for one test of a condition. The test is identified by its statement and its first word.
+/// An assumed result for one test of a condition. The test begins at word `start` of `statement`.
 #[derive(Clone, Copy)]
 pub struct Assumed<'s> {
     pub statement: &'s Statement,
@@ -114,7 +114,8 @@ impl<'s> Acls<'s> {
         scope.and_then(|(_, by_name)| by_name.get(name)).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether the test in these words is true only under overload, or only while the default backend has no server.
+    /// Whether the test in words `start..end` can be true only in an abnormal state: overload, or a default backend
+    /// without servers.
     fn needs_overload(&self, statement: &Statement, start: usize, end: usize) -> bool {
         let sample = statement.word(start);
         let limit = number(statement.word(end - 1)).filter(|_| end == start + 3);
@@ -126,8 +127,8 @@ impl<'s> Acls<'s> {
             return Some(backend) == self.default_backend
                 && matches!((operator, limit), ("eq" | "le", 0) | ("lt", 1));
         }
-        // The test indicates overload only if it is false at the counter's normal value. That value is 1 for most
-        // counters, because they may already include the client's first connection or request.
+        // A comparison counts as an overload test only if it is false without load. Most counters can be 1 even then,
+        // because they may include the client's first connection or request.
         let normal = u32::from(
             !["gpc", "gpt", "err", "fail", "queue"].iter().any(|part| sample.contains(part)),
         );
@@ -310,8 +311,8 @@ fn sample(
     patterns
         .retain(|pattern| !pattern.rsplit_once(':').is_some_and(|(name, _)| bare.contains(name)));
     let test = |pattern: &String| {
-        // Treat a pattern as unknown if it contains `%` or requires capital letters. Holdfast's rules decode the path
-        // and convert the host to lower case before comparing them.
+        // A pattern cannot be translated if it contains `%` or must match capital letters. Holdfast's rules see only
+        // the percent-decoded path and the lower-case host.
         let needs_capitals =
             (is_lowered || !is_path && !any_case) && pattern.contains(char::is_uppercase);
         match is_path {
@@ -323,7 +324,8 @@ fn sample(
     Ok(Test::Any(patterns.iter().map(test).collect()))
 }
 
-/// Reads the flags and patterns after the sample at `start`. Returns `None` if some patterns are not known.
+/// Reads the flags and patterns that follow the sample fetch at word `start`. Returns `None` if a flag is unsupported
+/// or a pattern file is unavailable.
 fn patterns<'p>(
     context: &mut Context<'_>,
     statement: &'p Statement,

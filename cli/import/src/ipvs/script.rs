@@ -1,4 +1,4 @@
-//! Parses a script of `ipvsadm` commands, and lists the other commands that are harmless.
+//! Parses a shell script of `ipvsadm` commands. Also lists the other commands that the importer can safely ignore.
 
 use std::collections::HashSet;
 
@@ -12,7 +12,7 @@ const NO_EFFECT: &str = "does not change the rules";
 
 const BLOCKS: &str = "if for while until case";
 
-/// The harmless commands.
+/// The commands that cannot affect which clients reach which servers.
 const HARMLESS: &[Explanation] = &[
     ("--start-daemon --stop-daemon", Class::NotNeeded, "directors always share their sessions"),
     ("-L* -l* --list -S* --save -Z --zero", Class::NotNeeded, NO_EFFECT),
@@ -25,13 +25,14 @@ const HARMLESS: &[Explanation] = &[
     ),
 ];
 
-/// The words that a harmless firewall command may contain. They neither refuse packets nor select them by source.
+/// A firewall command can be ignored if it contains only these words. None of them rejects packets or matches on their
+/// source.
 const FIREWALL_WORDS: &str = "-t -A -I -D -F -X -Z -L -n -v -w -P -p -d -m -j -o --dport --dports --set-mark \
     --set-xmark --to-source --table --append --protocol --destination --destination-port --jump mangle nat raw filter \
     PREROUTING INPUT FORWARD OUTPUT POSTROUTING tcp udp multiport ACCEPT MARK MASQUERADE SNAT NOTRACK";
 
-/// Writes the notes for the harmless commands. If any other command remains unused, the caller closes all services,
-/// because that command may restrict access to them.
+/// Adds an explanatory note for each command that can safely be ignored. Any other untranslated command may restrict
+/// access, so the caller then makes all services refuse clients.
 pub fn explain_harmless(context: &mut Context<'_>, commands: &[Statement]) {
     // Calls of the script's own functions are harmless, because the commands in their bodies are examined like all
     // other commands.
@@ -77,7 +78,7 @@ pub fn explain_harmless(context: &mut Context<'_>, commands: &[Statement]) {
 
 /// An open `if`, loop or `case`.
 struct Block {
-    /// The index of its first statement.
+    /// The index of the block's first statement.
     head: usize,
     /// Whether the current branch adds or edits a service or a server.
     adds: bool,
@@ -90,8 +91,8 @@ pub fn is_command(word: &str) -> bool {
     word.rsplit('/').next() == Some("ipvsadm")
 }
 
-/// Returns one statement for each command, without the word `ipvsadm`. If a conditional or loop controls whether
-/// servers are added, its opening statement is not marked as used, and therefore counts as a lost setting.
+/// Returns one statement for each command, without the word `ipvsadm`. A conditional or loop that controls the adding
+/// of servers is not marked as used, so the importer reports it as a lost setting.
 pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement>, Error> {
     let (mut statements, mut variables) = (Vec::new(), Variables::default());
     let mut blocks: Vec<Block> = Vec::new();
@@ -129,8 +130,8 @@ pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement
                 "fi" | "done" | "esac" => {
                     if let Some(Block { head, adds, adding_branches }) = blocks.pop() {
                         let branches = adding_branches + usize::from(adds);
-                        // A block is harmless if no branch adds services or servers. A `case` may have one branch that
-                        // does, which is taken to be the `start` branch of an init script.
+                        // A conditional or loop can be ignored if none of its branches adds services or servers. A
+                        // `case` is allowed one such branch, which is assumed to be an init script's `start` branch.
                         if branches <= usize::from(statement.keyword() == "esac") {
                             context.explain(&statements[head], Class::NotNeeded, NO_EFFECT);
                         }

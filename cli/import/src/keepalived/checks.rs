@@ -32,8 +32,8 @@ const OTHERS: &[Explanation] = &[
     ("misc_dynamic", Class::LeftOut, "a program cannot set weights, and only exit code 0 passes"),
 ];
 
-/// The programs that run another program or a command line. As check programs, they would let every user who may change
-/// the configuration run any command.
+/// The programs that run another program or a command line. If one of these were a check program, anyone who can edit
+/// the configuration could run arbitrary commands.
 const INTERPRETERS: &str = "sh bash dash ash zsh ksh csh tcsh busybox env sudo su runuser timeout nice nohup xargs \
     ssh python* perl* php* ruby* lua* node java expect awk";
 

@@ -149,7 +149,8 @@ fn fronts(
     }
 }
 
-/// The port after the address at `index`, or 0 without a port. `None` if the address is missing or the port is invalid.
+/// Parses the port that follows the address at word `index`. Returns 0 if no port is given. `None` if the address is
+/// missing or the port is invalid.
 fn port_after(context: &Context<'_>, statement: &Statement, index: usize) -> Option<u16> {
     match (statement.word(index), statement.word(index + 1)) {
         ("", _) => None,

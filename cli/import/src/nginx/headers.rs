@@ -43,8 +43,9 @@ pub fn added_headers(context: &mut Context<'_>, levels: &Levels<'_>, forwards: b
     edits
 }
 
-/// Returns the header edits for requests that `module` (`proxy` or `grpc`) passes to `authority`. A statement that sets
-/// `Host` and has no translation is added to `closed_by`, because clients could otherwise choose the virtual host.
+/// Returns the header edits for requests that nginx passes to the upstream `authority`. `module` is `proxy` or `grpc`.
+/// An untranslatable statement that sets `Host` is added to `closed_by`, because ignoring it would let clients choose
+/// the virtual host.
 pub fn proxy_headers<'s>(
     context: &mut Context<'_>,
     levels: &Levels<'s>,
@@ -141,7 +142,7 @@ fn repeats_client(name: &str, value: &str) -> bool {
             || (name, value) == ("content-type", "$content_type"))
 }
 
-/// Decides whether requests for the names in `server_name` keep the client's `Host`, although nginx replaces it with
+/// Decides whether to keep the client's `Host` for the names in `server_name`. nginx itself would replace `Host` with
 /// the upstream's name.
 ///
 /// A backend builds its redirects from the `Host` that it receives. nginx corrects these redirects by default, but a

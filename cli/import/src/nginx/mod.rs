@@ -82,8 +82,8 @@ impl Scope<'_> {
         Some(upstream)
     }
 
-    /// Returns a pool with these servers and `backend-*` keys. nginx configures the equivalents of these keys per
-    /// location, so one upstream may need several copies of its pool.
+    /// Returns the index of a pool with the servers of `pool` and the `backend-*` keys of `connection`. nginx has these
+    /// settings per location, so one upstream may need several pools.
     fn variant(
         &self,
         context: &mut Context<'_>,

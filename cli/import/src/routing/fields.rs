@@ -1,7 +1,9 @@
-//! Defines conditions other than a cell's host and path, and uses them to divide the cell's requests into branches.
+//! Defines request conditions other than host and path, such as methods and headers. These conditions divide a *cell*
+//! (the requests for one host and path) into branches.
 //!
-//! A reader computes a cell's outcome under [`Assumptions`]. If the outcome depends on a condition that has no assumed
-//! value, the reader runs again, once for true and once for false. The rules for true come first and match every
+//! A cell's outcome is computed under [`Assumptions`] about the conditions. If the outcome depends on a condition with
+//! no assumed value, it is computed again, once for true and once for false. The rules for true come first and match
+//! every
 //! request that meets the condition, so the rules for false need no negated condition.
 
 use std::cell::OnceCell;
@@ -13,12 +15,12 @@ use holdfast_schema::prefix::Prefix;
 
 use super::{Cell, Outcome, Test, Truth, is_valid, refuses};
 
-/// Limits how often one cell is evaluated. Once the limit is reached, any further condition counts as unknown.
+/// The maximum number of evaluations of one `Cell`. Once the limit is reached, any further condition counts as unknown.
 const MAX_DECISIONS: usize = 256;
-/// The budget cost of compiling a regular expression.
+/// The amount that compiling a regular expression counts towards the import's work limit.
 const PATTERN_ITEMS: usize = 64;
 
-/// A condition of a rule. The texts have the syntax of the rule's key.
+/// A condition of a rule. Each string uses the syntax of the corresponding rule key in the cluster file.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Field {
     Methods(Vec<String>),
@@ -66,7 +68,7 @@ impl Field {
         }
     }
 
-    /// The budget cost of the condition.
+    /// The amount that this condition counts towards the import's work limit.
     pub(super) fn size(&self) -> usize {
         if let Field::Clients(prefixes) = self { prefixes.len() } else { PATTERN_ITEMS }
     }
@@ -114,7 +116,7 @@ pub fn header_name(text: &str) -> String {
     HttpOptions::canonical_header(FieldCondition::parse(text, ':').name)
 }
 
-/// The disjoint prefixes of the addresses that are in both lists.
+/// Returns the addresses that both lists cover, as disjoint prefixes.
 fn intersection(first: &[Prefix], second: &[Prefix]) -> Vec<Prefix> {
     let mut all =
         Vec::from_iter(first.iter().map(|p| (*p, 0)).chain(second.iter().map(|p| (*p, 1))));
@@ -130,11 +132,11 @@ fn intersection(first: &[Prefix], second: &[Prefix]) -> Vec<Prefix> {
     both
 }
 
-/// The values of the conditions in one branch of a cell.
+/// The truth values that are assumed for the conditions while one branch of a `Cell` is evaluated.
 #[derive(Default, Debug)]
 pub struct Assumptions {
     values: Vec<(Rc<Field>, Truth)>,
-    /// The first condition that a test needed but that has no assumed value yet.
+    /// The first condition that the evaluation needed and did not find in `values`.
     wanted: OnceCell<Rc<Field>>,
     decisions: usize,
 }
@@ -157,7 +159,7 @@ impl Assumptions {
     }
 }
 
-/// The outcome for the requests of a cell that meet `fields` and belong to no earlier branch.
+/// A subset of a cell's requests, and their outcome. A request belongs to the first branch whose `fields` it matches.
 #[derive(PartialEq)]
 pub(super) struct Branch<'s> {
     pub fields: Vec<Rc<Field>>,
@@ -168,7 +170,7 @@ pub(super) struct Branch<'s> {
 #[derive(Default)]
 pub(super) struct Division {
     assumptions: Assumptions,
-    /// The budget cost of the conditions.
+    /// The cost of the conditions so far, which counts towards the import's work limit.
     items: usize,
     /// Whether a translatable condition was treated as unknown, because it could not be combined with another condition
     /// or because `MAX_DECISIONS` was reached.
@@ -176,7 +178,7 @@ pub(super) struct Division {
 }
 
 impl Division {
-    /// The budget that has been spent so far. `each` is the cost of evaluating the cell once.
+    /// The cost so far, which counts towards the import's work limit. `each` is the cost of evaluating the cell once.
     pub fn cost(&self, each: usize) -> usize {
         self.items + self.assumptions.decisions * each
     }

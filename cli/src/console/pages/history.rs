@@ -1,4 +1,4 @@
-//! Renders the configuration's history, and the difference that one revision made.
+//! Renders the configuration's history, and the diff of a single revision.
 
 use holdfast_schema::admin::{ConfigDocument, RevisionList, Route};
 use holdfast_schema::cluster::RevisionInfo;

@@ -13,8 +13,9 @@ use super::layout::word;
 use super::*;
 use flows::Flow;
 
-/// An entry stores only 16 bits of its last ticket. The ordering must remain correct when the queue's tickets advance
-/// while the flow is idle.
+/// A packet that is passed to a worker gets a *ticket*, its sequence number in the queue. A flow entry stores only the
+/// low 16 bits of its last ticket. Packets must stay in order even if the queue issues many tickets while the flow is
+/// idle.
 #[test]
 fn packet_waits_only_for_its_own_ticket() {
     let (flow, mut packet) = (Flow::new(4), Vec::new());

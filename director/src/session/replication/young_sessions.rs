@@ -42,14 +42,14 @@ impl SessionTable {
         let exempt = state::NEVER_REPLICATE | state::ACKED | state::DETACHED | state::DEAD;
         let closed = with_closed && bits & exempt == 0 && flags.established() && flags.closing();
         let unstored = bits & state::UNREPLICATED != 0 || record.handshake_unstored(bits) || closed;
-        // A director that has handled a cookie session's packets registers the session even if it is not the owner,
-        // because any director may connect that session to its backend.
+        // If a session began with a SYN cookie, any director may connect it to its backend. Every director that has
+        // handled its packets therefore registers it, not only the owner.
         let is_cookie =
             flags.has(SessionFlags::SYN_COOKIE) && bits & exempt == 0 && !flags.closing();
         let is_owned = bits & state::OWNED != 0;
         let connects = is_cookie && (is_owned || record.last_local_packet() != 0);
-        // Register a tentative session if another director may need it to forward a TCP client's ACK or a `dnat`
-        // backend's reply.
+        // A *tentative* session may belong to a flood. Register it if another director may need the session to forward
+        // a TCP client's ACK or a `dnat` backend's reply.
         let is_tentative = bits & state::TENTATIVE != 0;
         let is_needed = is_tentative
             && bits & exempt == 0
@@ -66,21 +66,23 @@ impl SessionTable {
         self.collect_activity(record);
         let mut description = record.describe(now_ms + TIME_BASE_MS);
         if is_needed {
-            // Register a tentative session as half-open, because witnesses limit the number of half-open records and
-            // never propose them to the store.
+            // A tentative session may be forged, so register it as half-open. Witnesses limit the number of half-open
+            // records and never propose them to the store.
             description.flags = SessionFlags::CLIENT_OPENED;
         }
         record.is_unchanged(version).then_some(description)
     }
 
-    /// Whether a session has stayed half-open for so long that, during a flood, it is probably forged. Witnesses would
+    /// Whether a session has been half-open for at least `HANDSHAKE_MS`. During a flood, its SYN was then probably
+    /// forged. Witnesses would
     /// evict such a session at once.
     fn is_stale_handshake(&self, slot: Slot, now_ms: u64) -> bool {
         state::may_be_forged(self.record(slot).get(word::STATE))
             && self.session(slot).age_ms(now_ms) >= HANDSHAKE_MS
     }
 
-    /// Lets later scans skip a slot whose session needs no witnesses.
+    /// Clears the slot's `maybe_young` mark if the session no longer needs witnesses, so that later scans skip the
+    /// slot.
     fn unmark_if_old(&self, slot: usize) {
         let record = self.record(Slot(slot as u32));
         let is_old = || {
@@ -98,17 +100,17 @@ impl SessionTable {
     }
 }
 
-/// A walk over all young sessions of a table, in small steps. It skips the sessions that an earlier walk has found to
-/// need no more registration.
+/// An incremental scan of a table's young sessions. Once a scan finds that a session no longer needs witnesses, later
+/// scans skip that session.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct YoungScan {
     cursor: u32,
 }
 
 impl YoungScan {
-    /// Advances the walk by up to `slots` units of work, each of which reads one record or skips one chunk. Visits at
-    /// most `max_sessions` sessions, and returns whether the walk is complete. A session that is opened in an already
-    /// scanned slot is not visited.
+    /// Advances the scan by up to `slots` steps. Each step reads one record or skips one chunk of slots. Visits at most
+    /// `max_sessions` sessions, and returns whether the scan is complete. The scan misses sessions that are opened in
+    /// slots that it has already passed.
     pub fn step(
         &mut self,
         table: &SessionTable,

@@ -149,14 +149,16 @@ pub(in crate::session) mod state {
     /// This director opened the session, but does not store its shard. The flow may therefore already have a replicated
     /// session that this director does not know.
     pub const PROVISIONAL: u64 = 1 << 46;
-    /// This director counts the session for the cluster (`load/share.rs`). The bit is derived in `transition.rs`.
+    /// This director includes the session in its share of the cluster-wide session count (`load/share.rs`). The bit is
+    /// derived in `transition.rs`.
     pub const IN_SHARE: u64 = 1 << 47;
     /// The offset of the 16 bits that hold the time of the first or second probe, in units of `PROBED_UNIT_MS`.
     pub const PROBED_AT_SHIFT: u32 = 48;
     /// The mask of the probe time.
     pub const PROBED_AT: u64 = 0xffff << PROBED_AT_SHIFT;
 
-    /// Whether a session counts as half-open and its client has not acknowledged a SYN cookie.
+    /// Whether the client's address may be forged: the session counts as half-open, and no SYN cookie has verified the
+    /// client.
     pub fn may_be_forged(bits: u64) -> bool {
         bits & HALF_OPEN != 0 && bits & u64::from(super::SessionFlags::SYN_COOKIE.0) == 0
     }

@@ -5,7 +5,7 @@
 //! process ([`crate::session::replication::restart_recovery`]).
 //!
 //! Unused slots form two intrusive lists, which need no allocation and cannot overflow. Slots on the *free* list can be
-//! reused at once. Slots on the *limbo* list must wait until every worker has been quiescent.
+//! reused at once. Slots on the *limbo* list must wait until no worker can still be reading them (`quiescence.rs`).
 #![forbid(unsafe_code)]
 
 use std::sync::Arc;
@@ -38,7 +38,8 @@ pub(in crate::session) mod header {
     pub const EARLY_CRASHES: usize = 4;
     /// Whether the process shut down cleanly.
     pub const SHUTDOWN: usize = 5;
-    /// The blocks of local ports whose sessions are all in this memory: one word for TCP, and one for UDP.
+    /// Two bit masks of local port blocks, for TCP and for UDP. A bit is set if this memory holds every session that
+    /// uses the block's ports.
     pub const KNOWN_PORTS: usize = 6;
 }
 
@@ -58,7 +59,7 @@ struct Pending {
 
 pub(in crate::session) struct Slab {
     words: SharedWords,
-    /// For each unused slot, the next slot of its list.
+    /// For each unused slot, the next slot in the same free list.
     links: SharedWords,
     capacity: u32,
     /// The memory of all slots below this index has been touched.

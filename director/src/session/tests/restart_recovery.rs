@@ -68,7 +68,8 @@ fn subscriber_keeps_ports_reserved_until_the_listing() {
     let table = start_process(ME, 1_000);
     let [open, ended, on_disk] = [1, 17, 2].map(|n| record(n, n, 900, established()));
     [&open, &ended, &on_disk].into_iter().for_each(|stored| table.created(stored));
-    // Restart after the records' idle timeout. They must still be restored, because only the store can expire them.
+    // Restart after the idle timeout has passed. The records must still be restored, because only the store can expire
+    // them.
     let now_ms = 1_000_000;
     let next = start_process(ME, now_ms);
     next.set_stored_shards(ShardSet::ALL.without(ShardId(1)));

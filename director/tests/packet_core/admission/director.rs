@@ -286,8 +286,9 @@ impl Director {
         self.lab.tables.grant_claim(listener, &claim, self.now_ms())
     }
 
-    /// Processes one packet as a cluster's only director would: it denies all queries and grants all claims itself.
-    /// Time passes while the packet is held for a connection limit.
+    /// Processes one packet as in a cluster of one director: every query is answered with "no such session", and every
+    /// persistence claim is granted. If a connection limit holds the packet, the clock advances until the packet is
+    /// released.
     pub fn send(&mut self, packet: &Packet) -> Output {
         let output = self.receive(packet);
         self.settle(output)

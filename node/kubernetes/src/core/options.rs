@@ -78,7 +78,8 @@ fn default_annotation(text: &str) -> Result<(String, String), String> {
 }
 
 impl Options {
-    /// Fails if two pools have the same name or address, or if a default would break the check of kube-proxy.
+    /// Fails if two pools share a name or an address, or if a default annotation would break the health check that
+    /// queries kube-proxy.
     pub fn check(&self) -> Result<(), String> {
         let has = |keys: &[&str]| {
             self.defaults

@@ -20,11 +20,11 @@ use crate::timer::Timer;
 /// The time between two checks of a connection with unacknowledged data, and between two keep-alive probes.
 const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The last evidence that the backend's machine receives packets. A retransmission by the backend is no such evidence.
+/// The latest evidence that the backend's machine is receiving packets. Retransmissions from the backend do not count.
 #[derive(Clone, Copy)]
 struct Answer {
     at: Instant,
-    /// The received segments without data, the received bytes, and the acknowledged bytes.
+    /// The numbers of pure ACKs received, of bytes received, and of bytes that the backend has acknowledged.
     progress: (u32, u64, u64),
     /// The number of segments that the proxy had retransmitted when it noticed the answer.
     retransmitted: u32,
@@ -44,7 +44,7 @@ impl Answer {
 
 pub(crate) struct Watched {
     stream: TcpStream,
-    /// The time of the write that began the current wait for acknowledgements, and the time of the next check. `None`
+    /// When the current wait for acknowledgements began, and when the next check is due. `None`
     /// if no data is awaiting acknowledgement.
     sending: Option<(Instant, Instant)>,
     answer: Option<Answer>,

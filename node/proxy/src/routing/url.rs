@@ -1,4 +1,4 @@
-//! Finds the URLs in header fields, and compares them whatever their spelling (RFC 3986 section 6.2).
+//! Finds URLs in header fields, and compares them after normalisation (RFC 3986 section 6.2).
 
 use std::ops::Range;
 
@@ -64,7 +64,8 @@ pub(super) fn below<'a>(text: &'a str, prefix: &str) -> Option<&'a str> {
     })
 }
 
-/// Resolves a relative path against the path `base`. Returns `None` if it is empty or has a scheme.
+/// Resolves the relative path `reference` against the path `base`. Returns `None` if `reference` has an empty path or a
+/// scheme.
 pub(super) fn resolve(base: &str, reference: &str) -> Option<String> {
     let (path, tail) = split_path(reference);
     if path.is_empty() || path.split('/').next()?.contains(':') {

@@ -37,7 +37,7 @@ pub struct Options {
     pub limits: Limits,
     /// The directory for the files of access logs.
     pub log_dir: PathBuf,
-    /// The total size of those files, in bytes.
+    /// The maximum total size of the access log files, in bytes.
     pub log_limit: u64,
     /// The directory with password files and error pages.
     pub files_dir: PathBuf,
@@ -127,7 +127,7 @@ impl Server {
         problems
     }
 
-    /// The names of the password files with which no client can log in.
+    /// The names of the password files that failed to load or contain no users.
     pub fn failed_password_files(&self) -> Vec<String> {
         self.compiler.lock().files.failed_password_files()
     }
@@ -176,7 +176,7 @@ impl Server {
         }
     }
 
-    /// The backends that have failed a request and then the proxy's probes, each with the cause.
+    /// The backends that failed a request and also failed the proxy's follow-up probes. Each value is the cause.
     pub fn unusable_backends(&self) -> BTreeMap<BackendId, String> {
         self.compiler.lock().unusable_backends()
     }

@@ -1,4 +1,4 @@
-//! Describes a client's verified certificate for the variables in headers.
+//! Extracts the values of header variables from a client's verified certificate.
 
 use x509_parser::objects::{oid_registry, oid2abbrev};
 use x509_parser::x509::AttributeTypeAndValue;

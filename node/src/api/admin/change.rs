@@ -1,5 +1,5 @@
-//! Makes a change of the configuration or of a service. Every route for such a change ends in [`make`], so that no
-//! route can omit the check of the caller's rights or ignore `dry_run`.
+//! Applies changes to the configuration or to a service. Every API handler for such a change calls [`make`], so no
+//! handler can skip authorisation or ignore `dry_run`.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub struct Made {
     pub forecast: Option<Forecast>,
 }
 
-/// Checks that the caller may make the change that `command` would make to `cluster`. Unless the request is a dry run,
+/// Checks that the caller is authorised to apply `command` to `cluster`. Unless the request is a dry run,
 /// this function then proposes the command and waits until this director has applied it.
 pub async fn make(
     api: &Api,
@@ -37,9 +37,9 @@ pub async fn make(
     if role < Role::Admin || caller.dry_run || caller.keep_serving {
         let new = predict(&api.node.store.with_current_subnets(cluster), command.clone())?;
         if role < Role::Admin {
-            // While a revision awaits confirmation, validate a change of a service against the previous health checks
-            // too. An automatic rollback would restore those checks without an admin's approval, and keep the changed
-            // service.
+            // If the pending revision is not confirmed, a rollback restores the previous health checks without an
+            // admin's approval. The rollback does not undo changes to services, so validate this change against those
+            // checks too.
             let restorable = match (&cluster.pending, &command) {
                 (Some(pending), ControlCommand::Service(_)) => {
                     history::spec_of(api, pending.previous()).await?.groups

@@ -15,8 +15,8 @@ use holdfast_state_store::control::odd_voter_count;
 use crate::cluster::summary::{Summary, announcement_problem};
 
 /// Returns the reasons why the cluster has not settled, with causes before their consequences. The list is empty if the
-/// cluster has settled. `summary_of` returns the status that a director last broadcast. The replicas of placed shards
-/// are not checked here.
+/// cluster has settled. `summary_of` returns the status that a director last broadcast. If each shard is stored on a
+/// subset of the directors, this function does not check the shards' replicas.
 pub fn unsettled_reasons(
     nodes: &[NodeStatus],
     summary_of: impl Fn(&NodeStatus) -> Option<Arc<Summary>>,

@@ -1,5 +1,5 @@
-//! Removes the departed backends of the owners' services when they have no sessions, while this director leads the
-//! control group.
+//! Removes *departed* backends, which an owner's service no longer lists, once they have no sessions. Only the control
+//! group's leader does this.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ pub async fn run(discovery: Arc<Discovery>) {
             changes.wait(None).await;
             continue;
         };
-        // Sleep between reading `version` and scanning, so that all directors have time to reach that version even if
-        // the services keep changing.
+        // Give all directors time to reach `version` before the scan. `version` is read before the sleep, so they can
+        // reach it even if the services keep changing.
         tokio::time::sleep(SCAN_INTERVAL).await;
         let idle = sessions::idle(&discovery, version, departed).await;
         // Remove a backend only if two successive scans found it idle, because a single scan could miss a session that

@@ -44,7 +44,7 @@ holdfast_schema::labels! {
     }
 }
 
-/// The endpoint for proxies.
+/// The state of the server to which proxies connect.
 pub struct Proxies {
     node: Arc<Node>,
     forwarder: ForwarderCell,
@@ -61,7 +61,7 @@ pub struct Proxies {
 }
 
 impl Proxies {
-    /// Creates the state of an endpoint that no proxy has connected to.
+    /// Creates the initial state, with no connected proxies.
     pub fn new(node: Arc<Node>, forwarder: ForwarderCell, health: Arc<Health>) -> Proxies {
         let (reports, relay, counts, listen_problem, config_problem) = Default::default();
         Proxies { node, forwarder, health, reports, relay, counts, listen_problem, config_problem }

@@ -22,8 +22,8 @@ use super::resolver::{Action, Limits, Resolver};
 use super::{Netlink, NetlinkError};
 use crate::os::clock::{mono_ms, until_next_tick};
 
-/// The minimum interval at which the watcher reads the workers' requests to resolve neighbours. After each read, the
-/// next request costs a worker a system call to wake the watcher, so this interval limits those calls.
+/// The minimum interval at which the watcher reads the workers' requests to resolve neighbours. A worker wakes the
+/// watcher with a system call for the first request after each read. The interval limits the rate of these calls.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The kernel's default size of a neighbour table. This value is used outside the initial network namespace, where the
@@ -106,7 +106,7 @@ fn neighbour_table_size() -> usize {
 /// The parts of the watcher's state that are out of date.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 struct Stale {
-    /// The neighbours, or the BGP sessions.
+    /// Set if the neighbours or the BGP sessions are out of date.
     neighbours: bool,
     /// The list of the on-link backends.
     backends: bool,
@@ -125,7 +125,7 @@ struct Watcher {
     uplinks: usize,
     fib: Fib,
     inputs: Inputs,
-    /// The inputs of the next hops in `network`.
+    /// The inputs from which the next hops in `network` were last computed.
     computed: Option<Inputs>,
     stale: Stale,
     /// The time at which unconfirmed gateways are resolved again.
@@ -135,7 +135,7 @@ struct Watcher {
     sessions: watch::Receiver<RouterSessions>,
     network: Network,
     sender: watch::Sender<Arc<Network>>,
-    /// Receives a datagram after a worker has made a request.
+    /// The socket on which a worker wakes the watcher after requesting a neighbour's resolution.
     signal: UnixDatagram,
     routing: Arc<Notify>,
 }
@@ -187,7 +187,7 @@ impl Watcher {
         }
     }
 
-    /// Reads the stale parts of the kernel's state, and publishes the result.
+    /// Rereads from the kernel everything that is marked in `stale`, and publishes the result.
     async fn update(&mut self) -> Result<(), NetlinkError> {
         let stale = self.stale;
         if stale == Stale::default() && mono_ms() < self.due_ms() {
@@ -286,8 +286,8 @@ impl Watcher {
                     own.chain(links.iter().take(self.uplinks)).map(|(name, _)| name.clone()),
                 );
             }
-            // Remove a gateway's neighbour entry when its BGP session goes down. Health checks use the kernel's
-            // routing, and the kernel avoids a silent gateway only once that entry is invalid.
+            // Remove a gateway's neighbour entry when its BGP session goes down. Health checks follow the kernel's
+            // routes, and the kernel keeps using an unresponsive gateway as long as its entry is valid.
             let has_failed = gateway.condition == Condition::SessionDown
                 && previous
                     .gateways

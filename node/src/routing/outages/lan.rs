@@ -19,7 +19,7 @@ const UNHEARD_ROUNDS: u32 = 4;
 /// The maximum number of foreign hosts that are reported as outages. The status lists all conflicts.
 const MAX_FOREIGN_HOSTS: usize = 8;
 
-/// The state that lasts from one round to the next.
+/// Detects outages in LAN mode, and keeps state between rounds of detection.
 #[derive(Default)]
 pub struct Outages {
     /// The directors that the store reaches but the heartbeats do not, with the number of rounds.

@@ -1,4 +1,5 @@
-//! A reference model of the backends that receive a group's new sessions. It restates `docs/how-to/groups.md`, and shares no
+//! A reference model that predicts which backends receive a group's new sessions. It restates `docs/how-to/groups.md`,
+//! and shares no
 //! code with the directors.
 
 /// A backend.
@@ -50,7 +51,7 @@ impl Model {
         self.available(true) > 0 && (self.lacks_primaries() || self.awaits_failback)
     }
 
-    /// Updates the timers after a change of the backends or of the time.
+    /// Updates the timers after a backend has changed or the clock has advanced.
     pub fn update(&mut self) {
         let now_ms = self.now_ms;
         for server in &mut self.servers {
@@ -82,7 +83,7 @@ impl Model {
         self.servers.iter().map(weight).collect()
     }
 
-    /// The weights for proxies, which use the unchecked backends while no backend is available.
+    /// The weights that proxies use. If no backend is available, proxies treat the unchecked backends as healthy.
     pub fn proxy_weights(&self) -> Vec<u32> {
         let mut assumed = self.clone();
         if !self.servers.iter().any(Server::is_available) {

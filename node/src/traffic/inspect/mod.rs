@@ -76,7 +76,7 @@ pub struct Inspector {
 }
 
 impl Inspector {
-    /// Creates the state without a capture.
+    /// Creates an inspector with no packet capture running.
     pub fn new(node: Arc<Node>, forwarder: ForwarderCell) -> Inspector {
         Inspector { node, forwarder, capture: Default::default() }
     }

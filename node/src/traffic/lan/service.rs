@@ -91,7 +91,8 @@ fn settings(
     Some(Settings { config, key, interfaces, neighbours })
 }
 
-/// Reads the data interfaces. A required interface that has disappeared keeps its last state. An extra interface is
+/// Reads the data interfaces. If a required interface has disappeared, its last known state is used. An extra interface
+/// is
 /// omitted if it is unusable.
 fn read_interfaces(
     spec: &NodeSpec,

@@ -60,7 +60,8 @@ pub struct View {
     pub second_link_silent: bool,
     /// The directors with which this director exchanges heartbeats.
     pub alive: BTreeSet<DirectorId>,
-    /// The peer addresses of the live directors whose stores do not reach all other live directors.
+    /// The peer addresses that live directors advertise in their heartbeats. A director advertises its address only
+    /// while its store cannot reach some other live director.
     pub peer_addresses: BTreeMap<DirectorId, SocketAddr>,
     /// The VIPs and LIPs that are on the LAN.
     pub addresses: BTreeMap<IpAddr, AddressView>,
@@ -72,7 +73,7 @@ impl View {
         self.attachment == Attachment::Attached && !self.second_link_silent
     }
 
-    /// Whether this director has lost the LAN.
+    /// Whether this director is disconnected from the LAN.
     pub fn is_detached(&self) -> bool {
         matches!(self.attachment, Attachment::NoCarrier | Attachment::Silent)
     }

@@ -22,8 +22,8 @@ use super::forward::ForwarderCell;
 use crate::cluster::Node;
 use crate::os::clock::mono_ms;
 
-/// The paths of the record in the data directory, and of its substitute in the runtime directory. The substitute is
-/// used if the disk cannot be written.
+/// The two paths of the file that records the local ports in use. The first is in the data directory. The second is in
+/// the runtime directory, and is used if the disk cannot be written.
 fn paths(node: &Node) -> [PathBuf; 2] {
     [node.spec.data_dir.join("local-ports"), node.spec.admin_socket.with_extension("local-ports")]
 }
@@ -38,11 +38,13 @@ pub fn recorded(node: &Node) -> Record {
     Record { blocks, is_durable: file::write(&paths[0], incarnation, blocks).is_ok() }
 }
 
-/// Creates this process's ledger. `known` lists the blocks whose sessions are all in the session table already.
+/// Creates the ledger that tracks which blocks of local ports this process may use. A block is in `known` if the
+/// session table already has all sessions that use its ports.
 pub fn start(node: &Node, cluster: &ClusterState, me: DirectorId, mut known: Blocks) -> Ledger {
     let (record, tcp) = (recorded(node), protocol_index(Protocol::Tcp));
     // If the store of a cluster's only director is offline, the director will never learn which ports are in use. If no
-    // TCP block is known to be free, use all blocks anyway. This is safe, because no other director can be forwarding
+    // block of TCP ports is known to be free, use all blocks anyway. This is safe, because no other director can be
+    // forwarding
     // the older connections.
     let is_stranded = cluster.members.len() == 1 && node.store.offline_cause().is_some();
     if is_stranded && record.blocks[tcp] & !known[tcp] == ALL_BLOCKS {
@@ -64,13 +66,13 @@ fn record(node: &Node, blocks: Blocks) -> bool {
     let ([stored, substitute], incarnation) = (paths(node), node.store.incarnation());
     let Err(error) = file::write(&stored, incarnation, blocks) else { return true };
     tracing::warn!(%error, "cannot record the local ports in use in the data directory");
-    // If the store is offline, fall back to the runtime directory. It does not matter that a reboot erases this record:
-    // without the store no session is replicated, so the reboot ends the sessions too.
+    // If the store is offline, fall back to the runtime directory. A reboot erases that directory, but it also ends the
+    // sessions, because an offline store cannot replicate them.
     node.store.offline_cause().is_some() && file::write(&substitute, incarnation, blocks).is_ok()
 }
 
-/// Updates the blocks that the forwarder may use, and returns the time until the next update. This function can block
-/// on the disk.
+/// Updates the set of local port blocks that the forwarder may use, and returns the time until the next update. This
+/// function may wait for disk I/O.
 pub fn step(
     node: &Node,
     ledger: &mut Ledger,

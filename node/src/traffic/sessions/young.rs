@@ -61,8 +61,8 @@ pub fn run(sessions: &Sessions, misses: &Misses) {
         more = forwarder.take_queries(MAX_QUERIES, |worker, query| queries.push((worker, query)));
         let registrar = node.store.registrar();
         let is_busy = registrar.as_ref().is_some_and(|r| registration.poll(forwarder, &table, r));
-        // Send the queries only after the registrations above, because the commit of a cookie must not overtake the
-        // registration of its session.
+        // A query may commit a SYN cookie to a session, and must not overtake that session's registration. Queries are
+        // therefore sent after the registrations above.
         if !queries.is_empty() {
             misses.send(Event::Queries(queries));
         }

@@ -1,4 +1,5 @@
-//! Defines the votes on the claim of a SYN cookie, and detects when too few arbiters are available to vote. This module
+//! Defines how directors vote on a *claim*, a request to open a session from a SYN cookie. Also detects when too few of
+//! the voting directors (*arbiters*) are available. This module
 //! does no I/O.
 
 use holdfast_director::core::tuning::HOLD_NS;
@@ -12,18 +13,18 @@ use serde::{Deserialize, Serialize};
 /// a session, by the `creator` and `counter` of its incarnation.
 pub type Claimant = (DirectorId, u64);
 
-/// The effect of a claim.
+/// The operation that a claim performs on a SYN cookie.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Purpose {
-    /// Marks the cookie as used at once, without reserving it first. A reservation is skipped if no other director
-    /// could take it over.
+    /// Marks the cookie as used at once, without reserving it first. This is used when no other director could take
+    /// over a reservation.
     Spend,
     /// Reserves the cookie.
     Reserve,
     /// Takes over another claimant's reservation, because no session was found for that reservation.
     TakeOver,
-    /// Spends the cookie on this session. Any director that has the session may repeat the commit.
+    /// Marks the cookie as used by the given session. Any director that has the session may repeat the commit.
     Commit(Claimant),
 }
 
@@ -33,8 +34,8 @@ pub fn commits(cluster: &ClusterState) -> bool {
 }
 
 impl Purpose {
-    /// The purpose of a worker's claim. Returns `None` for a commit if the cluster does not reserve cookies, because
-    /// the first claim has then already spent the cookie.
+    /// Returns the purpose of the claim in a worker's query, or `None` if the query is an unnecessary commit. A cluster
+    /// that does not reserve cookies needs no commits, because the first claim spends the cookie.
     pub fn of(query: &MissQuery, cluster: &ClusterState) -> Option<Purpose> {
         let reserves = commits(cluster);
         match query.kind {
@@ -51,7 +52,7 @@ impl Purpose {
 /// The ID of a claim, the fingerprint of its cookie, and its purpose.
 pub type CookieClaim = (u64, u64, Purpose);
 
-/// An arbiter's answer.
+/// The vote of an *arbiter*, one of the directors that decide a claim to a SYN cookie.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Vote {
@@ -61,7 +62,7 @@ pub enum Vote {
     FirstSinceStart,
     /// Another claim has arrived just before this one.
     Contested,
-    /// Another claim has been decided.
+    /// Another claim has already won the cookie.
     Spent,
     /// Another claim has reserved the cookie, and no commit has followed.
     Reserved,
@@ -74,7 +75,7 @@ impl Vote {
     }
 }
 
-/// Whether director `me` is up, and receives the heartbeats of most members that are up.
+/// Whether director `me` is up and receives heartbeats from a majority of the live members.
 pub fn has_majority(
     cluster: &ClusterState,
     me: DirectorId,
@@ -85,9 +86,9 @@ pub fn has_majority(
         && 2 * live.clone().filter(|id| !is_silent(*id)).count() > live.count()
 }
 
-/// Whether director `me` may be unable to collect enough votes to decide new claims. A cookie has three arbiters, and
-/// at most one of them may be unavailable. `has_all_claims` returns whether a director is known to have a complete
-/// ledger.
+/// Whether director `me` may be unable to collect enough votes to claim a SYN cookie. Three directors, the cookie's
+/// *arbiters*, vote on a claim, and at most one of them may be unavailable. `has_all_claims` returns whether a
+/// director's record of claims is known to be complete.
 pub fn lacks_arbiters(
     cluster: &ClusterState,
     (me, peers): (DirectorId, &[PeerStatus]),
@@ -101,8 +102,8 @@ pub fn lacks_arbiters(
     };
     !has_majority(cluster, me, is_silent)
         || peers.iter().any(is_undeclared)
-        // A pair lacks arbiters as soon as either member is down, because after a take-over each director may regard
-        // the other as down.
+        // A pair cannot decide claims while either member is marked as down, because after a take-over each director
+        // may regard the other as down.
         || members.len() == 2 && members.clone().any(is_down)
         || members.filter(|id| is_down(*id) || is_silent(*id) || !has_all_claims(*id)).count() > 1
 }

@@ -1,4 +1,4 @@
-//! Tests that only an admin can redirect a health check with a password, whichever route makes the change.
+//! Tests that only an admin can change where a health check sends its password, through any API endpoint.
 
 use super::*;
 
@@ -6,7 +6,8 @@ const CHECKED: &str = "203.0.113.18";
 const POOL: &str = "203.0.113.16/28";
 const APP: &str = "/v1/owners/team/services/app";
 
-/// A configuration whose group `db` sends a password to [`CHECKED`], at the lowest port of the group's listeners.
+/// A configuration in which the health check of group `db` sends a password to [`CHECKED`]. The check uses the lowest
+/// port among the group's listeners.
 fn guarded() -> Value {
     let (mut all, mut db) = (spec("10.78.0.1:80"), spec("10.78.0.1:0")["groups"][0].take());
     db["name"] = "db".into();

@@ -49,7 +49,7 @@ pub enum Edit {
     },
 }
 
-/// An edit with the description of the revision that it creates.
+/// An edit, together with the metadata for the revision that it creates.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct NewEdit {
     /// The change.

@@ -8,19 +8,19 @@ use super::{ClusterSpec, ListenerSpec};
 /// The default of `return-after`.
 const RETURN_AFTER_MS: u32 = 30_000;
 
-/// VIPs that move together.
+/// VIPs that always move between directors together in LAN mode.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AddressGroup {
     /// The VIPs.
     pub vips: BTreeSet<IpAddr>,
     /// The directors that the listeners prefer. A valid configuration has at most one.
     pub preferred: BTreeSet<String>,
-    /// The longest `return-after` of the listeners that prefer a director.
+    /// The longest `return-after` among the listeners that have a preferred director.
     pub return_after_ms: u32,
 }
 
-/// Returns the listener's `address-group`, or its backend group if that key is not set. The flag is true for an
-/// `address-group`. The VIPs of listeners with equal results always have the same holder.
+/// Returns the listener's `address-group`, or its backend group if that key is not set. The boolean is true in the
+/// first case. If two listeners return the same value, the same director always holds their VIPs.
 fn bond(listener: &ListenerSpec) -> Option<(&str, bool)> {
     let by_default = (!listener.group.is_empty()).then_some((listener.group.as_str(), false));
     listener.options.address_group.as_deref().map(|name| (name, true)).or(by_default)

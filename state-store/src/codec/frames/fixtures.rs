@@ -12,7 +12,7 @@ pub type Fixtures = BTreeMap<String, Vec<u8>>;
 const LINE_BYTES: usize = 48;
 const MIN_REPEATED_BYTES: usize = 2 * LINE_BYTES;
 
-/// Adds the frames of a file to those of the earlier formats.
+/// Parses a fixture file and adds its frames to `stored`, which holds the frames of earlier formats.
 pub fn parse(text: &str, stored: &mut Fixtures) {
     let mut name = "";
     for line in text.lines() {
@@ -30,7 +30,7 @@ pub fn parse(text: &str, stored: &mut Fixtures) {
     }
 }
 
-/// Returns the file for a format's frames.
+/// Renders `frames` as the text of a fixture file.
 pub fn format(frames: &Fixtures, earlier: &Fixtures) -> String {
     let (mut text, mut sources) = (String::new(), Sources::default());
     earlier.iter().for_each(|(name, bytes)| sources.add(name, bytes));
@@ -55,7 +55,7 @@ pub fn format(frames: &Fixtures, earlier: &Fixtures) -> String {
 /// A frame's name, an offset, and the bytes from that offset on.
 type Suffix<'a> = (&'a str, usize, &'a [u8]);
 
-/// The suffixes of earlier frames, by their first bytes.
+/// An index of the suffixes of earlier frames. The key is a suffix's first `MIN_REPEATED_BYTES` bytes.
 #[derive(Default)]
 struct Sources<'a>(HashMap<&'a [u8], Vec<Suffix<'a>>>);
 

@@ -1,5 +1,5 @@
-//! Implements the leader's checks that a service is valid, and that a configuration is compatible with the services.
-//! Replicas do not run these checks.
+//! Validates owners' services, and checks that a configuration is compatible with them.
+//! Only the leader runs these checks.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -30,7 +30,8 @@ pub fn scope(base: &ClusterSpec, service: &ServiceSpec, vips: &[IpAddr]) -> Clus
     }
 }
 
-/// The running listeners and groups of all services, without their departed backends.
+/// The running listeners and groups of all services. Omits backends that were removed from a service and are still
+/// draining.
 pub(in crate::control) fn running(cluster: &ClusterState) -> ClusterSpec {
     let groups = cluster.groups.values().map(|group| &group.spec);
     ClusterSpec {
@@ -88,8 +89,8 @@ pub fn check_service(
     check_totals(cluster, &|item| item.starts_with(&prefix), &scope, &|group| {
         group.backends.len()
     })?;
-    // Departed backends count towards a separate limit, so that backends can still be replaced when the cluster is at
-    // its backend limit.
+    // *Departed* backends (removed from a service, but still draining) have a separate limit, so that backends can
+    // still be replaced when the cluster is at its backend limit.
     let departed: usize =
         cluster.groups.values().map(|g| g.backends.len() - g.counted_backends()).sum();
     if departed >= limits::BACKENDS {
@@ -103,8 +104,9 @@ pub fn check_service(
     Ok(())
 }
 
-/// Returns the reason why the leader refuses to propose a service. The leader does not refuse merely for an outdated
-/// generation, because the command may be the retry of a request that has been applied.
+/// Returns the reason, if any, why the leader refuses to propose a change to a service. An outdated
+/// `expected_generation` alone is not a reason, because the command may be a retry of a change that was already
+/// applied.
 pub(in crate::control) fn objection(
     cluster: &ClusterState,
     name: &ServiceName,
@@ -191,7 +193,7 @@ fn check_totals(
     Ok(())
 }
 
-/// Checks that the services keep working beside a new configuration.
+/// Checks that a new configuration does not conflict with the owners' services.
 pub(in crate::control) fn check_configuration(
     cluster: &ClusterState,
     spec: &ClusterSpec,

@@ -23,7 +23,7 @@ pub struct MemoryMachine {
     pub target_generation: Arc<Mutex<Option<(u32, u64)>>>,
     pub dirty: Vec<u64>,
     pub replaced: bool,
-    /// Whether the group is placed on other directors, so that this one subscribes to it.
+    /// Whether this director has no replica of the group, and subscribes to the group instead.
     pub is_outside: bool,
     /// A simulated clock, in milliseconds. It advances whenever the state machine performs a slow task: building a
     /// snapshot, or sending its whole state in `sync_sink`.

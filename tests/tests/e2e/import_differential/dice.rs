@@ -1,4 +1,4 @@
-//! Makes the random choices of grammars and probes.
+//! Provides seeded random choices for generating configurations and test requests.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -44,7 +44,8 @@ impl Process {
         if now_us >= self.due.heartbeat_us && self.store.is_start_recorded() {
             self.due.heartbeat_us = now_us + HEARTBEAT_INTERVAL_US;
             self.liveness.advance(now_ms);
-            // An older release never reports the cluster as steady, because its Raft groups cannot become quiescent.
+            // Idle Raft groups may become quiescent while the cluster is *steady* (all members are up and in contact).
+            // Releases before format 9 lack quiescence, so they never report this state.
             let steady = self.max_format >= Format::NINTH && self.liveness.is_steady(now_ms);
             self.store.set_steady(now_us, steady);
             self.sequence += 1;

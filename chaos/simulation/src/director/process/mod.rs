@@ -1,4 +1,4 @@
-//! Simulates a running daemon. It connects the product's own cores with code that replaces their I/O.
+//! Simulates a running daemon. It runs the real daemon's decision logic, with simulated I/O.
 
 mod cookies;
 mod member;
@@ -78,7 +78,7 @@ pub struct Effects {
     pub tables: Option<(u64, u64, u64)>,
     /// The outcomes of misses.
     pub misses: Vec<Miss>,
-    /// The progress of the claims of SYN cookies.
+    /// The events that occurred while claiming SYN cookies.
     pub claims: Vec<ClaimEvent>,
     /// Whether the process detected that it had been stalled.
     pub stalled: bool,
@@ -118,7 +118,7 @@ pub struct StartParams {
     pub incarnation: u64,
     /// Whether the previous process ended without a clean shutdown.
     pub unclean: bool,
-    /// The round trip to the other directors that the transport measures, in microseconds.
+    /// The round-trip time to the other directors, as measured by the transport, in microseconds.
     pub round_trip_us: u64,
     /// Number of workers.
     pub workers: u16,
@@ -200,7 +200,7 @@ pub struct Process {
     last_turn_us: u64,
     due: DueTimes,
     stage: &'static str,
-    /// Whether the director has lost the LAN.
+    /// Whether the director is disconnected from the LAN.
     is_detached: bool,
 }
 

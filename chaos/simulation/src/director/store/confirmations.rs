@@ -1,5 +1,4 @@
-//! Delays the answer to a query for a session until a quorum has confirmed that this director still leads the session's
-//! shard.
+//! Delays the answer to a session query until a quorum confirms that this director still leads the session's shard.
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_state_store::codec::wire::Lookup;

@@ -1,4 +1,4 @@
-//! Follows the placement of shards, and injects the faults whose victims depend on it.
+//! Tracks which directors store each shard, and injects faults into directors that are chosen by this placement.
 //!
 //! A director *stores* a shard if it has all of the shard's sessions. Any other director is *outside* the shard.
 
@@ -33,15 +33,16 @@ pub(super) struct Shards {
     cluster: Arc<ClusterState>,
     /// The failures to inject during the next move of a replica, each with the time at which it ends.
     pub(super) pending_failures: Vec<(Failure, u64)>,
-    /// The time since which no replica has had to move.
+    /// The start of the current period in which no replica has needed to move.
     at_rest_since_us: Option<u64>,
-    /// For each shard, the last time at which the death of a process left it without a majority.
+    /// For each shard, the last time that the shard lost its majority because a process died.
     majority_lost_us: BTreeMap<ShardId, u64>,
     /// The directors that have received a packet of each client socket.
     receivers: BTreeSet<(FlowId, u32)>,
     /// The witnesses that have proposed each orphan.
     proposers: BTreeSet<(Incarnation, u32)>,
-    /// The end of the grace period for each copy of a session that currently breaks the rule `Copies`.
+    /// The session copies that currently violate the `Copies` invariant, each with the time at which its grace period
+    /// ends.
     wrong_copies: BTreeMap<copies::WrongCopy, u64>,
 }
 
@@ -81,7 +82,7 @@ impl World {
         self.directors.iter().filter_map(|d| Some((d.id, d.process.as_deref()?)))
     }
 
-    /// Whether a process is outside the shard of this key.
+    /// Whether `key` belongs to a shard that `process` does not store.
     pub(super) fn is_outside(&self, process: &Process, key: &FlowKey) -> bool {
         self.plan.placement.is_some()
             && !process.store.shards_stored().contains(self.shards.of(key))
@@ -124,7 +125,8 @@ impl World {
         }
     }
 
-    /// Injects a pending failure into a director that takes part in a move. The shard's leader and the directors that
+    /// Injects a pending failure into a director while a shard's replicas are being moved. The shard's leader and the
+    /// directors that
     /// gain or lose the shard are the most likely victims.
     fn fail_in_move(
         &mut self,
@@ -149,7 +151,7 @@ impl World {
         }
     }
 
-    /// Lets `count` replicas of the first shard fail together.
+    /// Makes `count` replicas of the first shard fail at the same time.
     pub(super) fn fail_replicas(&mut self, count: usize, failure: Failure, until_us: u64) {
         let victims = replicas(&self.shards.cluster, ShardId(0)).into_iter().take(count);
         self.inject(self.now_us(), until_us, failure.of(victims.collect()));

@@ -27,7 +27,7 @@ use super::options::Options;
 pub struct Inputs<'a> {
     pub service: &'a Service,
     pub slices: &'a [&'a EndpointSlice],
-    /// The nodes by the names of their backends.
+    /// The Kubernetes nodes, keyed by backend name.
     pub nodes: &'a BTreeMap<String, Node>,
     pub grant: &'a OwnerDocument,
     /// The service that Holdfast has now.
@@ -36,8 +36,8 @@ pub struct Inputs<'a> {
     pub assignment: &'a Assignment,
     pub detour: Detour,
     pub withheld: Withheld,
-    /// Whether the owner is close to its limit on backends, so that this service must give up the nodes beyond its
-    /// quota.
+    /// Whether the owner is close to its limit on backends. If so, this service may keep only `subset::quota` nodes as
+    /// backends.
     pub is_crowded: bool,
 }
 

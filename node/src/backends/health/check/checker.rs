@@ -24,11 +24,11 @@ use crate::backends::health::proxy::ProxyHeader;
 use crate::backends::health::restraint::{LoginPause, Patience};
 use crate::backends::health::target::Target;
 
-/// The warning for a backend that has passed a check but is still delaying the end of the check's login.
+/// The warning for a backend that has passed its check, but has not yet answered the check's login attempt.
 const DELAYED: &str = "the server delays failed logins, so it is checked less often: \
                        give the check an account with `user` and `password-file`";
 
-/// The maximum number of earlier MySQL checks that continue beside the latest one.
+/// The maximum number of earlier MySQL checks that may keep running in the background.
 const MAX_BACKGROUND: usize = 4;
 
 /// The minimum interval between checks while `MAX_BACKGROUND` earlier checks are still running. Each new check then
@@ -49,7 +49,7 @@ pub struct LocalSettings {
 pub struct CheckOutcome {
     /// Whether the backend passed.
     pub result: Result<(), Failure>,
-    /// A warning that explains why the check could miss a fault, although the backend passed it.
+    /// A warning about a passed check, which explains why the check could miss a fault.
     pub warning: Option<&'static str>,
 }
 
@@ -67,7 +67,7 @@ struct Attempt<'t> {
     timed_out: bool,
     /// Completes the exchange and closes the connection. `None` if the connection is closed.
     rest: Option<BoxFuture<'t, ()>>,
-    /// Whether `rest` has kept a later check from starting.
+    /// Whether a later check was postponed because the future `rest` was still running.
     awaited: bool,
 }
 
@@ -75,7 +75,7 @@ struct Attempt<'t> {
 pub struct Checker<'t> {
     target: &'t Target,
     local: &'t LocalSettings,
-    /// The form of the check that the backend accepted.
+    /// Whether the backend accepted the check with or without a PROXY header.
     pub header: ProxyHeader,
     password: Option<Arc<Password>>,
     /// The reason why the password file cannot be used.
@@ -166,8 +166,8 @@ impl<'t> Checker<'t> {
         self.last.as_ref().is_some_and(|last| last.rest.is_some())
     }
 
-    /// Returns the last check's outcome if that check is unfinished and must delay the next check. Otherwise returns
-    /// `None`, after dropping the last check or, for MySQL, leaving it to finish in `background`.
+    /// If the next check must wait for the last one to finish, returns the last outcome again. Otherwise discards the
+    /// last check and returns `None`. An unfinished MySQL check is moved to `background` instead of being discarded.
     fn await_last(&mut self) -> Option<CheckOutcome> {
         let last = self.last.as_mut()?;
         let (age, in_login) = (last.started.elapsed(), last.progress.lock().in_login);
@@ -182,7 +182,8 @@ impl<'t> Checker<'t> {
             }
         } else if in_login && !self.patience.abandons(age) {
             last.awaited = true;
-            // Change a timeout to a pass if the greeting has arrived since and is enough to pass the check. Otherwise
+            // The server's greeting may have arrived after the timeout. If the greeting is all that the check requires,
+            // change the result to a pass. Otherwise
             // the timeout would be reported repeatedly while the server delays the login.
             if last.timed_out && last.progress.lock().passes_if_late {
                 last.result = Ok(());
@@ -209,7 +210,7 @@ impl<'t> Checker<'t> {
         None
     }
 
-    /// Reads the password, and returns an error if no connection may be opened.
+    /// Reads the password file. Fails if the check must not connect, for example during the pause after a failed login.
     async fn prepare(&mut self) -> Result<(), Failure> {
         let check = &self.target.health.check;
         if check.kind.protocol().is_some() && self.target.address.port() == 0 {
@@ -238,8 +239,8 @@ impl<'t> Checker<'t> {
             self.header.confirm(send);
             return first;
         }
-        // Retry with the PROXY header added or removed only if the header could have caused the failure. It is not the
-        // cause if the connection failed or the server understood the check. Needless retries do harm, because MySQL
+        // Retry with the PROXY header added or removed, unless the check could not connect or the server understood it.
+        // In those cases the header cannot have caused the failure. Needless retries do harm, because MySQL
         // counts each malformed attempt towards blocking the director.
         let Progress { connected, understood, .. } = *first.progress.lock();
         if !connected || understood || !self.header.retries(first.timed_out) {

@@ -15,7 +15,7 @@ use crate::backends::health::target::Target;
 /// The time limit for a check, which includes its wait for a permit.
 const TIME_LIMIT: Duration = Duration::from_secs(15);
 
-/// The time in which the check's connection may close in an orderly way.
+/// The time limit for closing the check's connection gracefully.
 const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 
 fn reason(failure: Failure) -> String {
@@ -33,7 +33,7 @@ impl Runner {
     /// no result within `TIME_LIMIT`.
     pub async fn try_check(&self, target: &Target) -> Option<Result<(), String>> {
         let mut checker = Checker::new(target, self.settings.get()?);
-        // Run a check program with a permit from the pool for unhealthy backends, so that it cannot delay the regular
+        // A `program` check takes its permit from the pool for unhealthy backends, so that it cannot delay the regular
         // checks of healthy backends.
         let is_program = target.health.check.kind == CheckType::Program;
         let permits = if is_program { &self.unhealthy_program_permits } else { &self.permits };

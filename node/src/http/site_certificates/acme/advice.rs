@@ -34,7 +34,7 @@ struct Advice {
 pub struct Queries(BTreeMap<String, Query>);
 
 struct Query {
-    /// The version at which an operator configured the certificate.
+    /// The `Certificates::version` at which an operator added or last replaced the certificate.
     configured: u64,
     next_s: i64,
 }
@@ -113,7 +113,8 @@ fn window(body: &Value) -> anyhow::Result<Range<i64>> {
     Ok(start.unix_timestamp()..end.unix_timestamp())
 }
 
-/// Identifies the first certificate of a chain to its CA. Returns `None` if it has no authority key identifier.
+/// Returns the ID by which the CA knows the chain's first certificate, or `None` if that certificate has no authority
+/// key identifier.
 pub fn identifier(chain: &Chain) -> Option<CertificateIdentifier<'static>> {
     let (_, pem) = x509_parser::pem::parse_x509_pem(chain.pem.as_bytes()).ok()?;
     let certificate = pem.parse_x509().ok()?;

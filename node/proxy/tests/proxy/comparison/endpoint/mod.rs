@@ -79,7 +79,7 @@ pub fn drop_packets(socket: &Socket) {
     socket.attach_filter(&[SockFilter::new(BPF_RET, 0, 0, 0)]).unwrap();
 }
 
-/// Prepares a new TCP connection, and returns its second descriptor.
+/// Sets `TCP_NODELAY` on `stream`, and returns a duplicate of its descriptor.
 pub fn duplicate(stream: &TcpStream) -> Socket {
     stream.set_nodelay(true).unwrap();
     SockRef::from(stream).try_clone().unwrap()

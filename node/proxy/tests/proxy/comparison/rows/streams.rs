@@ -1,4 +1,4 @@
-//! Lists the rows in which several exchanges share an HTTP/2 connection, and some of them stall or fail.
+//! Lists the test cases in which several requests share an HTTP/2 connection, and some of them stall or fail.
 
 use h2::Reason;
 
@@ -34,7 +34,7 @@ pub fn rows() -> Vec<Row> {
     one_client.chain(two_clients).map(|row| row.only(is_uniform)).collect()
 }
 
-/// The exchanges share the client's connection.
+/// Test cases in which several requests share one client connection.
 fn one_client() -> Vec<Row> {
     let pending = [GET, ARRIVAL].concat();
     let size = LARGE / 4;
@@ -122,7 +122,7 @@ fn one_client() -> Vec<Row> {
     ]
 }
 
-/// The exchanges of two clients may share the backend's connection.
+/// Test cases in which requests from two clients may share one backend connection.
 fn two_clients() -> Vec<Row> {
     let other =
         [&[Connect], GET, &[Await(Backend, Whole), Respond(200, Streamed, &[]), Data(Backend, 5)]]

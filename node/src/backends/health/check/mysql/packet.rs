@@ -6,7 +6,7 @@ use crate::backends::health::failure::Failure;
 /// The length of a packet's header, which holds the payload's length and a sequence number.
 const HEADER_LEN: usize = 4;
 
-/// The first byte of a payload.
+/// `OK`, `EOF` and `ERROR` are packet types, found in the first byte of the payload.
 pub(super) const OK: u8 = 0;
 pub(super) const EOF: u8 = 0xfe;
 pub(super) const ERROR: u8 = 0xff;
@@ -28,8 +28,8 @@ pub(super) async fn receive(connection: &mut Connection) -> Result<(u8, Vec<u8>)
     }
 }
 
-/// The length of the first packet. No check expects a packet of 64 KiB or more, so if the header announces that much,
-/// this returns `bytes.len()` and the caller does not wait for more data.
+/// The length of the first packet. If the header announces 64 KiB or more, returns `bytes.len()` so that the caller
+/// stops reading. No check expects such a large packet.
 fn packet_length(bytes: &[u8]) -> Option<usize> {
     match *bytes.first_chunk::<HEADER_LEN>()? {
         [low, middle, 0, _] => Some(HEADER_LEN + usize::from(u16::from_le_bytes([low, middle]))),
