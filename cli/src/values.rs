@@ -17,7 +17,7 @@ pub fn name(text: &str) -> Result<String, String> {
     }
 }
 
-/// Parses a declared name, or the name `OWNER:SERVICE:NAME` of an item of an owner's service.
+/// Parses an item's name: either a plain name, or `OWNER:SERVICE:NAME` for an item that an owner created.
 pub fn running_name(text: &str) -> Result<String, String> {
     text.splitn(3, ':').try_for_each(check_name).map(|()| text.to_owned())
 }

@@ -29,7 +29,7 @@ pub fn eventually<T>(
     }
 }
 
-/// Like [`eventually`], but for a boolean condition, which adds no details to the error.
+/// Like [`eventually`], but takes a boolean condition. The timeout error therefore has no details.
 pub fn until(what: &str, limit: Duration, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
     eventually(what, limit, || holds()?.then_some(()).context("the condition does not hold"))
 }

@@ -110,7 +110,7 @@ fn parse(stdout: &str, stderr: &str, query_count: usize) -> Result<Vec<Option<St
     Ok(out)
 }
 
-/// The machine to which a next hop such as `via 10.71.1.2 dev d1` leads.
+/// Extracts the machine's name from a next hop such as `via 10.71.1.2 dev d1`.
 pub fn next_hop(text: &str) -> Option<String> {
     let interface = word_after(text, "dev")?;
     if interface != LAN_INTERFACE {

@@ -1,5 +1,5 @@
-//! Describes each fault and the connection losses that it permits in each age group. If a fault permits losses, its
-//! limit is a share of either the connections that changed director or the connections at risk. A connection is at risk
+//! Describes each fault and the connection losses that it permits, by connection age. The limit on losses is a fraction
+//! either of the connections that changed director or of the connections *at risk*. A connection is at risk
 //! if the cluster may be unable to save it.
 
 use holdfast_losses::Cause;
@@ -171,7 +171,7 @@ pub fn rule(step: StepName, age: Age) -> LossRule {
     }
 }
 
-/// The connection attempts that a fault may cause to fail.
+/// Specifies which connection attempts may fail because of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConnectFailureRule {
     /// No attempt may fail, because some director serves at all times and no attempt is sent to a dead director.
@@ -267,8 +267,8 @@ impl LossRule {
 }
 
 impl PermittedLoss {
-    /// The permitted loss that the table of losses defines for `cause`. Its limit is a share of the connections that
-    /// the fault may have hit, and it permits no resets.
+    /// Looks up `cause` in the table of permitted losses. The result allows losing a fraction of the connections that
+    /// the fault may have hit, but never by a reset.
     fn of(cause: Cause) -> PermittedLoss {
         let row = cause.row();
         PermittedLoss { reason: row.reason, all: false, reset: false, one_in: row.one_in }

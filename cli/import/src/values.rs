@@ -44,19 +44,19 @@ pub fn owned(text: &str) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// The text that a regular expression searches for, if it has no operators.
+/// If a regular expression has no operators, returns the literal text that it matches.
 pub fn literal_pattern(pattern: &str) -> Option<String> {
     let has_operator = pattern.contains(|c| "\\^$.|?*+()[]{}".contains(c));
     (!pattern.is_empty() && !has_operator).then(|| pattern.to_owned())
 }
 
-/// The HTTP error statuses among the words.
+/// Returns the HTTP error status codes that occur in `words`.
 pub fn error_statuses<'w>(words: impl Iterator<Item = &'w str>) -> Option<NumberSet> {
     let codes = words.filter_map(|word| word.parse::<u16>().ok());
     NumberSet::new(codes.filter(|code| (400..600).contains(code)).map(|code| code..=code))
 }
 
-/// The numbers of a set that are not in `removed`, or `None` if there are none.
+/// Returns `set` minus `removed`, or `None` if the result is empty.
 pub fn without(set: &NumberSet, removed: &NumberSet) -> Option<NumberSet> {
     let mut kept = Vec::new();
     for range in set.ranges() {

@@ -22,14 +22,14 @@ use crate::failure::Failure;
 
 const MAX_LOGINS: usize = 128;
 
-/// The maximum number of logins with one token. A further login ends the login that has been idle longest.
+/// The maximum number of logins with one token. At this limit, a new login evicts the login that has been idle longest.
 const MAX_LOGINS_PER_TOKEN: usize = 8;
 
 /// The time without a request after which a login ends.
 const IDLE_LIMIT: Duration = Duration::from_secs(12 * 3_600);
 
-/// How often a login's token is verified. After a token is removed, its login can still read the monitor's data for
-/// this long.
+/// How often a login's token is verified. After a token is removed, a login that used it can still read the console's
+/// cached data for this long.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How long a page waits for the verification of its token. The wait is short, so that the page can promptly report a
@@ -58,8 +58,8 @@ pub async fn identify(client: &Client) -> Result<Option<Identity>, Failure> {
     }
 }
 
-/// One browser's login and rights. Each login verifies its own token, because the monitor is shared by all logins with
-/// the same role and may poll with another token.
+/// One browser's login and rights. Each login verifies its own token. The requests of `monitor` cannot do that, because
+/// all logins with the same role share the monitor, which may use another login's token.
 pub struct Login {
     pub client: Client,
     pub identity: Identity,
@@ -120,12 +120,12 @@ impl Logins {
         code
     }
 
-    /// Whether this is the one-time code. If so, the code becomes invalid.
+    /// Returns whether `code` is the one-time login code, and invalidates the code if so.
     pub fn redeem(&self, code: &str) -> bool {
         self.code.get() == Some(hash(code)) && self.code.take().is_some()
     }
 
-    /// Creates a login, and returns its cookie and its key.
+    /// Creates a login, and returns its two secrets: the cookie, and the key for the browser's local storage.
     pub fn add(&self, client: Client, identity: Identity) -> [String; 2] {
         let mut all = self.by_secrets.borrow_mut();
         all.retain(|_, login| login.used.get().elapsed() < IDLE_LIMIT);

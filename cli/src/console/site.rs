@@ -15,7 +15,7 @@ use x509_parser::extensions::GeneralName;
 
 use crate::failure::Failure;
 
-/// The TLS settings of a team's console.
+/// The TLS settings of a console that is served over HTTPS.
 pub struct Tls {
     pub acceptor: TlsAcceptor,
     certificate: CertificateDer<'static>,

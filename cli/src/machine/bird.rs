@@ -30,7 +30,7 @@ pub struct Peering {
 }
 
 impl Peering {
-    /// Describes the BGP sessions with routers that appear in BIRD's configuration but not in the node file.
+    /// Creates a `Peering` for routers that are configured in BIRD but not declared in the node file.
     pub fn undeclared(mut routers: Vec<IpAddr>, as_number: u32, local_as: u32) -> Peering {
         routers.sort();
         routers.dedup();
@@ -106,7 +106,7 @@ pub fn as_number(text: &str) -> Result<u32, String> {
     text.parse().ok().filter(|number| !is_reserved_as(*number)).ok_or_else(|| hint.to_owned())
 }
 
-/// The beginning of the line with a session's password.
+/// The prefix of the line that sets a BGP session's password.
 pub const PASSWORD: &str = "  password ";
 
 /// Extracts a password from the text of its file. Rejects characters that have a special meaning for BIRD or FRR.
@@ -123,7 +123,8 @@ pub fn password(path: &Path, text: &str) -> Result<String, Failure> {
     }
 }
 
-/// The statements that replace `bfd on;` at either end of a session.
+/// Returns BIRD's BFD, multihop and password statements for either end of a BGP session. They replace the template's
+/// `bfd on;`.
 pub fn session_options(peer: &PeerSpec, local_as: u32, password: Option<&str>) -> String {
     let mut text = format!("  bfd {};\n", if peer.bfd { "on" } else { "off" });
     match peer.multihop {
@@ -135,7 +136,7 @@ pub fn session_options(peer: &PeerSpec, local_as: u32, password: Option<&str>) -
     text
 }
 
-/// The statements with which a peer's filter applies a policy.
+/// Returns the BIRD filter statements that implement `policy` for a peer.
 pub fn policy_rules(policy: &PolicySpec, peer: &PeerSpec) -> String {
     let add = |numbers: &Vec<u32>| {
         format!(

@@ -15,8 +15,8 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 /// The directory of Let's Encrypt.
 pub const DEFAULT_DIRECTORY: &str = "https://acme-v02.api.letsencrypt.org/directory";
 
-/// The limit on key derivation iterations. The file specifies the count, so it could otherwise make decryption
-/// arbitrarily slow.
+/// The limit on key derivation iterations. The key file specifies the count, so without a limit a file could make
+/// decryption arbitrarily slow.
 const MAX_ITERATIONS: u32 = 1_000_000;
 
 #[derive(PartialEq, Debug, thiserror::Error)]

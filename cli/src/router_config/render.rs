@@ -21,7 +21,7 @@ pub struct Cluster {
     pub directors: Vec<IpAddr>,
     /// The prefixes whose host routes the router accepts.
     pub accepted: Vec<Prefix>,
-    /// The router's ends of unnumbered links to directors.
+    /// The router's interfaces that connect to directors over unnumbered links.
     pub interfaces: Vec<String>,
     pub router: PeerSpec,
     pub password: Option<String>,

@@ -238,8 +238,8 @@ impl Host {
     }
 }
 
-/// Whether a unit can safely run a program from its current path. The unit runs the program as root, so no other user
-/// must be able to replace it.
+/// Whether a unit can safely run a program from its current path. The unit runs the program as root, so other users
+/// must not be able to replace the file.
 fn suits_a_unit(program: &Path) -> bool {
     let only_root_writes =
         |path: &Path| path.metadata().is_ok_and(|meta| meta.uid() == 0 && meta.mode() & 0o002 == 0);

@@ -150,7 +150,7 @@ impl Settings {
         std::iter::once(&self.link).chain(&self.uplinks).map(|link| link.name.as_str())
     }
 
-    /// The peers for the node file.
+    /// Returns the BGP peering, if it is to be declared in the node file.
     pub fn declared(&self) -> Option<&Peering> {
         self.peering.as_ref().filter(|peering| peering.is_declared)
     }
@@ -351,7 +351,8 @@ fn address(
             _ => Ok(given),
         };
     }
-    // A member always keeps the peer address in its node file. A machine that is not a member yet keeps that address
+    // A cluster member always keeps the peer address that its node file already specifies. A machine that is not a
+    // member yet keeps that address
     // only if its data interface stays the same.
     let node = host
         .node

@@ -1,4 +1,4 @@
-//! Tests the web console's server with curl: its guards, its logins, and the requests that its forms cause.
+//! Tests the web console's server with curl: access checks, logins, and the API requests that submitted forms trigger.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, ChildStdout, Command};

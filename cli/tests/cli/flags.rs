@@ -1,4 +1,5 @@
-//! Tests the flags that are derived from the key table. The fake director stores the configuration that it receives.
+//! Tests the command-line flags that are generated from the table of configuration keys. The fake director stores the
+//! configuration that it receives.
 
 use holdfast_schema::admin::ErrorCode;
 use holdfast_schema::config::keys::KEY_LEVEL;

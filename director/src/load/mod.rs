@@ -59,9 +59,9 @@ struct Gauge {
     young: AtomicI32,
     /// The young sessions that the other directors have reported.
     remote: AtomicI32,
-    /// The sessions in this director's share.
+    /// The number of sessions that this director counts on behalf of the cluster (its *share*).
     share: AtomicI32,
-    /// The sessions in the other directors' shares.
+    /// The number of sessions that the other directors count and report.
     other_shares: AtomicI32,
 }
 
@@ -136,14 +136,14 @@ pub(crate) struct Standing {
     pub(crate) replicated: bool,
     /// The session is open and young, and this director owns it.
     pub(crate) young: bool,
-    /// The session is open and in this director's share.
+    /// The session is open, and this director is responsible for counting it.
     pub(crate) in_share: bool,
     /// The session counts as [`Counted::Connected`] while it is open.
     pub(crate) connected: bool,
 }
 
-/// The amounts to add to the counts of local sessions, young sessions and sessions in this director's share, for each
-/// kind of [`Counted`].
+/// Changes to the session counts, with one row for each kind of [`Counted`]. The columns are local sessions, young
+/// sessions, and the sessions that this director counts on behalf of the cluster.
 #[derive(PartialEq, Eq, Default)]
 pub(crate) struct Change([[i32; 3]; 2]);
 
@@ -203,7 +203,7 @@ struct Clients {
     cells: Vec<Cell>,
     /// One bit for each cell that may have something to report.
     active: Vec<AtomicU64>,
-    /// One bit for each cell whose share has changed since the last report.
+    /// One bit for each counter, set if its `share` field has changed since the last report.
     changed: Vec<AtomicU64>,
 }
 

@@ -50,7 +50,8 @@ impl SessionTable {
         }
     }
 
-    /// Forgets that a key was registered, after it has turned out that no director has its session. The registration
+    /// Forgets that a flow key was registered. Called once it is clear that no director has the flow's session. The
+    /// registration
     /// would otherwise cause further queries for the key.
     pub(crate) fn forget_registration(&self, key: &FlowKey) {
         self.registrations.fingerprints.remove(key);

@@ -23,7 +23,7 @@ pub(crate) const BEHIND_PAIR: &str = "holdfast_pair";
 const SEND: &str = "holdfast_send";
 const FILTER: &str = "holdfast_filter";
 
-/// The handle of the classic filters, which differs from that of `holdfast-backend`.
+/// The handle of the director's classic tc filters. `holdfast-backend` uses a different handle.
 const FILTER_HANDLE: TcHandle = TcHandle::new(0, 0x4844);
 
 /// The hook at which an interface's packets are handled.
@@ -116,7 +116,8 @@ impl Programs {
         }
     }
 
-    /// Attaches to a data interface's ingress. Returns the link, or `None` for a classic filter.
+    /// Attaches the tc program to a data interface's ingress. Returns the tcx link, or `None` if a classic tc filter is
+    /// used instead.
     pub(crate) fn attach_tc(&mut self, interface: &Interface) -> Result<Option<OwnedFd>, XdpError> {
         let program = self.load(AT_TC)?;
         if let Some(map) = self.ebpf.map_mut("filter_target") {
@@ -126,7 +127,7 @@ impl Programs {
         self.attach_ingress(interface, AT_TC, FILTER)
     }
 
-    /// Attaches the programs of the private pair, and returns their links.
+    /// Attaches the BPF programs to the private veth pair, and returns their BPF links.
     pub(crate) fn attach_pair(&mut self, pair: &PrivatePair) -> Result<Vec<OwnedFd>, XdpError> {
         let link = xdp_link(self.load(BEHIND_PAIR)?.as_fd(), pair.worker_end.index());
         let mut links =
@@ -202,7 +203,8 @@ pub(crate) fn remove_filter(interface: &Interface) {
     }
 }
 
-/// Removes the private pair and the filters that a daemon with these data interfaces has left behind. Fails if the
+/// Removes the private veth pair and the tc filters that an earlier daemon created for these data interfaces. Fails if
+/// the
 /// daemon is running.
 pub fn remove_leftovers(interfaces: &[&str]) -> Result<(), XdpError> {
     interfaces.first().map_or(Ok(()), |first| PrivatePair::remove_stale(first))?;

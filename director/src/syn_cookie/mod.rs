@@ -14,6 +14,6 @@ pub use keys::{CookieKeys, KeyRing};
 pub(crate) use options::{SynOptions, write_segment};
 pub use state::Cookie;
 
-/// The window scale that a cookie's SYN-ACK announces. The backend's windows are converted to it, so they have a
-/// precision of 128 bytes and a maximum of 8 MiB.
+/// The window scale that a cookie's SYN-ACK announces. The backend's window sizes are converted to this scale, which
+/// gives a precision of 128 bytes and a maximum of 8 MiB.
 pub(crate) const WINDOW_SCALE: u8 = 7;

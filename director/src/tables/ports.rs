@@ -6,8 +6,8 @@
 //!
 //! Each class has two halves, and a director prefers a different half each time it starts. The parity of its
 //! *incarnation*, a count of its starts, selects the half. After an unclean shutdown, the director cannot determine
-//! which ports of its previous half are still in use. It is therefore *confined* to the new half until it has learned
-//! of the old sessions or they have ended.
+//! which ports of its previous half are still in use. It is therefore *confined* to the new half until its old sessions
+//! are either known again or have ended.
 //!
 //! The index proves a port to be free only if it has all sessions that could use the port. The daemon therefore grants
 //! the ports in *blocks* of 1,024, and withholds the blocks whose sessions it does not know.
@@ -33,14 +33,14 @@ pub const PORT_TRIES: usize = 64;
 /// Number of cursors. Classes are hashed to cursors; two classes that share one merely skip a port now and then.
 const CURSORS: usize = 1 << 16;
 
-/// When a search for a free port has found this many ports in use, it reports the load of the class with
-/// [`PortCursors::note_load`].
+/// After trying this many occupied ports, a search for a free port calls [`PortCursors::note_load`] to report that the
+/// port class is filling up.
 pub(crate) const LOADED_TRIES: usize = 8;
 
 /// The number of consecutive ports in a block.
 const BLOCK_PORTS: u32 = 1_024;
 
-/// The number of ports that a block contributes to each half of a class.
+/// The number of ports in one block that belong to a given half of a given port class.
 const HALF_PORTS_PER_BLOCK: u32 = BLOCK_PORTS / BUCKETS as u32 / 2;
 
 /// A set of blocks of local ports. Bit `n` stands for the 1,024 ports from `n * 1024` up.
@@ -49,7 +49,7 @@ pub type PortBlocks = u64;
 /// The blocks of all unprivileged ports.
 pub const ALL_BLOCKS: PortBlocks = !1;
 
-/// The set with only the block of this port.
+/// Returns a set that contains only the 1,024-port block to which `port` belongs.
 pub fn block_of(port: u16) -> PortBlocks {
     1 << (u32::from(port) / BLOCK_PORTS)
 }
@@ -64,7 +64,8 @@ pub fn protocol_index(protocol: Protocol) -> usize {
 pub struct PortGrant {
     /// The usable blocks.
     pub usable: PortBlocks,
-    /// Whether only this incarnation's half of the blocks may be used.
+    /// Whether new sessions may use only half of each port class. The parity of the director's boot count selects the
+    /// half.
     pub confined: bool,
 }
 
@@ -74,14 +75,14 @@ impl PortGrant {
         (self.usable.count_ones() * HALF_PORTS_PER_BLOCK) << u32::from(!self.confined)
     }
 
-    /// Whether a class with this many sessions needs more ports. The threshold is three quarters of its ports, so that
-    /// new sessions can use the rest until more are granted.
+    /// Whether a port class with `class_used` sessions needs more ports. The threshold is three quarters of the usable
+    /// ports, which leaves room for new sessions until the daemon grants more.
     pub fn is_short(self, class_used: u32) -> bool {
         class_used > self.class_ports() / 4 * 3
     }
 }
 
-/// The grant and the load of one protocol.
+/// For either TCP or UDP, the local ports that new sessions may use and the peak load on those ports.
 #[derive(Default)]
 struct Pool {
     usable: AtomicU64,
@@ -94,12 +95,12 @@ pub struct PortCursors {
     cursors: Vec<AtomicU32>,
     incarnation: AtomicU64,
     pools: [Pool; 2],
-    /// Called when the load of a class has become too high for the granted ports.
+    /// Called when a port class is running short of the ports that new sessions may use.
     pub on_shortage: Hook,
 }
 
 impl PortCursors {
-    /// Creates the cursors for the director's given incarnation. Initially, all ports are granted.
+    /// Creates the cursors. `incarnation` is the director's boot count. Initially, new sessions may use all ports.
     pub fn new(incarnation: u64) -> PortCursors {
         PortCursors {
             cursors: std::iter::repeat_with(|| AtomicU32::new(0)).take(CURSORS).collect(),
@@ -129,7 +130,8 @@ impl PortCursors {
         PortGrant { usable, confined: pool.confined.load(Ordering::Relaxed) }
     }
 
-    /// Records the number of sessions in a class in which a search for a free port needed many tries.
+    /// Records that a port class has `class_used` sessions. Called when finding a free port in that class took many
+    /// tries.
     pub fn note_load(&self, protocol: Protocol, class_used: u32) {
         let peak = &self.pools[protocol_index(protocol)].peak;
         let (before, grant) = (peak.fetch_max(class_used, Ordering::Relaxed), self.grant(protocol));
@@ -138,13 +140,13 @@ impl PortCursors {
         }
     }
 
-    /// The highest load that was recorded. With `reset`, a new measurement begins.
+    /// Returns the highest recorded load of any port class. If `reset` is set, also clears that value.
     pub fn peak_load(&self, protocol: Protocol, reset: bool) -> u32 {
         let peak = &self.pools[protocol_index(protocol)].peak;
         if reset { peak.swap(0, Ordering::Relaxed) } else { peak.load(Ordering::Relaxed) }
     }
 
-    /// The granted ports of a class, in the order in which a new session tries them.
+    /// Returns the local ports in the bucket's port class that `grant` permits, in the order in which to try them.
     pub fn candidates(
         &self,
         grant: PortGrant,

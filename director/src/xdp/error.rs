@@ -29,10 +29,10 @@ pub enum XdpError {
         "interface `{interface}` has an MTU of {mtu}, but the daemon has started with buffers for {max}; restart holdfastd"
     )]
     MtuRaised { interface: String, mtu: u32, max: u32 },
-    /// Another daemon still has sockets on the private pair.
+    /// Another daemon still has AF_XDP sockets on the private veth pair.
     #[error("a running holdfastd uses interface `{interface}`")]
     InUse { interface: String },
-    /// The private pair could not be set up.
+    /// The private veth pair could not be set up.
     #[error(
         "setting up the workers' veth pair failed: {0}; it needs the kernel module veth and CAP_NET_ADMIN"
     )]

@@ -133,7 +133,7 @@ impl Interface {
         u32::try_from(count).ok().filter(|count| *count > 0)
     }
 
-    /// The numbers of `XDP_TX` frames that the driver has not sent.
+    /// Reads the driver's counters of unsent `XDP_TX` frames.
     pub fn unsent_frames(&self) -> UnsentFrames {
         self.query("reading its counters", Request::unsent_frames).unwrap_or_default()
     }
@@ -236,7 +236,7 @@ impl FrameLayout {
         FrameLayout { chunk_bytes, frame_bytes }
     }
 
-    /// The largest MTU that has this layout.
+    /// The largest MTU that this buffer layout supports.
     pub(crate) fn mtu(self) -> u32 {
         let fitting = self.frame_bytes - KERNEL_HEADROOM - LINK_HEADER_LEN;
         if self.is_multi_buffer() { fitting } else { fitting.min(SINGLE_BUFFER_MTU) }

@@ -1,5 +1,5 @@
-//! Decides whether native XDP suits an interface. A successful attachment is no proof: some drivers accept the program,
-//! and then drop every frame that it redirects to a socket, without counting the drops.
+//! Decides whether native XDP suits an interface. Attaching the program is not a sufficient test. Some drivers accept
+//! the program, but silently drop every frame that it redirects to a socket.
 
 use super::{Interface, MAX_QUEUES};
 
@@ -53,7 +53,8 @@ impl NativeSupport {
         }
     }
 
-    /// The reason not to try native mode, if any. `is_required` is whether the node file selects that mode.
+    /// The reason not to try native mode, if any. `is_required` is true if the node file explicitly selects native
+    /// mode.
     pub(crate) fn objection(self, is_required: bool) -> Option<&'static str> {
         match self {
             NativeSupport::Expected => None,

@@ -225,7 +225,7 @@ fn the_packet_path_allocates_nothing() {
         (0..FLOWS).map(|n| make(20_000 + n).bytes()).collect()
     };
     for round in 0..3u32 {
-        // Advance the clock to refill the allowance for queries that find no session.
+        // Advance the clock to refill the token bucket that limits unsuccessful queries.
         bench.lab.advance_ms(8_000);
         let isn = round * 1_000;
         // Open sessions, establish them and reset them. The next round opens them again.

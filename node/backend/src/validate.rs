@@ -298,7 +298,8 @@ fn check_reverse_path(survey: &Survey) -> Vec<Finding> {
         let problem = format!(
             "strict rp_filter on `{name}` drops decapsulated packets, because replies leave through another interface"
         );
-        // Changing the interface's value is enough, because the kernel uses the larger of it and the global value.
+        // Changing `rp_filter` on the interface is enough, because the kernel uses the maximum of the interface's value
+        // and the global value.
         let remedy = format!("`sysctl -w net/ipv4/conf/{name}/rp_filter=2`");
         Finding::refusal("reverse path filter", problem, remedy)
     };

@@ -14,7 +14,8 @@ pub fn algorithms() -> WebPkiSupportedAlgorithms {
     rustls::crypto::ring::default_provider().signature_verification_algorithms
 }
 
-/// Accepts a server that holds the key of its certificate, if `check` accepts the certificate. `check` also
+/// Accepts a server if it proves that it has its certificate's private key, and `check` accepts that certificate.
+/// `check` also
 /// receives the intermediate certificates and the time.
 pub fn server_verifier(
     check: impl Fn(&CertificateDer<'_>, &[CertificateDer<'_>], UnixTime) -> Result<(), Error>

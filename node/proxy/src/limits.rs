@@ -57,7 +57,8 @@ pub(crate) const GOAWAYS_RETRIED: u32 = 8;
 pub(crate) const IDLE_PER_BACKEND: usize = 256;
 /// How long an unused connection to a backend is kept, unless the group or the backend sets a time.
 pub(crate) const POOL_TIME: Duration = Duration::from_secs(30);
-/// The maximum idle time of a pooled connection for a request that cannot be retried. Common servers close idle
+/// A request that cannot be retried reuses a pooled connection only if the connection has been idle for at most this
+/// long. Common servers close idle
 /// connections after as little as two seconds, without announcing that timeout.
 pub(crate) const SAFE_POOL_TIME: Duration = Duration::from_secs(1);
 /// How long a backend's machine may leave packets unacknowledged.
@@ -71,5 +72,5 @@ pub(crate) const CREDENTIAL_BYTES: usize = 1 << 10;
 pub(crate) const PASSWORD_QUEUE_TIME: Duration = Duration::from_secs(5);
 /// The time in which an authentication server must respond. After a timeout, one other server is tried.
 pub(crate) const APPROVAL_TIME: Duration = Duration::from_secs(5);
-/// How long an approved request waits for the body of the authentication server's response, which is discarded.
+/// How long to spend reading and discarding the response body after an authentication server has approved a request.
 pub(crate) const APPROVAL_BODY_TIME: Duration = Duration::from_millis(100);

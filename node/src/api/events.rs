@@ -17,7 +17,7 @@ use crate::os::clock::unix_ms;
 /// displace all other entries.
 const MAX_SEPARATE: usize = 10;
 
-/// The minimum time between two comparisons of the states.
+/// The minimum time between two checks for state changes.
 const INTERVAL: Duration = Duration::from_millis(50);
 
 /// The state of each subject, by kind and name. True means that an address is held, a director is up, or a backend is
@@ -168,7 +168,8 @@ async fn observe(api: &Api) {
         events(&std::mem::replace(old, new), old, &api.node.spec.id, unix_ms() / 1_000)
     };
     while !api.node.has_begun(Shutdown::Stopping) {
-        // Forget the state of a reclaimed address, so that `held` is reported again. Another director has reported
+        // If this director has taken a VIP back, forget the VIP's state, so that the `held` event is reported again.
+        // Another director has reported
         // `held` in the meantime, so a provider may be routing the address to that machine.
         for (vip, view) in api.lan.as_ref().map(|lan| lan.view()).iter().flat_map(|v| &v.addresses)
         {
@@ -187,7 +188,8 @@ async fn observe(api: &Api) {
                 new.extend(update(&mut backends, backend_states(&cluster, &health)));
                 last_health = health;
             }
-            // Events of listeners and outages are only logged, because receivers expect only the documented subjects.
+            // Log events about listeners and outages, but do not send them as notifications. Receivers expect only the
+            // documented kinds of event.
             new.iter()
                 .filter(|event| !matches!(event.subject, "listener" | "outage"))
                 .for_each(|event| receivers.send(api, event));

@@ -9,7 +9,8 @@ use std::net::IpAddr;
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::NodeSpec;
 
-/// The first unused address of each family in the LIP pool. Empty unless the cluster has several directors and uses
+/// Returns the first unused IPv4 address and the first unused IPv6 address in the LIP pool. Empty unless the cluster
+/// has several directors and uses
 /// BGP.
 pub fn addresses(cluster: &ClusterState, node: &NodeSpec) -> Vec<IpAddr> {
     let applies = node.announce.is_some() && !node.is_lan() && cluster.members.len() > 1;

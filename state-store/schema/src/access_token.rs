@@ -18,7 +18,8 @@ pub const MAX_ADDRESSES: usize = 8;
 /// The request header in which a relay, such as the console, reports its own client's address for the audit log.
 pub const CLIENT_ADDRESS_HEADER: &str = "holdfast-client-address";
 
-/// The response header of a director that has lost contact with the cluster. That director has changed nothing, so the
+/// The response header with which a director reports that it has lost contact with the cluster. That director has
+/// changed nothing, so the
 /// client may repeat the request at another director.
 pub const STALE_HEADER: &str = "holdfast-stale";
 

@@ -69,8 +69,8 @@ pub struct Poll {
     pub generation: u32,
     /// The highest term that the sender knows.
     pub term: u64,
-    /// The sender's replica ID, if the sender still has a log. The leader then replies only after it has removed that
-    /// replica from the group.
+    /// The sender's replica ID, if the sender still has a log. If this is set, the leader removes that replica from the
+    /// group before it replies.
     pub replica: Option<u64>,
     /// A number that changes with every reply that the sender accepts, and with every entry that it acknowledges.
     pub nonce: u32,
@@ -81,9 +81,10 @@ pub struct Poll {
 /// How much a subscriber has received.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode)]
 pub enum Position {
-    /// All changes up to this log index.
+    /// The subscriber has received all changes up to this log index.
     After(u64),
-    /// The sessions before this slot in the leader's table. The slot is valid only for the leader of [`Poll::term`].
+    /// The subscriber has received all sessions that precede this slot in the leader's table. The slot is valid only
+    /// for the leader of [`Poll::term`].
     Slot(u64),
 }
 
@@ -115,9 +116,9 @@ pub struct Reply {
 pub enum Content {
     /// The changes from the poll's position up to [`Reply::applied`].
     Events(Vec<Event>),
-    /// A part of the list of all sessions that the subscriber holds.
+    /// One page of the full list of sessions to which the subscriber has subscribed.
     Page {
-        /// Whether a new list begins.
+        /// Whether this is the first page of a new list.
         is_first: bool,
         /// The sessions.
         records: Vec<SessionRecord>,

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{certificates, configure, extensions, objection, proxies, services, validate};
 
-/// The number of stamps that are kept for each kind of item.
+/// The maximum number of logical timestamps (*stamps*) to keep for each kind of item.
 const MAX_STAMPS: usize = 2_048;
 
 /// An item's kind, and its value if it exists.
@@ -86,7 +86,7 @@ fn value(cluster: &ClusterState, kind: &str, name: &str) -> Option<Value> {
         shards: _,
         shard_count: _,
         format: _,
-        // These describe the running cluster, so the leader's values stay.
+        // These fields describe the running cluster, so a merge keeps the leader's values.
         members: _,
         membership_epoch: _,
         planned: _,
@@ -129,7 +129,7 @@ fn service_name(text: &str) -> Option<ServiceName> {
     text.split_once('/').map(|(owner, name)| ServiceName { owner: owner.into(), name: name.into() })
 }
 
-/// The kinds and the name of the items that a command changes.
+/// Identifies the items that a command changes. Returns their kinds and the name that they share.
 fn subject(command: &ControlCommand) -> Option<(&'static [&'static str], String)> {
     use CertificateChange::{Add, Progress, Remove, Replace, SetProxySecret};
     use holdfast_schema::cluster::AcmeStep::Issued;
@@ -151,8 +151,8 @@ fn subject(command: &ControlCommand) -> Option<(&'static [&'static str], String)
             | Replace { name, .. }
             | Remove { name }
             | Progress { name, step: Issued { .. }, .. } => (&[kind::CERTIFICATE], name),
-            // Do not stamp other ACME progress, because a failed renewal could then win the merge against the other
-            // director's new certificate.
+            // Other ACME steps do not count as changes. Otherwise, a merge could replace the other director's new
+            // certificate with the record of a failed renewal.
             Progress { .. } => return None,
             SetProxySecret { .. } => (&[kind::PROXY_SECRET], &""),
         },
@@ -168,8 +168,8 @@ fn subject(command: &ControlCommand) -> Option<(&'static [&'static str], String)
 pub(super) fn stamp(cluster: &mut ClusterState, command: &ControlCommand) {
     let subject = subject(command).filter(|_| cluster.is_bare_pair());
     // `agreed` must not advance until a returning director's changes have been merged. That director is declared up
-    // before the merge, so checking that all members are up is not enough. The command must also either change an item
-    // or be `EndPlanned`, which comes after the merge.
+    // before the merge, so checking that all members are up is not enough. Therefore advance `agreed` only if the
+    // command also changes an item, or is `EndPlanned`, which follows the merge.
     let is_shared = subject.is_some() || matches!(command, ControlCommand::EndPlanned { .. });
     if let Some((kinds, name)) = subject {
         let stamp = cluster.extensions.merging.clock + 1;
@@ -191,7 +191,8 @@ fn set_stamp(cluster: &mut ClusterState, kind: &str, name: &str, stamp: u64) {
     }
 }
 
-/// An item's stamp, or 0 if it has none. If the map has reached `MAX_STAMPS`, a missing stamp may have been evicted, so
+/// Returns the logical timestamp (*stamp*) of an item's last change, or 0 if it has none. If the map has reached
+/// `MAX_STAMPS`, a missing stamp may have been evicted, so
 /// the result is then the oldest remaining stamp minus one.
 fn stamp_of(cluster: &ClusterState, kind: &str, name: &str) -> u64 {
     let Some(stamps) = cluster.extensions.merging.stamps.get(kind) else { return 0 };
@@ -219,7 +220,8 @@ pub fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Change> {
     items.filter_map(change).collect()
 }
 
-/// Applies each change whose stamp wins, and records all differences. The callback `configure` merges the
+/// Applies the other director's changes where their logical timestamps (*stamps*) take precedence, and records all
+/// differences between the two states. The callback `configure` merges the
 /// configuration. The callback runs after new certificates are stored, because the configuration needs them. Changes of
 /// services and removals of certificates come last, because they depend on the configuration.
 pub fn merge(

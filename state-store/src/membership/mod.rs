@@ -20,7 +20,7 @@ pub struct MemberView {
     pub live: bool,
     /// Whether the member is neither draining nor drained. Such members are preferred as voters.
     pub serving: bool,
-    /// Whether a replica of this group belongs on the member ([`crate::placement`]).
+    /// Whether [`crate::placement`] has assigned a replica of this group to the member.
     pub placed: bool,
     /// Identifies the member's failure domain. Members of the same domain have the same number.
     pub domain: Option<usize>,
@@ -85,8 +85,9 @@ pub fn plan(
         return Some(step);
     }
     let mut changes = changes(&members, conf, voters);
-    // Remove the replicas that have left the placement, but only after all live replicas in the placement have caught
-    // up. Remove only learners. A removed replica discards its log and stops voting, so the other voters must first
+    // Remove the replicas that are no longer assigned to this group, once all live assigned replicas have caught up. A
+    // voter must become a learner before it is removed. A removed replica discards its log and stops voting, so the
+    // other voters must first
     // know that it has been demoted.
     if changes.is_empty() && members.iter().all(|m| !m.placed || !m.live || caught_up(m.replica)) {
         let old = members.iter().filter(|m| !m.placed && conf.learners.contains(&m.replica));

@@ -34,7 +34,7 @@ const BACKLOG_BYTES: usize = 4 << 20;
 /// The number of bytes that are added to each message's length, so that both limits also apply to empty messages.
 const OVERHEAD_BYTES: usize = 256;
 
-/// The approximate work per byte for compact registrations and queries, as a multiple of the work for other messages.
+/// `CompactRegister` and `Lookups` messages cost about this many times as much work per byte as other messages.
 const DENSITY: usize = 4;
 
 /// Creates the rate limit, which all connections share.

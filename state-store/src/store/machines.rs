@@ -45,7 +45,8 @@ const MAX_LEADER_BATCH: usize = 512;
 /// low because the leader has room for only a few batches from each replica.
 const CARRIED_BATCHES_PER_TICK: usize = 8;
 
-/// A leader keeps its journal for this many ticks after a poll, even if the shard is now placed on every director.
+/// For this many ticks after a subscriber's poll, the leader keeps its journal of session changes, even if every
+/// director is now assigned a replica of the shard.
 /// Subscribers that are becoming replicas need the journal until their snapshots arrive.
 const JOURNAL_TICKS: u32 = 100;
 
@@ -252,7 +253,8 @@ pub struct ShardMachine {
     sink: Option<Arc<dyn SessionSink>>,
     /// The sessions of an old generation that have not yet been proposed to the new generation.
     carried: Vec<SessionRecord>,
-    /// The number of ticks for which the journal is still kept after the last poll.
+    /// The number of ticks until the journal of session changes may be discarded. Each poll from a subscriber restarts
+    /// the countdown.
     journal_ticks: u32,
     context: ShardContext,
 }
@@ -352,9 +354,9 @@ impl Machine for ShardMachine {
 
     fn sync_sink(&mut self) -> bool {
         self.sink();
-        // If shards are placed, a blank shard may still be waiting for its content. Do not send it to the sink, which
-        // would then free the sessions restored from the previous process. The sink is synced later, when a listing or
-        // a snapshot arrives.
+        // If each shard is stored on only some directors, a blank shard may still be waiting for its content. Loading
+        // it into the sink now would free the sessions restored from the previous process. The sink is synced later,
+        // when the leader's list of sessions or a snapshot arrives.
         let is_blank = self.shard.is_empty() && self.shard.clock_ms() == 0;
         if !is_blank || !self.context.published.view().is_some_and(|v| v.cluster.is_placed()) {
             self.load_sink();
@@ -484,7 +486,8 @@ impl Machine for ShardMachine {
         match self.shard.content_for(to, from, applied, is_on_own_lip) {
             Ok(content) => Some(content),
             Err(holds) => {
-                // A full feed or a lost `Hold` is harmless. The subscriber polls for this page again, and the missing
+                // It is harmless if the queue of proposals is full or a `Hold` is lost. The subscriber polls for this
+                // page again, and the missing
                 // holds are then proposed again.
                 let _ = self.context.feed.push(self.id.0, holds);
                 None
@@ -535,7 +538,8 @@ mod tests {
         assert_eq!((replica_after_session_loss(false), replica_after_session_loss(true)), (3, 2));
     }
 
-    /// Returns a machine without a log, in a cluster that has placed the shard. Director 4 owns the LIP of `record`.
+    /// Returns a state machine without a log, for a shard that is stored on directors 1 to 3. Director 4 owns the LIP
+    /// of `record`.
     fn placed_machine() -> ShardMachine {
         let mut control = Cluster::of(4).record;
         control.cluster.format = Format::NINTH;

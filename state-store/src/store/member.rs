@@ -83,13 +83,14 @@ pub struct Member {
     pub last_change: Mutex<Instant>,
     /// Tasks that live as long as the member.
     pub tasks: Mutex<Vec<JoinHandle<()>>>,
-    /// This director's revisions that a take-over has superseded, until the leader has archived them.
+    /// This director's configuration revisions that were superseded by a take-over. They are kept here until the leader
+    /// has archived them.
     pub superseded: Mutex<Vec<Superseded>>,
     /// The number of connections that the other director of a pair has opened since the two control logs were last
     /// compared. While this is above 0, that director's Raft messages are dropped.
     pub unverified: tokio::sync::watch::Sender<u64>,
-    /// The member list that a peer reported, if that list includes a director that joined after this director's state
-    /// was last updated.
+    /// A member list received from a peer. It is set only if the list includes a new director that is missing from the
+    /// local cluster state.
     pub reported_members: tokio::sync::watch::Sender<Vec<PeerInfo>>,
     /// The control group's generation at the time when the group recorded this director's current start.
     announced_in: AtomicU32,
@@ -398,7 +399,8 @@ impl Member {
         self.deps.published.notify();
     }
 
-    /// Reports to the drivers and the background tasks whether the cluster is steady.
+    /// Notifies the Raft drivers and the background tasks whether the cluster is *steady*: no member is down, and every
+    /// member has recent heartbeats from all others.
     pub fn set_steady(&self, steady: bool) {
         if let Some(sessions) = self.sessions.get() {
             sessions.handle.set_steady(steady);
@@ -447,7 +449,7 @@ impl Member {
         self.deps.published.notify();
     }
 
-    /// Whether the control group recorded this director's current start in a generation older than `generation`.
+    /// Whether this director's current start was recorded before the control group reached `generation`.
     pub fn was_announced_before(&self, generation: u32) -> bool {
         self.is_announced() && self.announced_in.load(Ordering::Relaxed) < generation
     }

@@ -40,7 +40,8 @@ pub(super) fn compared_partner(cluster: &ClusterState, me: DirectorId) -> Option
         .map(|other| other.id)
 }
 
-/// Computes the generation in which `me` has taken over from a reverted director. `incarnation` is the reverted
+/// Returns a function that rebuilds the control group's state, so that `me` takes over from a director whose disk was
+/// reverted. `incarnation` is the reverted
 /// director's current boot count.
 pub fn replacing_reverted(me: DirectorId, incarnation: u64) -> Rebuild {
     rebuild(move |record, _| {
@@ -65,7 +66,7 @@ pub(super) fn mark_copy(data_dir: &Path, cause: &str) {
     }
 }
 
-/// Compares the logs whenever [`Member::unverified`] is above 0.
+/// Compares the control logs of a pair of directors whenever [`Member::unverified`] is above 0.
 pub(super) async fn verify(
     shared: Weak<Shared>,
     member: Weak<Member>,
@@ -81,7 +82,7 @@ pub(super) async fn verify(
 }
 
 /// Periodically compares this director's control log with the leader's. If no live peer is the leader, compares it with
-/// each peer's log in turn. The comparisons pause while the cluster is steady and its leader is unchanged.
+/// each peer's log in turn. The comparisons pause while all members are up and in contact, and the leader is unchanged.
 pub(super) async fn audit(
     shared: Weak<Shared>,
     member: Weak<Member>,
@@ -103,9 +104,9 @@ pub(super) async fn audit(
 }
 
 impl Store {
-    /// Returns whether a peer's control log diverges from the local log. If the logs of a majority diverge from the
-    /// local log, requests a restart. Also connects to members whose join this director has missed, because they may
-    /// include the control leader.
+    /// Returns whether a peer's control log diverges from the local log. Requests a restart if a majority of the
+    /// directors have divergent logs. Also connects to any new members that this director did not know about, because
+    /// one of them may be the control leader.
     async fn audit_with(&self, member: &Member, peer: DirectorId) -> Option<bool> {
         let fetch = async |peer| match self.request(member, peer, &Request::Log, TIMEOUT).await {
             Ok(Response::Log { log, members, .. }) => Some((log, members)),
@@ -185,7 +186,8 @@ impl Store {
         })
     }
 
-    /// Requests a restart if the disk has reverted, and returns whether it has. The disk has reverted if a peer has
+    /// If the disk has been reverted to an older state, requests a restart and returns true. The disk has reverted if a
+    /// peer has
     /// already recorded this run's boot count or a higher count.
     pub(super) async fn repair_if_reverted(&self, member: &Member) -> bool {
         for peer in member.transport.liveness() {

@@ -36,7 +36,8 @@ pub struct StoreConfig {
     pub on_peer_thread: fn(),
     /// Called at the start of each Raft driver's thread. The callback can set the thread's priority.
     pub on_driver_thread: fn(),
-    /// The reason why the data directory cannot be written. A member's store then only reports its identity.
+    /// The reason why the data directory cannot be written. If this is set on a cluster member, the store does nothing
+    /// except report the member's identity.
     pub unwritable: Option<String>,
     /// A file that records a write failure when the data disk cannot record it. The file is outside the data directory,
     /// and lasts until the machine restarts. After such a failure, the next start discards the stored sessions, because

@@ -41,7 +41,8 @@ fn ip(arguments: &str) -> Result<String> {
 }
 
 impl Site {
-    /// Creates a site whose hosts have a distribution's settings. `name` must be unique among the tests.
+    /// Creates a site whose hosts use the sysctl defaults of the given Linux distribution. `name` must be unique among
+    /// the tests.
     pub fn new(name: &str, sysctls: Sysctls) -> Result<Site> {
         let dir = temp_dir()?;
         std::fs::write(dir.path().join("systemctl"), include_str!("systemctl.sh"))?;
@@ -131,7 +132,7 @@ impl Machine {
         self.run(script)?.ok().with_context(|| format!("on {}", self.name))
     }
 
-    /// Runs a command that must exit with `code`. Returns both of its outputs.
+    /// Runs a command that must exit with `code`. Returns its stdout and stderr.
     pub fn expect(&self, code: i32, script: &str) -> Result<String> {
         let output = self.run(&format!("exec 2>&1; {script}"))?;
         output.expect(code, "").with_context(|| format!("on {}", self.name))?;

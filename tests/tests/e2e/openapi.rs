@@ -13,7 +13,7 @@ use holdfast_tests::proxies::HTTP_PORT;
 const ECHO_PORT: u16 = 9000;
 const RUN_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// Services that fill as many optional fields of the responses as possible.
+/// Returns a configuration that makes the API's responses include as many optional fields as possible.
 fn configuration(vip: IpAddr, backend: IpAddr) -> String {
     format!(
         r#"

@@ -1,5 +1,5 @@
-//! Tests the manual's setups for passive FTP with three directors and vsftpd, which accepts a data connection only from
-//! the address of its control connection.
+//! Tests the manual's setups for passive FTP with three directors. The server, vsftpd, requires the data connection to
+//! come from the same address as the control connection.
 
 use std::fs;
 use std::net::IpAddr;

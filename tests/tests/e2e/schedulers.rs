@@ -16,9 +16,9 @@ const MODES: [(&str, &str, u16); 3] = [
 /// Each director rotates by itself, so each can be one connection away from a backend's exact share.
 const ROTATION_ERROR: usize = 3;
 
-/// Limits the share of a sample that directors may place by the fallback hash instead of the scheduler: one connection
-/// in this many. A sample with more fallbacks is repeated, because its tolerance would be so wide that a scheduler that
-/// ignores the weights could pass.
+/// At most one in this many connections of a sample may get its backend from the fallback hash instead of the
+/// scheduler. A sample with more fallbacks is taken again. It would need so wide a tolerance that the test could pass
+/// even if the weights were ignored.
 const CONNECTIONS_PER_FALLBACK: usize = 10;
 
 /// A listener and its group, which has the same name.
@@ -59,8 +59,8 @@ fn add_services(lab: &Lab, cluster: &Cluster) -> Result<(Vec<Service>, Vec<Serve
     }
     cluster.wait_until_applied(&[])?;
     MODES.iter().try_for_each(|(_, vip, _)| cluster.wait_until_routed(vip.parse::<IpAddr>()?))?;
-    // Wait until planned changes have ended. During them, some modes place connections by a hash instead of the
-    // scheduler.
+    // Wait until planned changes have ended. During a planned change, some forwarding modes bypass the scheduler and
+    // choose backends by hashing.
     lab.settle()?;
     Ok((services, servers))
 }
@@ -73,8 +73,8 @@ fn change_all(cluster: &Cluster, services: &[Service], command: &str) -> Result<
     cluster.wait_until_applied(&[])
 }
 
-/// Opens connections with `open`. Also returns how many of them the directors placed by a hash, because a query was not
-/// answered in time. That happens on a busy machine.
+/// Opens connections with `open`. Also returns how many of them were assigned a backend by hashing. Directors fall back
+/// to hashing when a query times out, which happens on a busy machine.
 fn with_fallbacks<T>(cluster: &Cluster, open: impl FnOnce() -> Result<T>) -> Result<(T, usize)> {
     let counted = || cluster.total("holdfast_core_events_total", &["event=\"placed_unqueried\""]);
     let before = counted()?;
@@ -82,8 +82,8 @@ fn with_fallbacks<T>(cluster: &Cluster, open: impl FnOnce() -> Result<T>) -> Res
     Ok((opened, (counted()? - before) as usize))
 }
 
-/// Whether each backend got its share of the connections that the scheduler placed. The `fallbacks` may have gone to any
-/// backend.
+/// Whether each backend got its share of the connections that the scheduler placed. `fallbacks` counts the connections
+/// that bypassed the scheduler, which may have gone to any backend.
 fn has_shares(counts: [usize; 3], fallbacks: usize, shares: [usize; 3]) -> bool {
     let total: usize = shares.iter().sum();
     let least = shares.map(|share| share * (total - fallbacks) / total);
@@ -234,7 +234,8 @@ fn least_connections_counts_whole_cluster_across_director_crash() -> Result<()> 
     let mut held = clients.hold(target, 300)?;
     cluster.holdfast(&add(4))?;
     cluster.wait_until_applied(&[])?;
-    // Wait until new sessions are no longer replicated at once, to test that the scheduler also counts young sessions.
+    // Wait until planned changes have ended, so that new sessions are not replicated at once. The test checks that the
+    // scheduler counts young sessions too.
     lab.settle()?;
     let next = open_paced(100)?;
     ensure!(next.on(4) >= 90, "{:?}", next.counts());

@@ -1,4 +1,4 @@
-//! Implements the client's side of a dialogue: sends the requests and verifies the responses.
+//! Implements a simulated client's application protocol: sends the requests and verifies the responses.
 
 use super::dialogue::{Dialogue, HEAD_LEN, Head};
 use super::event::EventKind;

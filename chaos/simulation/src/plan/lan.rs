@@ -1,4 +1,5 @@
-//! Draws runs in LAN mode. The faults of these runs do not overlap, so there is only one failure at a time.
+//! Generates random plans for simulation runs in LAN mode. The faults of these runs do not overlap, so there is only
+//! one failure at a time.
 
 use super::{Fault, MS, Plan, PlannedFault, S, forwarding};
 use crate::rng::Rng;
@@ -18,9 +19,9 @@ pub struct Wiring {
 /// One of a director's data interfaces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Interface {
-    /// The interface of the clients, the VIPs and the heartbeats.
+    /// The director's interface towards the clients, which carries the VIPs and the heartbeats.
     First,
-    /// The interface of the backends.
+    /// The director's interface towards the backends.
     Second,
 }
 
@@ -38,7 +39,7 @@ pub enum LinkFailure {
 }
 
 impl Plan {
-    /// The plan of a seed in LAN mode.
+    /// Generates the plan for a run in LAN mode from `seed`.
     pub fn lan(seed: u64) -> Plan {
         let rng = &mut Rng::new(seed, "LAN");
         let directors = if rng.chance(2, 3) { 2 } else { 3 };

@@ -1,4 +1,4 @@
-//! Links the backends that follow the check of another backend.
+//! Resolves `track` settings, with which a backend uses another backend's health check.
 
 use std::collections::{HashMap, HashSet};
 
@@ -21,7 +21,8 @@ pub(super) fn resolve(groups: &mut [GroupSpec], origins: &Origins) {
     }
 }
 
-/// Drains the backends that follow a drained backend, as haproxy does, and closes the groups that follow a closed group.
+/// Propagates states along `track` settings. As in haproxy, a backend that tracks a drained backend is drained too. If
+/// a tracked group is *closed* (refuses all clients), the tracking group is closed too.
 pub(super) fn inherit(
     context: &mut Context<'_>,
     groups: &mut [GroupSpec],

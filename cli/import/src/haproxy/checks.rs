@@ -1,7 +1,7 @@
 //! Translates the check options of a haproxy backend, and its `http-check` and `tcp-check` steps.
 //!
-//! If any part of a check has no translation, the backend is closed, because the partial check might pass on servers
-//! that fail the original check.
+//! If any part of a check cannot be translated, the imported backend gets no traffic. A partial check might pass on
+//! servers that fail the original check.
 
 use holdfast_schema::config::{CheckType, HealthCheck, NumberSet, check_name, limits};
 
@@ -148,7 +148,7 @@ fn connect(context: &Context<'_>, step: &Statement, template: &mut Template) {
     }
 }
 
-/// Reads the `connect` step of the first connection, and returns that connection's other steps.
+/// Reads a check's first `connect` step into `template`. Returns the other steps that run on that connection.
 fn first_connection<'s>(
     context: &mut Context<'_>,
     steps: &[&'s Statement],

@@ -3,16 +3,16 @@
 use crate::routing::patterns::{escape, portable};
 use crate::routing::{Field, Test};
 
-/// The flags and patterns that follow a sample.
+/// The flags and patterns that follow the sample fetch, such as `hdr(host)`, in a haproxy ACL.
 pub struct Patterns<'p> {
-    /// The kind of comparison, such as `beg`. It is empty for the sample's default.
+    /// The kind of comparison, such as `beg`. It is empty if the ACL uses the default comparison of its sample fetch.
     pub method: &'p str,
     pub any_case: bool,
     pub texts: Vec<String>,
 }
 
 impl Patterns<'_> {
-    /// One regular expression for all patterns. `start` and `end` match the boundaries of a value.
+    /// Combines all patterns into one regular expression. `start` and `end` match the boundaries of a value.
     pub fn regex(&self, start: &str, end: &str) -> Option<String> {
         let (start, end) = match self.method {
             "" | "str" => (start, end),
@@ -36,7 +36,7 @@ impl Patterns<'_> {
     }
 }
 
-/// The fetches that [`test`] translates.
+/// The haproxy sample fetches that [`test`] translates.
 pub const FETCHES: &str = "method hdr fhdr cook urlp url_param";
 
 /// Translates a test of `FETCH(NAME)`.

@@ -39,8 +39,8 @@ pub fn kind(front: &Entry<'_>, file: &File<'_, '_>) -> Option<ListenerProtocol> 
         .then_some(ListenerProtocol::Tls)
 }
 
-/// Adds the rules and settings of a frontend and its backends to a service. `closed_by` is an untranslated setting that
-/// could refuse any request, if there is such a setting.
+/// Adds the rules and settings of a frontend and its backends to a service. `closed_by`, if set, is an untranslated
+/// setting that might make haproxy refuse any of the requests.
 pub fn translate<'s>(
     context: &mut Context<'_>,
     file: &File<'_, 's>,
@@ -178,7 +178,8 @@ pub fn translate<'s>(
     Ok(())
 }
 
-/// Returns the backend that haproxy chooses for a cell. `restricted` marks the backends that may refuse a request.
+/// Returns the backend that haproxy chooses for the class of requests that `cell` describes. `restricted` marks the
+/// backends that may refuse a request.
 fn choose<'s>(
     routes: &[Route<'s>],
     restricted: &[bool],
@@ -190,8 +191,8 @@ fn choose<'s>(
     for (position, route) in routes.iter().enumerate() {
         let truth = route.test.after(outcome, cell);
         // Some tests are translated only approximately. For example, haproxy's test for the domain `example.com` also
-        // matches `example.com.test`, which Holdfast may send to another backend. Close the cell only if this
-        // difference could let a request evade a restriction.
+        // matches `example.com.test`, which Holdfast may send to another backend. Refuse the requests in `cell` only if
+        // this difference could let one of them evade a restriction.
         let evades = match truth {
             Truth::No | Truth::Unknown => false,
             Truth::MostlyNo => restricts(route),

@@ -64,7 +64,7 @@ impl<'s> Levels<'s> {
         self.port.map(|port| text.replace("$server_port", &port.to_string())).unwrap_or(text)
     }
 
-    /// The value of a text, if it is the same for all requests.
+    /// Expands the variables in `text`. Returns `None` if the result depends on the request.
     pub fn constant(&self, text: &str) -> Option<String> {
         Some(self.with_constants(text)).filter(|text| !text.contains('$'))
     }
@@ -212,7 +212,8 @@ pub fn scripts<'s>(
     scripts
 }
 
-/// Evaluates the statements for a cell. Returns true if a statement answers the requests.
+/// Evaluates `scripts` for the class of requests that `cell` describes. Returns true if one of the scripts responds to
+/// those requests.
 pub fn run<'s>(scripts: &[Script<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s>) -> bool {
     for script in scripts {
         match (script.test.at(cell), &script.answer) {

@@ -1,12 +1,13 @@
 //! Analyses the regular expressions of the source programs, and converts them to Holdfast's syntax.
 
-/// The meaning of `$` in PCRE, which also matches before a final line feed.
+/// The equivalent of PCRE's `$`, which matches at the end of the text or before a final line feed.
 pub const END: &str = r"\n?$";
 
 const MAX_ALTERNATIVES: usize = 64;
 const MAX_LENGTH: usize = 1024;
 
-/// Expands `pattern` into expressions without groups and `|` that together match the same texts. Returns `None` for a
+/// Expands `pattern` into a list of alternatives that contain neither groups nor `|`. Together, they match the same
+/// strings as `pattern`. Returns `None` for a
 /// repeated group, and for syntax that could change the meaning of `(`, `)` or `|`.
 pub fn alternatives(pattern: &str) -> Option<Vec<String>> {
     let plain = pattern.replace("(?:", "(");
@@ -55,13 +56,13 @@ fn group(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
     }
 }
 
-/// The regular expression that matches this text.
+/// Escapes `text`, so that a regular expression matches it literally.
 pub fn escape(text: &str) -> String {
     let backslash = |c| r"\^$.|?*+()[]{}".contains(c).then_some('\\');
     text.chars().flat_map(|c| backslash(c).into_iter().chain([c])).collect()
 }
 
-/// Splits a regular expression into the literal text with which each match begins, and the rest.
+/// Splits a regular expression into its literal prefix and the remainder.
 pub fn literal_start(mut rest: &str) -> (String, &str) {
     let mut literal = String::new();
     loop {
@@ -75,8 +76,8 @@ pub fn literal_start(mut rest: &str) -> (String, &str) {
     }
 }
 
-/// Converts a PCRE expression, with `end` in place of `$`. Returns `None` for syntax that Holdfast would accept with
-/// another meaning, such as possessive quantifiers and operators in classes.
+/// Converts a PCRE expression to Holdfast's syntax, and replaces `$` with `end`. Returns `None` if Holdfast would
+/// interpret the expression differently, as it does possessive quantifiers and operators in character classes.
 pub fn portable(pattern: &str, end: &str) -> Option<String> {
     let (mut out, mut in_class, mut chars) = (String::new(), false, pattern.chars());
     while let Some(c) = chars.next() {

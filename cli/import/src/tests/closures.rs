@@ -1,4 +1,5 @@
-//! Tests that every potentially harmful setting is either translated or makes the import refuse the affected traffic.
+//! Tests settings whose omission could do harm. The importer must either translate each of them, or produce a
+//! configuration that refuses the affected traffic.
 
 use holdfast_schema::config::{BackendSpec, parse_cluster};
 

@@ -1,4 +1,5 @@
-//! Tests that rates, headers, cookies and redirects keep their scope, or get a note.
+//! Tests the import of rate limits, headers, cookies and redirects. Each must apply to the same requests as before, or
+//! the importer must report the difference.
 
 use super::Class::{Approximated, LeftOut};
 use super::haproxy_http::frontend;

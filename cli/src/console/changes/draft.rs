@@ -1,4 +1,5 @@
-//! Turns a modified copy of the configuration into a plan, and has the director validate it.
+//! Turns a modified copy of the configuration into a *plan*, an API request that awaits the user's review. The director
+//! validates the plan in a dry run.
 
 use std::collections::HashSet;
 
@@ -17,7 +18,7 @@ use crate::diff;
 use crate::operations::coverage;
 use crate::operations::effects;
 
-/// A change of one item that is being prepared.
+/// An unfinished change to one configuration item.
 pub struct Draft {
     current: ConfigDocument,
     /// The configuration after the change.

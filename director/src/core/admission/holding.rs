@@ -1,6 +1,7 @@
 //! Holds the SYN, or the ACK that completes a handshake, while a limit on open sessions is reached.
 //!
-//! A director learns late that a connection has closed on another director or another receive queue. The client of that
+//! If a connection closes on another director or another receive queue, this director's count reflects that only after
+//! a delay. The client of that
 //! connection may reconnect at once, and dropping its packet would delay it for a second. The packet therefore waits in
 //! the waiting room until the count of open sessions falls, or until every earlier close has had time to be counted. It
 //! is then processed like any other packet, and is not held a second time.
@@ -42,8 +43,9 @@ impl Core {
             && self.hold(ctx, frame, key, None)
     }
 
-    /// Holds a packet unless it has waited before or the waiting room is short of space. `backend` is the backend of a
-    /// handshake in progress. Returns whether the packet was parked.
+    /// Parks a packet until there is capacity for its session, unless the packet has already waited or the waiting room
+    /// is short of space. If a handshake is in progress, `backend` is its backend. Returns whether the packet was
+    /// parked.
     pub(in crate::core) fn hold(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -96,8 +98,8 @@ impl Core {
             || backend.is_none() && flow.claim.is_none() && flow.packets > 1;
         let is_full = |listener| match backend {
             Some(backend) => self.handshake_limit(ctx, listener, &key.src, backend).is_some(),
-            // Count incomplete handshakes too. A released SYN then takes up the free capacity at once, so one closed
-            // connection releases only one SYN.
+            // Count incomplete handshakes too. A SYN then uses up capacity as soon as it is released, so each
+            // connection that closes lets only one waiting SYN through.
             None => {
                 self.is_full(ctx, listener, key, Counted::Open)
                     || flow.claim.is_some()

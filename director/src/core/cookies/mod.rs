@@ -12,6 +12,6 @@ pub(super) use backend::write_syn;
 pub(super) use client::CookieOutcome;
 pub(super) use pending::PendingCookies;
 
-/// How long a listener may keep refusing a client that has a cookie. The client is then reset, because it considers
-/// itself connected.
+/// How long a client with a SYN cookie may wait for the listener to admit it. The director then sends a reset, because
+/// the client believes that it is connected.
 const CONNECT_TIMEOUT_MS: u64 = 60_000;

@@ -1,9 +1,9 @@
 //! Splits a client's segments that exceed the backend's MSS, because a backend with a small MTU would drop them
-//! silently. Such segments occur because the director announces an MSS with the cookie, before it knows the backend's
-//! MSS.
+//! silently. Such segments occur because the director must announce an MSS when it sends a SYN cookie, before it knows
+//! the backend's MSS.
 //!
-//! An oversized segment passes through the waiting room, because only a packet that is released from there can become
-//! several frames.
+//! An oversized segment is first parked in the waiting room, because only the code that releases parked packets can
+//! emit several frames.
 
 use holdfast_schema::flow::FlowKey;
 
@@ -17,7 +17,7 @@ use crate::syn_cookie::Cookie;
 use crate::wire::tcp_fields::header_len;
 use crate::wire::{ethernet, tcp};
 
-/// The length of the longest frame that a cookie's MSS permits.
+/// The maximum frame length that the MSS in a SYN cookie permits.
 const MAX_FRAME: usize = ethernet::HEADER_LEN + 1_500;
 
 /// If a client's packet exceeds the backend's MSS and can be split, returns the maximum IP length of each resulting
@@ -31,8 +31,8 @@ pub(super) fn exceeded_len(cookie: Cookie, frame: &Frame<'_>, meta: &Meta) -> Op
 }
 
 impl Core {
-    /// Splits a segment that is too long when it leaves the waiting room. The leading data are processed as a separate
-    /// segment, and removed from `frame`. Returns `None` if the frame is unchanged.
+    /// Splits an oversized segment as it leaves the waiting room. Removes the first part of the payload from `frame`,
+    /// and processes that part as a separate segment. Returns `None` if the frame is unchanged.
     pub(in crate::core) fn release_leading(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -1,4 +1,4 @@
-//! Confirms a tentative session when its client sends more than the packets that open a session.
+//! Confirms a tentative session once its flow continues beyond the opening packets.
 
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::SessionFlags;
@@ -7,7 +7,8 @@ use crate::core::{BatchContext, Core};
 use crate::session::{Side, Slot};
 
 impl Core {
-    /// Confirms a tentative session if this packet shows that the flow has continued beyond its opening packets.
+    /// Confirms a tentative session (one opened during a flood) if this packet shows that the flow has continued beyond
+    /// its opening packets.
     /// `before` holds the session's flags from before the packet.
     #[inline]
     pub(in crate::core) fn confirm_if_tentative(

@@ -77,8 +77,8 @@ impl Core {
                 (Content::Transport(segment), Protocol::Tcp) => {
                     self.process_unknown_tcp(ctx, frame, key, meta, segment, denied, listener)
                 }
-                // A datagram that has waited for the choice of its backend is already past its lookup, which must not
-                // be repeated.
+                // If a datagram was parked while its backend was being chosen, its session lookup is already done. Do
+                // not repeat the lookup.
                 _ if denied || ctx.placed().is_some() => {
                     self.open_udp(ctx, frame, key, meta, listener)
                 }
@@ -184,7 +184,8 @@ impl Core {
         stored == ShardSet::ALL || stored.contains(shard_of(ctx.tables, key))
     }
 
-    /// Holds a packet for a lookup. Drops the packet if its lookup was inconclusive or is not admitted.
+    /// Parks a packet and queries the other directors for its session. Drops the packet if the query cannot be started,
+    /// or has already ended without a conclusive answer.
     fn query_unknown(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -202,7 +203,8 @@ impl Core {
         failure.map_or(Verdict::Parked, |reason| self.drop(reason))
     }
 
-    /// Looks up the session of a client's datagram if the flow may have one, and opens a session otherwise.
+    /// Handles a client's datagram that has no local session. Queries the other directors if they may have the session,
+    /// and otherwise opens a new session.
     fn process_unknown_udp(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -222,9 +224,9 @@ impl Core {
         if !(must_query || replicates && self.query_udp) {
             return self.open_udp(ctx, frame, key, meta, listener);
         }
-        // If the allowance has no token, the code below retries the query with `Priority::Optional`, unless `is_flood`
-        // is set. For a fetch, a flood counts only while the replicas are overloaded, because a replicated flow cannot
-        // continue on this director without its fetch.
+        // If the rate limiter refuses the query, the code below retries it with `Priority::Optional`, unless `is_flood`
+        // is set. A fetch is retried even during a flood, because a replicated flow cannot continue here until its
+        // session is fetched. The exception is a flood that coincides with overloaded replicas.
         let is_flood = match (is_fetch, self.table.has_flood_of_flows(listener.id)) {
             (true, flood) => {
                 self.limiter.is_overloaded(ctx.now_ns) && (flood || self.table.is_flooded())
@@ -241,7 +243,8 @@ impl Core {
         if lacks_token && self.query(ctx, frame, (key, optional), Priority::Optional).is_ok() {
             return Verdict::Parked;
         }
-        // If a fetch has failed only because the replicas are slow, drop the datagram instead of opening a session. An
+        // If the query for the session failed only because the shard's replicas are slow, drop the datagram instead of
+        // opening a new session. An
         // existing flow suffers less from a lost datagram than from a change of its backend.
         let is_slow = match reason {
             DropReason::MissUnknown | DropReason::ParkTooLarge => false,

@@ -9,12 +9,12 @@ use super::sweep::{REPEAT_MS, Step};
 use crate::session::Side;
 use crate::session::storage::record::{Record, high, state, word};
 
-/// For this long after a closed session's last packet, the sweep repeats its proposal to hold the session. The time is
-/// long enough for a leader election.
+/// How long after a closed session's last packet the sweep keeps proposing a hold (a subscription to the session's
+/// changes). This is long enough to outlast a leader election.
 const HOLD_CLOSED_MS: u64 = 4_000;
 
 impl Step<'_> {
-    /// Whether another director created this session, and its shard is not stored here.
+    /// Whether the session was created by another director and belongs to a shard that this director does not store.
     fn is_outside_copy(&self, record: Record<'_>) -> bool {
         !self.table.stored_shards().contains(self.forwarding.shard(record.bucket()))
             && record.incarnation().creator != self.table.me
@@ -28,8 +28,9 @@ impl Step<'_> {
         }
     }
 
-    /// Proposes a hold for a session that was fetched from another director, and closed before this director could
-    /// propose it to the store. If the store has the session, it answers the hold by confirming this director's copy.
+    /// Proposes a hold (a subscription to a session's changes) for a closed session. This applies if this director
+    /// fetched the session from a peer, and the session closed before this director could propose it to the store. If
+    /// the store has the session, it answers the hold by confirming this director's copy.
     /// The sweep then reports the close as usual. Returns the time of the next attempt.
     pub(super) fn hold_if_closed(
         &mut self,

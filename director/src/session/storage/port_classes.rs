@@ -70,9 +70,9 @@ impl ClassCounts {
         self.usable.store(ports, Ordering::Relaxed);
     }
 
-    /// Whether at least half of the ports available to new sessions are in use. The count of used ports also includes
-    /// ports that new sessions may not use. The result may therefore become true too early. Closed sessions are then
-    /// freed, and new sessions made tentative, earlier than necessary.
+    /// Whether at least half of the ports available to new sessions are in use. The result may become true too early,
+    /// because the count also includes occupied ports that are unavailable to new sessions. In that case, the director
+    /// starts freeing closed sessions and marking new ones as tentative sooner than necessary.
     pub(in crate::session) fn is_half_used(&self, index: usize) -> bool {
         self.used(index) >= self.usable.load(Ordering::Relaxed) / 2
     }

@@ -61,10 +61,10 @@ pub(crate) struct QueuePair {
     held: [Option<HeldFrame>; BATCH],
     reassembler: Reassembler,
     counters: Arc<IoCounters>,
-    /// The tickets of the frames that were taken from the receive ring.
+    /// The tickets (serial numbers from the fast lane) of the frames taken from the receive ring.
     tickets: Vec<Ticket>,
-    /// For a card's queue, the card's alias and MAC address. `None` on the private pair, where the BPF programs
-    /// translate between aliases and addresses.
+    /// The network card's alias (a synthetic MAC address used inside the director) and its real MAC address. `None` for
+    /// the private veth pair, where the BPF programs translate between the two.
     pub(crate) card: Option<([u8; 6], [u8; 6])>,
 }
 
@@ -439,7 +439,7 @@ impl QueuePair {
         self.tx.outstanding() == 0
     }
 
-    /// Takes the tickets of the received packets, oldest first.
+    /// Takes the tickets (serial numbers from the fast lane) of the received packets, oldest first.
     pub(crate) fn take_tickets(&mut self) -> impl Iterator<Item = Ticket> {
         self.tickets.drain(..)
     }

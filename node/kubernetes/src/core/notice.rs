@@ -30,7 +30,7 @@ pub enum Reason {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Notice {
     pub reason: Reason,
-    /// One line with the fact and the remedy.
+    /// One line that states what happened and how to fix it.
     pub note: String,
 }
 

@@ -31,7 +31,8 @@ impl<S> WithoutEmptyFrames<S> {
         Self { stream, payload_left: 0, header: [0; HEADER_BYTES], received: 0, passed: 0 }
     }
 
-    /// Edits the complete headers in `bytes`, and keeps a copy of an incomplete header at their end.
+    /// Applies `edit` to each complete frame header in `bytes`. If `bytes` ends in a partial header, saves a copy of
+    /// it.
     fn scan(&mut self, mut bytes: &mut [u8]) {
         loop {
             let skipped = self.payload_left.min(bytes.len());

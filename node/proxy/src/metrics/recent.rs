@@ -1,4 +1,5 @@
-//! Derives the request counts of the last few seconds from the counters, for the status that the directors show.
+//! Computes the request counts of the last few seconds from the cumulative counters. Directors show these counts in
+//! their status.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
@@ -42,7 +43,8 @@ fn counts<const N: usize>(classes: &Counters<N>, time: &Histogram) -> HttpCounts
 }
 
 impl Metrics {
-    /// The requests that have ended shortly before `now`. The caller must call this method regularly.
+    /// Returns the counts of the requests that ended in the last few seconds before `now`. The caller must call this
+    /// method regularly.
     pub fn recent(&self, now: Instant) -> Arc<HttpTraffic> {
         let Window { readings, traffic } = &mut *self.recent.lock();
         if readings.back().is_none_or(|(at, _)| now - *at >= INTERVAL) {

@@ -1,4 +1,4 @@
-//! Turns a raw request into the only form that rules, limits, logins, logs and servers see.
+//! Sanitises a raw request. Rules, limits, authentication, logs and backends see only the sanitised request.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,7 +12,7 @@ use super::{Failure, headers};
 use crate::connection::Head;
 use crate::routing::{Listener, Origin, Subject, canonical};
 
-/// A request from which the headers that only the proxy may set have been removed.
+/// A request, stripped of the headers that only the proxy may set.
 pub(super) struct CleanRequest {
     head: Parts,
     valid: Valid,

@@ -109,13 +109,14 @@ pub(super) fn request(
     })
 }
 
-/// Whether the framing of a backend's response is unambiguous. Removes `Content-Length` if it repeats one value.
+/// Whether the framing of a backend's response is unambiguous. Removes a `Content-Length` header that lists the same
+/// value several times.
 pub(super) fn response(headers: &mut HeaderMap) -> bool {
     if headers.contains_key(TRANSFER_ENCODING) {
         return is_only_chunked(headers) && !headers.contains_key(CONTENT_LENGTH);
     }
-    // Removing a repeated length is safe, because hyper has already rejected conflicting values, and will generate the
-    // field again.
+    // Removing a repeated `Content-Length` is safe, because hyper has already rejected conflicting values and will
+    // regenerate the header.
     if !has_plain_length(headers) {
         headers.remove(CONTENT_LENGTH);
     }

@@ -64,7 +64,8 @@ pub(crate) enum Unavailable {
 }
 
 impl Lease {
-    /// Ignores the request limit, for a client that is bound to the backend. As at layer 4, persistence takes priority.
+    /// Counts a request to the backend even if that exceeds its request limit. This is for clients that are bound to
+    /// the backend, because persistence overrides limits, as it does at layer 4.
     pub(super) fn beyond_limit(backend: &Arc<Backend>) -> Lease {
         backend.state.requests.fetch_add(1, Relaxed);
         Lease(backend.clone())
@@ -135,8 +136,9 @@ impl Group {
         self.backends.iter().any(|backend| backend.spec.weight > 0)
     }
 
-    /// The rank of the tier for the next attempt. The serving tier gets [`BACKENDS_TRIED`] attempts, and the backup
-    /// tiers together get as many again, so that a large serving tier cannot use up all attempts.
+    /// Returns the rank of the tier of backends to try next. The serving tier gets [`BACKENDS_TRIED`] attempts, and the
+    /// backup tiers share a separate budget of the same size. A large serving tier therefore cannot use up all
+    /// attempts.
     fn next_rank(&self, tried: &[BackendId]) -> Option<u32> {
         if tried.is_empty() {
             return Some(0);

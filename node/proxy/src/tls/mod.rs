@@ -114,7 +114,8 @@ impl TlsConfigs {
         self.listeners.get(name).cloned()
     }
 
-    /// Returns the configuration of a group with `backend-tls`. The object changes only with the group's TLS settings.
+    /// Returns the configuration of a group with `backend-tls`. The same object is returned until the group's TLS
+    /// settings change.
     pub fn backend(&self, group: &str) -> Option<Arc<BackendTls>> {
         self.backends.get(group).cloned()
     }

@@ -1,4 +1,5 @@
-//! Tests how long connections to backends are used, their server names, and backends that cannot be used.
+//! Tests connections to backends: how long they are reused, which TLS server name they send, and what happens if a
+//! backend is unusable.
 
 use std::time::{Duration, Instant};
 
@@ -71,7 +72,8 @@ async fn post_avoids_a_connection_that_the_backend_may_be_closing() {
 /// The length of a TCP header with all options.
 const LONGEST_HEADER: u32 = 60;
 
-/// Makes the kernel drop the segments for this socket that are longer than `bytes`, as if its machine had vanished.
+/// Makes the kernel drop this socket's incoming segments if they are longer than `bytes`. This imitates a machine that
+/// has stopped responding.
 fn drop_segments(stream: &TcpStream, bytes: u32) {
     let [load_length, jump_if_greater, accept_bytes] = [0x80, 0x25, 0x06];
     let program = [
@@ -83,7 +85,8 @@ fn drop_segments(stream: &TcpStream, bytes: u32) {
     SockRef::from(stream).attach_filter(&program).unwrap();
 }
 
-/// Returns a client and the socket of its backend, which has answered one request and then vanished.
+/// Returns a client's socket and its backend's socket. The backend has answered one request and then stopped
+/// responding.
 async fn with_vanished_connection(proxy: &Proxy, backend: &Scripted) -> (Wire, Wire) {
     let mut client = proxy.connect().await;
     client.send_get("/", &[]).await;
@@ -104,7 +107,8 @@ async fn unreachable_backend_times_out_but_paused_backend_does_not() {
     let backends = [Scripted::start().await, Scripted::start().await, Scripted::start().await];
     let mut proxies = backends.each_ref().map(|backend| Proxy::start(config([backend.spec()])));
 
-    // The first backend reads nothing, so its TCP window stays closed until the vanished backends have timed out.
+    // The first backend is alive but reads nothing. Its TCP window stays closed while the connections to the other two,
+    // unresponsive backends time out.
     let mut uploader = proxies[0].connect().await;
     let size = 32 << 20;
     uploader.send(format!("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: {size}\r\n\r\n")).await;
@@ -117,8 +121,8 @@ async fn unreachable_backend_times_out_but_paused_backend_does_not() {
     let other = Echo::start("other").await.spec();
     for proxy in &mut proxies[1..] {
         proxy.change(|config| {
-            // Make the first attempt go to the vanished backend: when both backends are idle, least connections chooses
-            // the one with the higher weight.
+            // Make the first attempt go to the unresponsive backend. When both backends are idle, `least-connections`
+            // chooses the backend with the higher weight.
             config.web().options.scheduler = Scheduler::LeastConnections;
             config
                 .app()
@@ -152,7 +156,8 @@ async fn backend_that_sends_but_receives_nothing_times_out() {
     client.message().await;
     let start = Instant::now();
     assert_eq!(client.ask(POST).await.status(), 504);
-    // The pauses between the backend's retransmissions first exceed the proxy's time limit after 20 s.
+    // The proxy must time out despite the backend's retransmissions. Only after 20 s would the gaps between them exceed
+    // the proxy's time limit.
     assert!(start.elapsed() < Duration::from_secs(20));
 }
 

@@ -1,4 +1,4 @@
-//! Tests `tls` listeners that decrypt, and the variables of client certificates.
+//! Tests `tls` listeners that terminate TLS, and the variables that describe a client's certificate.
 
 use holdfast_schema::proxy::ProxyBackend;
 use rcgen::{CertificateParams, DnType, KeyPair};

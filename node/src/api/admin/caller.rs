@@ -28,7 +28,7 @@ pub enum Origin {
         /// The process's user, as the kernel reports it.
         uid: Option<u32>,
     },
-    /// A client of `admin-address`.
+    /// A client that connected to `admin-address` over TLS.
     Tls {
         /// The client's address.
         address: SocketAddr,
@@ -62,7 +62,7 @@ pub struct Caller {
     pub identity: Identity,
     /// Whether the request must change nothing.
     pub dry_run: bool,
-    /// Whether a change must be refused if a listener would lose its service.
+    /// Whether to refuse a change that would leave a listener without serving backends.
     pub keep_serving: bool,
     /// Receives the revision that the request creates, for the audit log.
     pub created_revision: Arc<OnceLock<u64>>,

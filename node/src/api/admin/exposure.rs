@@ -1,7 +1,9 @@
-//! Finds the changes of the cluster's state that could reveal a secret of the directors' machines. This module does no I/O.
+//! Detects changes to the cluster's state that could reveal a secret stored on a director's machine. This module does
+//! no I/O.
 //!
-//! A health check sends its `password-file` to the backends, a check program may do anything, and a discovery source
-//! reports the lines of its file and logs in to etcd with its key. A user who chooses these files, their arguments or their
+//! A health check sends the contents of its `password-file` to the backends, and a check program may do anything. A
+//! discovery source may report the lines of a file, or log in to etcd with a key. A user who chooses these files, their
+//! arguments or their
 //! recipients can therefore obtain the secrets.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -20,7 +22,8 @@ use crate::backends::discovery::report::with_discovered;
 
 const CHECK: &str = "the check with `password-file` or `program` of group";
 
-/// Describes a change from `old` to `new` that only an admin may make, if there is one. `restorable` lists the groups
+/// Looks for a change from `old` to `new` that only an admin may make, and returns its description. `restorable` lists
+/// the groups
 /// that a rollback may restore. Their health checks are protected like those in `new`.
 pub fn find(
     old: &ClusterState,
@@ -88,7 +91,7 @@ fn origin(source: &DiscoverySpec) -> DiscoverySpec {
     }
 }
 
-/// Describes a use of the directors' files that `new` has and `old` lacks.
+/// If `new` uses a file on the directors in a way that `old` does not, returns a description of that use.
 fn added(old: Option<&GroupSpec>, new: &GroupSpec) -> Option<String> {
     let (empty, group) = (GroupSpec::default(), &new.name);
     let old = old.unwrap_or(&empty);
@@ -124,7 +127,7 @@ fn added(old: Option<&GroupSpec>, new: &GroupSpec) -> Option<String> {
     })
 }
 
-/// The name servers and etcd servers that select the backends of a source.
+/// Returns the addresses of the DNS and etcd servers that a discovery source is configured to query.
 fn servers_of(source: &DiscoverySpec) -> impl Iterator<Item = IpAddr> {
     let resolvers = source.resolvers.iter().filter_map(|r| Some(parse_endpoint(r).ok()?.ip()));
     let etcd =
@@ -140,8 +143,8 @@ struct Recipients<'s> {
     /// DNS or etcd server whose answers determine which backends receive the check. A listener with this address as its
     /// VIP could intercept the server's traffic.
     addresses: BTreeMap<IpAddr, &'s str>,
-    /// The groups behind the listeners whose VIP is already in `addresses`. Each maps to the group with the secret
-    /// check.
+    /// The groups of all listeners whose VIP is already in `addresses`. Each value names the group whose secret check
+    /// depends on that VIP.
     serving: HashMap<&'s str, &'s str>,
     /// The groups whose checks take their port from the group's listeners.
     implied_ports: Vec<&'s str>,
@@ -184,7 +187,8 @@ impl<'s> Recipients<'s> {
         all
     }
 
-    /// Describes a changed listener or a new backend that could receive the traffic for one of `self.addresses`. An
+    /// Returns a description if a changed listener or a new backend could intercept traffic to one of `self.addresses`.
+    /// An
     /// owner's token may still update a service that already has such an address, because a service's backends change
     /// all the time.
     fn diverted(&self, old: &ClusterSpec, new: &ClusterSpec, role: Role) -> Option<String> {
@@ -224,7 +228,7 @@ impl<'s> Recipients<'s> {
         Some(format!("a change of the listener that determines the port for {CHECK} {group}"))
     }
 
-    /// Describes a VIP pool that gains one of `self.addresses`.
+    /// Returns a description of the change if `new` adds one of `self.addresses` to a VIP pool or to the LIP pool.
     fn pooled(&self, old: &ClusterSpec, new: &ClusterSpec) -> Option<String> {
         fn holder(spec: &ClusterSpec, ip: IpAddr) -> Option<&str> {
             let owner = spec.owners.iter().find(|owner| owner.grants(ip));
@@ -239,8 +243,8 @@ impl<'s> Recipients<'s> {
         Some(format!("a pool with {ip}, on which {CHECK} {group} depends,"))
     }
 
-    /// Describes a new VIP allocation that could yield one of `self.addresses`, because that address is free in the
-    /// pool. Checking only the predicted VIP is not enough: if a concurrent request takes that VIP first, the service
+    /// Returns a description if a service is about to get a VIP from a pool in which one of `self.addresses` is free.
+    /// Checking only the predicted VIP is not enough: if a concurrent request takes that VIP first, the service
     /// gets another address.
     fn allocatable(&self, old: &ClusterState, new: &ClusterState) -> Option<String> {
         new.services.live().find_map(|(name, service)| {

@@ -24,7 +24,8 @@ const MAX_CHECKS: usize = 256;
 
 type Healthy = BTreeSet<BackendId>;
 
-/// The backends that are healthy, and that have not begun to fail here or at a proxy.
+/// Returns the healthy backends, except those that have begun to fail this director's checks or that a proxy reports as
+/// unusable.
 fn reliable(api: &Api, cluster: &ClusterState) -> Healthy {
     let (health, local) = (api.health.view_for(!api.node.has_leader()), api.health.runner.local());
     let unusable = Unusable::reported(&api.proxies.reports, &status::all(&api.proxies, cluster));
@@ -35,7 +36,8 @@ fn reliable(api: &Api, cluster: &ClusterState) -> Healthy {
     healthy.filter(|id| !is_falling(id) && unusable.causes(*id).next().is_none()).collect()
 }
 
-/// Updates `healthy` for the backends that are new, undrained or checked differently in `new`.
+/// Checks the backends that `new` adds, undrains or gives a different health check, and stores the results in
+/// `healthy`.
 async fn try_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Healthy) -> Forecast {
     let (old_listeners, listeners, mut due) = (Listeners::of(old), Listeners::of(new), Vec::new());
     for (name, group) in new.groups.iter().filter(|(name, _)| *name != PROXY_GROUP) {
@@ -98,7 +100,7 @@ async fn try_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Hea
     forecast
 }
 
-/// The number of each group's backends that receive new connections.
+/// Counts, for each group, the backends that receive new connections.
 fn serving<'c>(
     cluster: &'c ClusterState,
     healthy: &Healthy,
@@ -162,7 +164,7 @@ fn groups<'l>(
         .collect()
 }
 
-/// Fails if a listener would lose its service.
+/// Fails if the change would leave one of a listener's groups without a serving backend.
 pub fn require_service(forecast: &Forecast) -> Result<(), ApiError> {
     let losers = || forecast.listeners.iter().filter(|listener| listener.loses_service);
     let groups = BTreeSet::from_iter(losers().flat_map(|l| &l.unserved_groups).map(String::as_str));
@@ -183,7 +185,7 @@ pub fn require_service(forecast: &Forecast) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorCode::Precondition, message, hint))
 }
 
-/// The note for an adjustment that has taken a group's last healthy backend out of service.
+/// Returns a warning if the change between `states` took the group's last healthy backend out of service.
 pub fn note(api: &Api, states: [&ClusterState; 2], group: &str) -> Option<String> {
     let health = api.health.current();
     let serves = states.map(|cluster| {

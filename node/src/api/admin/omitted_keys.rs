@@ -47,9 +47,10 @@ impl Completer {
         }
     }
 
-    /// Preserves the rule keys that the client is too old to know. If the client has changed nothing else in the rules,
-    /// the current rules are kept. Otherwise, a request that would lose such keys is refused, because rules have no
-    /// names or IDs by which to match the old and the new list.
+    /// Preserves the settings in HTTP rules that an older client does not know about. If the client has changed nothing
+    /// else in the rules,
+    /// the current rules are kept. Otherwise, a request that would lose such settings is refused. Rules have no names
+    /// or IDs, so the old rules cannot be matched with the new ones.
     fn complete_rules(
         &self,
         new: &mut ListenerSpec,
@@ -114,8 +115,8 @@ impl Completer {
     fn complete_backend(&mut self, backend: &mut BackendSpec, current: &BackendSpec, json: &Value) {
         let had_deadline = backend.drain_deadline_ms.is_some();
         self.complete(backend, current, &[json]);
-        // Do not carry the current deadline over to an undrained backend. An older client does not know the key, and so
-        // cannot remove it.
+        // Drop the inherited drain deadline if the backend is not draining. An older client does not know that key, and
+        // so cannot remove it.
         if !backend.draining && !had_deadline {
             backend.drain_deadline_ms = None;
         }

@@ -315,7 +315,7 @@ pub fn all() -> Vec<Metric<'static>> {
     FIXED.iter().copied().chain(derived).collect()
 }
 
-/// The metric name of an unlabelled counter of the network between directors.
+/// Returns the full metric name for one of the peer transport's unlabelled counters.
 pub fn peer_counter(name: &str) -> String {
     format!("holdfast_peer_{name}_total")
 }

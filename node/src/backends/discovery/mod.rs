@@ -4,9 +4,9 @@
 //! Without a leader, each director follows its own results.
 //! A backend that its source no longer lists has *vanished*. It drains, and is removed when it has no sessions.
 //!
-//! `dns`, `etcd` and `file` query one source each, and `poll` repeats the queries. The core `recent` completes partial
-//! DNS answers. The cores `rules` and `plan` turn the answers into changes of the cluster's state, which `service`
-//! proposes. `sessions` finds the vanished backends that can be removed, and [`report`] presents the state to operators.
+//! `dns`, `etcd` and `file` query one source each, and `poll` repeats the queries. `recent` completes partial DNS
+//! answers. `rules` and `plan` turn the answers into changes of the cluster's state, which `service` proposes.
+//! `sessions` finds the vanished backends that can be removed, and [`report`] presents the state to operators.
 //! [`departed`] removes the former backends of the owners' services in the same way.
 
 mod answer;

@@ -101,7 +101,7 @@ impl Pollers {
     }
 }
 
-/// The backends that a source lists according to the cluster's state.
+/// Returns a source's backends as recorded in the cluster state, except those that have vanished.
 fn listed_entries(cluster: &ClusterState, group: &str, source: &str) -> Vec<Entry> {
     let backends = cluster.discovery.source(group, source).into_iter().flat_map(|s| &s.backends);
     let listed = backends.filter(|(_, backend)| !backend.vanished);

@@ -17,8 +17,8 @@ const MAX_BYTES: u64 = 8 * 1024;
 #[derive(PartialEq, Eq)]
 pub struct Password {
     text: String,
-    /// The file's modification time. A file that was saved again counts as a new password, so that an operator can end
-    /// the pause after a rejected login.
+    /// The file's modification time. Checks pause after a rejected login. A newly saved file counts as a new password,
+    /// so an operator can end that pause by saving the file again.
     modified: SystemTime,
 }
 
@@ -62,7 +62,7 @@ fn read_file(folder: &Path, path: &Path) -> io::Result<Password> {
     Ok(Password { text: parse(bytes).map_err(io::Error::other)?, modified: metadata.modified()? })
 }
 
-/// Removes a byte order mark and the final line ends. Spaces are part of the password.
+/// Removes a byte order mark and trailing newlines. Spaces are part of the password.
 fn parse(bytes: Vec<u8>) -> Result<String, String> {
     let text = decode(bytes).map_err(|_| format!("it is not UTF-8 text; {}", TextError::HINT))?;
     match text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']) {

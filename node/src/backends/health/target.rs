@@ -68,8 +68,8 @@ impl Target {
     }
 }
 
-/// Whether two states have the same backends with the same checks. The comparison is much faster than deriving the
-/// targets, and most changes, such as weights and drains, affect no check.
+/// Whether two states have the same backends with the same checks. This comparison is much faster than recomputing the
+/// check targets. Most changes, such as new weights and drains, affect no check.
 pub fn have_same_targets(old: &ClusterState, new: &ClusterState) -> bool {
     let is_same_backend = |(old, new): (&Backend, &Backend)| {
         old.id == new.id

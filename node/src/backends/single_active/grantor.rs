@@ -1,4 +1,5 @@
-//! Grants directors' claims, and never has grants for two backends of one group at a time. This module does no I/O.
+//! Grants directors leases on active backends. Within a group, only one backend is leased at a time. This module does
+//! no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +7,8 @@ use holdfast_schema::cluster::{BackendId, DirectorId, GroupId};
 
 use super::{Claims, LEASE_MS, View};
 
-/// How long a grant keeps its grantor from granting another backend. The margin over `LEASE_MS` covers clock drift and
+/// After granting a lease on a backend, a director refuses leases on the group's other backends for this long. The
+/// margin over `LEASE_MS` covers clock drift and
 /// packets in transit.
 const GRANT_MS: u64 = LEASE_MS + 500;
 
@@ -14,7 +16,7 @@ const GRANT_MS: u64 = LEASE_MS + 500;
 #[derive(Default)]
 struct Grants {
     serial: (u64, u64),
-    /// The backend of each group, and the end of its grant.
+    /// For each group, the leased backend and the time at which the lease expires.
     groups: BTreeMap<GroupId, (BackendId, u64)>,
 }
 
@@ -28,7 +30,8 @@ impl Grantor {
         Grantor { directors: BTreeMap::new(), started_ms: now_ms }
     }
 
-    /// Releases the grants that a director no longer claims, and returns the groups whose claims are granted.
+    /// Handles a director's request for leases on active backends. Releases the leases that the director no longer
+    /// claims, and returns the groups for which a lease is granted.
     pub fn respond(
         &mut self,
         view: &View,

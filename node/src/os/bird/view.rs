@@ -41,14 +41,15 @@ fn field<'r>(reply: &'r Reply, label: &str) -> Option<&'r str> {
     reply.lines.iter().find_map(|(_, text)| Some(text.trim().strip_prefix(label)?.trim()))
 }
 
-/// The router in a reply to `show protocols all NAME`, and its interface if the configuration names one. A protocol
-/// that only accepts sessions from a range has no router.
+/// Extracts the router's address, and its interface if configured, from BIRD's reply to `show protocols all NAME`.
+/// Returns `None` for a protocol with a `neighbor range`.
 pub fn neighbor(reply: &Reply) -> Option<(IpAddr, Option<String>)> {
     let mut parts = field(reply, "Neighbor address:")?.split('%');
     Some((parts.next()?.parse().ok()?, parts.next().map(str::to_owned)))
 }
 
-/// Whether a reply to `show protocols all NAME` describes a protocol that only starts sessions for a range of routers.
+/// Whether BIRD's reply to `show protocols all NAME` describes a dynamic BGP protocol (`neighbor range`). Such a
+/// protocol spawns sessions, but is not a session itself.
 pub fn is_range(reply: &Reply) -> bool {
     field(reply, "Neighbor range:").is_some()
 }

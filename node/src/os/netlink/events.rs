@@ -18,7 +18,7 @@ pub(super) enum Event {
     Link(u32),
     /// A route of the main table has changed.
     Route(Edit, KernelRoute),
-    /// An address or a rule has changed. The routes of the main table are unaffected.
+    /// An interface address or a routing rule has changed. The routes of the main table are unaffected.
     Machine,
     /// A route of another table has changed.
     OtherTable,

@@ -51,7 +51,7 @@ impl Netlink {
             .map_err(request_error(format!("remove {KERNEL_END}")))
     }
 
-    /// Returns the interface's index.
+    /// Brings an interface up, and returns its index.
     async fn bring_up(&self, name: &str) -> Result<u32, NetlinkError> {
         let link = self.link(name).await?;
         if !link.up {

@@ -41,15 +41,17 @@ pub struct Address {
     announced: usize,
     /// The time of the first announcement, from which `REPEATS_MS` counts. `None` if those repeats are not scheduled.
     first_ms: Option<u64>,
-    /// Whether the next announcement is urgent, because hosts send to another MAC address until they receive it.
+    /// Whether the next announcement is urgent. It is urgent if hosts will send to the wrong MAC address until they
+    /// receive it.
     urgent: bool,
-    /// Whether a director has held the address since the last reset.
+    /// Whether any director has held the address since the last call of `reset`.
     was_in_use: bool,
     announce_ms: u64,
     defend_ms: u64,
     takes: u8,
     claims: Vec<PeerUse>,
-    /// How often each other director has taken the address, according to its last report. The counts wrap around.
+    /// The number of times that each peer has become this address's holder, as last reported by that peer. The counts
+    /// wrap around.
     rival_takes: BTreeMap<DirectorId, u8>,
     /// Whether another director has taken the address while this director held it.
     overtaken: bool,
@@ -89,8 +91,8 @@ impl Address {
         self.takes
     }
 
-    /// The number of conflicts that this director has won: another director also took the address, and later no longer
-    /// claimed it.
+    /// The number of conflicts over this address that this director has won. A conflict is won when another director
+    /// also takes the address, but then gives it up.
     pub fn reclaims(&self) -> u8 {
         self.reclaims
     }
@@ -110,7 +112,8 @@ impl Address {
         self.restart_announcements();
     }
 
-    /// Replaces the pending repeats by one announcement at `at_ms`. An urgent announcement is not delayed.
+    /// Replaces the scheduled announcements with a single announcement at `at_ms`. Does nothing if the next
+    /// announcement is urgent.
     pub fn announce_once_at(&mut self, at_ms: u64) {
         if !self.urgent {
             (self.announced, self.first_ms, self.announce_ms) =
@@ -118,7 +121,8 @@ impl Address {
         }
     }
 
-    /// Handles an announcement by a director that counts as dead. That director can still announce if only one of its
+    /// Handles an announcement of this address by a director that is presumed dead. That director can still announce if
+    /// only one of its
     /// two links has failed.
     pub fn on_silent_rival(&mut self) {
         if self.held && self.corrections > 0 {

@@ -1,4 +1,5 @@
-//! Determines the directors to and from which addresses may move. This module does no I/O.
+//! Determines which peers have been reachable for long enough that addresses may move to or from them. This module does
+//! no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

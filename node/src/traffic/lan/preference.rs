@@ -1,7 +1,9 @@
-//! Adjusts this director's offers, so that address groups stay together and return to their preferred holder. This
+//! Adjusts this director's *offers*: the addresses that it is willing to hold, each with a metric. The adjustment keeps
+//! each address group together, and returns the group to its preferred holder. This
 //! module does no I/O.
 //!
-//! All directors rank the members in the same order for each group, and add their rank to their offers. Preferences
+//! For each group, all directors rank the members in the same order. Each director adds its own rank to the metrics of
+//! its offers. Preferences
 //! affect only the offers and not the algorithm that assigns holders, so directors of a release without preferences
 //! reach the same result.
 
@@ -11,7 +13,8 @@ use holdfast_schema::config::AddressGroup;
 use super::view::View;
 use crate::os::netlink::routes::DesiredRoutes;
 
-/// Changes the metrics of the VIPs. `serving_ms` is the time for which this director has been in service.
+/// Adjusts the route metrics in `offers`, so that the VIPs of an address group prefer the same holder. `serving_ms` is
+/// the time for which this director has been in service.
 pub fn apply(
     offers: &mut DesiredRoutes,
     groups: &[AddressGroup],
@@ -70,7 +73,7 @@ mod tests {
         AddressGroup { vips, preferred: preferred.into_iter().collect(), return_after_ms: 30_000 }
     }
 
-    /// The offers of d1, d2 and d3 for VIPs 1 to 5, while `holder` holds VIP 1.
+    /// Returns the metrics that directors 1 to 3 offer for VIPs 1 to 5, given that director `holder` holds VIP 1.
     fn offers(groups: &[AddressGroup], holder: u32, serving_ms: u64) -> [Vec<u32>; 3] {
         let mut cluster = crate::cluster::fixture::cluster();
         let member = |n| (DirectorId(n), crate::cluster::fixture::member(n, false));

@@ -19,15 +19,16 @@ use serde::{Deserialize, Serialize};
 const REPEAT_MS: u64 = 900;
 /// A director counts as silent after this time without a report.
 const SILENT_MS: u64 = 3_000;
-/// A starting director waits at most this long for the shares of the others.
+/// A starting director waits at most this long for the other directors' session counts.
 const COPY_MS: u64 = 10_000;
-/// The number of session records that one turn recounts.
+/// The number of session records to recount in one call of `ShareExchange::turn`.
 const RECOUNT_BUDGET: u32 = 1 << 18;
-/// The number of passes over the session table after the share rule changes. The second pass corrects the sessions that
+/// The number of passes over the session table after a change in which sessions this director counts. The second pass
+/// corrects the sessions that
 /// another thread was modifying at the time of the change.
 const RECOUNT_PASSES: u8 = 2;
 
-/// The counts of a director's share.
+/// A director's report on its *share*: the sessions that it is responsible for counting.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ShareReport {
     /// The time of the sender's first report. A new value shows that the sender has restarted.
@@ -37,7 +38,7 @@ pub struct ShareReport {
     /// The directors that the sender expects to count their own sessions. The sender's reports may omit those sessions.
     owners: Vec<DirectorId>,
     lines: Vec<ShareLine>,
-    /// The range of client counters (*cells*) that `lines` repeats in full, whether or not they have changed.
+    /// A range of client counters (*cells*). `lines` resends all of them, even those that have not changed.
     repeated: Range<u64>,
 }
 
@@ -51,7 +52,7 @@ struct Peer {
     at_ms: u64,
 }
 
-/// One director's side of the exchange of shares.
+/// The state with which a director reports its share of the session counts, and collects the other directors' shares.
 #[derive(Default)]
 pub struct ShareExchange {
     /// The time at which this director stops exchanging shares. It is postponed as long as some director does not store
@@ -67,7 +68,7 @@ pub struct ShareExchange {
     /// The number of reports still needed to resend all client counters. Each report carries one range of them.
     repeats_left: usize,
     repeated_ms: u64,
-    /// The last report without its client cells.
+    /// A copy of the last report sent, without the per-client counters.
     sent: Option<ShareReport>,
     first_turn_ms: Option<u64>,
     has_copied: bool,
@@ -78,12 +79,13 @@ fn is_live(cluster: &ClusterState, id: DirectorId) -> bool {
 }
 
 impl ShareExchange {
-    /// Whether this director has just started and still lacks other directors' shares, so that its totals are too low.
+    /// Whether this director is still waiting for its peers' session counts after a start. Until they arrive, its
+    /// totals are too low.
     pub fn is_copying(&self) -> bool {
         !self.has_copied
     }
 
-    /// Whether the next turn may wait for a second.
+    /// Whether the next call of `turn` may be delayed by one second.
     pub fn is_idle(&self, table: &SessionTable, tables: &ForwardingTables) -> bool {
         let (listeners, backends) = tables.counted();
         let counts = !self.rule.owners.is_empty() && listeners.len() + backends.len() > 0;
@@ -133,7 +135,8 @@ impl ShareExchange {
         let (owners, absent): (Vec<_>, _) = cluster.members.keys().copied().partition(counts);
         self.absent = absent;
         if !is_live(cluster, me) {
-            // Send the whole share again, because the others discard the share of a director that is declared down.
+            // Resend all of this director's counts, because peers discard the counts of a director that is declared
+            // down.
             self.repeats_left = self.clients.ranges();
         }
         let is_first = |shard: &ShardId| {
@@ -170,7 +173,7 @@ impl ShareExchange {
         self.passes_left < RECOUNT_PASSES
     }
 
-    /// Drops the share of a director that is down or removed, once the other shares include its sessions.
+    /// Discards the session counts of a director that is down or removed, once the other directors count its sessions.
     fn drop_replaced_shares(&mut self, load: &Load, cluster: &ClusterState, now_ms: u64) {
         let is_omitted = |owner: &DirectorId| {
             let mut live = self.peers.iter().filter(|(id, _)| is_live(cluster, **id));

@@ -1,4 +1,5 @@
-//! Sends and receives the messages of session persistence. A *claim* asks one director to bind a new client.
+//! Sends and receives the messages of session persistence. A *claim* asks one director to bind a new client to a
+//! backend.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -139,7 +140,7 @@ impl Persistence {
         }
     }
 
-    /// Answers another director's request. This function blocks, except for a claim.
+    /// Answers another director's request. May block, unless the request is a `Request::Claim`.
     pub fn respond(&self, request: Request) -> Response {
         match request {
             Request::Bindings { cursor } => {
@@ -159,7 +160,8 @@ impl Persistence {
         request.grant(&tables, mono_ms(), unix_ms())
     }
 
-    /// Sends a claim to the client's arbiter, and stores the resulting binding. Returns `None` if that has failed.
+    /// Asks the director `arbiter` to bind a client to a backend, and stores the resulting binding. Returns `None` on
+    /// failure.
     pub async fn claim(
         &self,
         arbiter: DirectorId,

@@ -12,28 +12,29 @@ use holdfast_schema::flow::Protocol;
 
 use super::confinement::{confinement_ms, is_confined};
 
-/// The ports below 53,248. The other twelve blocks are the reserve.
+/// The blocks of local ports below 53,248. The twelve blocks above them are reserved for a director that is starting.
 const COMMON: PortBlocks = ALL_BLOCKS & (PortBlocks::MAX >> 12);
 
-/// A starting director takes `1 / RESERVE_SHARE` of the reserve's free blocks, so the reserve lasts for six starts in a
-/// row.
+/// A starting director takes `1 / RESERVE_SHARE` of the reserved port blocks that are still free. The reserve therefore
+/// lasts for six consecutive starts.
 const RESERVE_SHARE: u32 = 3;
 
 const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 
-/// A set of blocks for TCP, and one for UDP.
+/// Two sets of blocks of local ports: one for TCP and one for UDP.
 pub type Blocks = [PortBlocks; 2];
 
-/// The blocks of one protocol.
+/// The state of the blocks of local ports for either TCP or UDP.
 #[derive(Clone, Copy)]
 struct Pool {
-    /// The blocks that may have sessions which are not in the table.
+    /// The blocks whose ports may be in use by sessions that are missing from the session table.
     unknown: PortBlocks,
-    /// The blocks that this process took from the reserve when it started, to use instead of the common blocks.
+    /// The reserved port blocks that this process took at start-up, to use instead of `COMMON`.
     taken: PortBlocks,
-    /// The blocks that were added because ports ran short.
+    /// The extra port blocks that were made usable because free ports ran short.
     added: PortBlocks,
-    /// The time at which unused blocks return to the reserve. `None` until the table has caught up.
+    /// The time at which to return unused port blocks to the reserve. `None` until the session table has caught up with
+    /// the store.
     review_ms: Option<u64>,
 }
 
@@ -44,17 +45,18 @@ impl Pool {
     }
 }
 
-/// The record of used blocks that a starting director finds on disk.
+/// The on-disk record of the port blocks that earlier runs may have used.
 #[derive(Clone, Copy)]
 pub struct Record {
-    /// The blocks that may be in use.
+    /// The blocks of local ports that may be in use.
     pub blocks: Blocks,
-    /// Whether additions will survive a reboot.
+    /// Whether blocks that are added to this record will still be recorded after a reboot.
     pub is_durable: bool,
 }
 
 impl Record {
-    /// Splits a set into single blocks, in allocation order. The order is reversed if the record is not durable,
+    /// Yields each block of local ports in `blocks`, in allocation order. The order is reversed if the record is not
+    /// durable,
     /// because a later run of the daemon may then not know which blocks this run used. Allocating from opposite ends
     /// makes a collision between the two runs unlikely.
     fn in_order(self, blocks: PortBlocks) -> impl Iterator<Item = PortBlocks> {
@@ -84,11 +86,11 @@ pub struct Inputs<'i> {
     pub caught_up: bool,
     /// The director's sessions.
     pub table: &'i SessionTable,
-    /// The forwarder's port cursors, to which the step grants the usable blocks.
+    /// The forwarder's port cursors. `Ledger::step` sets the port blocks that they may use.
     pub ports: &'i PortCursors,
 }
 
-/// The state of a director's local ports in one process.
+/// Tracks which blocks of local ports this run of the daemon may use.
 pub struct Ledger {
     me: DirectorId,
     incarnation: u64,
@@ -98,7 +100,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Creates the ledger. `known` lists the blocks whose sessions are all in the session table already.
+    /// Creates the ledger. `known` lists the port blocks for which the session table already contains every session.
     pub fn new(
         (me, incarnation): (DirectorId, u64),
         record: Record,
@@ -122,7 +124,8 @@ impl Ledger {
         if inputs.caught_up && !self.has_caught_up() {
             let [tcp, udp] = &mut self.pools;
             (tcp.unknown, tcp.taken, tcp.review_ms) = (0, 0, Some(now_ms + period_ms));
-            // Unlike TCP, UDP stays on its reserve blocks until `review_ms`. Backends may still send to old flows that
+            // Unlike TCP, UDP keeps allocating from its reserved port blocks until `review_ms`. Backends may still send
+            // to old flows that
             // never reached the store. UDP has no sequence numbers, so a new client on the same port would accept those
             // datagrams.
             udp.unknown = 0;
@@ -134,7 +137,8 @@ impl Ledger {
         for ((pool, used), protocol) in self.pools.iter_mut().zip(&mut used).zip(PROTOCOLS) {
             let is_due = pool.review_ms.is_some_and(|at_ms| now_ms >= at_ms);
             if is_due {
-                // Remove the reserve blocks without sessions from the record. Keep any block that was usable until now,
+                // Stop recording a reserve block as used once it has no sessions. Keep any block that was usable until
+                // now,
                 // because a worker may still be allocating a port from it.
                 if *used & !COMMON & !pool.wanted() != 0 {
                     *used = COMMON | pool.wanted() | occupied(inputs, self.me, protocol);
@@ -163,7 +167,7 @@ impl Ledger {
     }
 }
 
-/// The blocks with sessions on a director's LIPs.
+/// Returns the port blocks that sessions use on this director's LIPs, or on LIPs without an owner.
 fn occupied(inputs: &Inputs<'_>, me: DirectorId, protocol: Protocol) -> PortBlocks {
     let mut blocks = 0;
     inputs.table.for_each(inputs.now_ms, |session, _| {

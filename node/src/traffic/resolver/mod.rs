@@ -41,27 +41,29 @@ pub trait View {
     fn cluster(&self) -> &ClusterState;
     /// The other members, as the transport sees them.
     fn peers(&self) -> Vec<PeerStatus>;
-    /// The directors that store or forward the session of a lookup.
+    /// Returns the directors that store or forward the session that `query` is looking for.
     fn holders(&self, query: &MissQuery) -> Recipients;
-    /// The request that asks to bind a client to a backend, and the director that decides this request.
+    /// Returns a request to bind the query's client to a backend, and the director that decides on that request.
     fn arbiter(&self, query: &MissQuery) -> Option<(ClaimRequest, DirectorId)>;
-    /// Whether neither the members nor their announcements have changed recently.
+    /// Whether the membership and the members' announcements have both been unchanged for a while.
     fn is_stable(&self) -> bool;
 }
 
-/// A request to a director, which may be this one. Its reply carries the ID in the request.
+/// A request to another director or to this director itself. The reply carries the request's ID.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Request {
     /// Lookups in one message.
     Lookups(Vec<wire::Lookup>),
     /// A lookup that is sent on a separate stream. A director never sends this request to itself.
     Lookup(wire::Lookup),
-    /// Claims of cookies. Before format 10, a request carries only one claim.
+    /// Claims on SYN cookies. A director must claim a cookie before it opens the cookie's session. Before format 10, a
+    /// request carries only one claim.
     Cookies(Vec<CookieClaim>),
-    /// Withdraws a claim that was not granted, so that the cookie can be claimed again. Holds the claim's ID and the
+    /// Withdraws an unsuccessful claim on a SYN cookie, so that the cookie can be claimed again. Holds the claim's ID
+    /// and the
     /// cookie's fingerprint. There is no reply.
     Withdrawal(u64, u64),
-    /// The ID of a claim, and the proposed binding.
+    /// A request to bind a client to a backend, with the request's ID.
     Binding(u64, ClaimRequest),
 }
 
@@ -70,9 +72,9 @@ pub enum Request {
 pub enum Reply {
     /// The answer to a lookup.
     Lookup(Answer),
-    /// The vote on the claim of a cookie.
+    /// A director's vote on whether this director may open the session for a SYN cookie.
     Cookie(Vote),
-    /// The reply to the claim of a backend: whether the client has a binding now.
+    /// The reply to a `Request::Binding`: whether the client is now bound to a backend.
     Binding(bool),
 }
 
@@ -150,13 +152,13 @@ impl Resolver {
         self.unresolved
     }
 
-    /// The time of the next call of [`Self::poll`].
+    /// Returns the time at which [`Self::poll`] must next be called.
     pub fn wake_ns(&self) -> Option<u64> {
         let claims = self.claims.values().filter_map(ClaimQueue::due_ns);
         claims.chain(self.timers.first().map(|timer| timer.0)).chain(self.batch_due_ns).min()
     }
 
-    /// Accepts a worker's query. Returns false if there are too many.
+    /// Accepts a worker's query. Returns false if too many queries are in progress.
     #[must_use]
     pub fn submit(&mut self, now_ns: u64, worker: WorkerId, miss: MissQuery) -> bool {
         if self.queries.len() + self.batch.len() >= MAX_QUERIES {
@@ -247,7 +249,8 @@ impl Resolver {
         std::mem::take(&mut self.actions)
     }
 
-    /// Starts a claim, or adds a lookup to the next batch. The batch is sent at once if no batch was sent recently.
+    /// Starts a query. A claim of a SYN cookie or a backend is handled separately, whereas a session lookup joins the
+    /// next batch. The batch is sent at once, unless the previous batch was sent recently.
     fn start(&mut self, now_ns: u64, id: u64, mut query: Box<Query>, view: &impl View) {
         query.task = match (query.miss.kind, view.arbiter(&query.miss)) {
             (kind, _) if kind.cookie().is_some() => Task::Cookie(Tally::default()),
@@ -270,7 +273,8 @@ impl Resolver {
         self.batch_sent_ns = now_ns;
         let (cluster, mut batches) = (view.cluster(), BTreeMap::<_, Vec<_>>::new());
         for mut query in std::mem::take(&mut self.batch) {
-            // Each round has a new ID, so that an answer to the previous round does not count for it.
+            // Give each round of a query a new ID, so that late answers to the previous round are not counted in this
+            // round.
             self.last_id += 1;
             let lookup = Lookup::new(query.miss, view.holders(&query.miss), cluster, &self.peers);
             let message = lookup.message(self.last_id, cluster);

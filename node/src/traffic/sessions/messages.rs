@@ -104,7 +104,7 @@ pub struct HeldCount {
     /// The shards that the director does not store.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lacking: Vec<ShardId>,
-    /// Whether the director has restarted, and may not have received all of its own sessions again.
+    /// Whether the director may still be missing some of its own sessions after a restart.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_catching_up: bool,
 }

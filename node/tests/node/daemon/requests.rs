@@ -89,7 +89,8 @@ fn no_route_drops_a_field_unnoticed() {
     );
 }
 
-/// A path and a body with which a route changes the configuration of [`with_service`].
+/// Returns the path and body of a sample request for `route`. The request changes the configuration that
+/// [`with_service`] sets up.
 fn sample(route: Route, config: &Value) -> (&'static str, Value) {
     let (mut spec, revision) = (config["spec"].clone(), config["revision"].as_u64().unwrap());
     spec["listeners"][0]["port"] = 81.into();

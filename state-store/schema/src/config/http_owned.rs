@@ -40,8 +40,9 @@ impl HttpOptions {
             )
     }
 
-    /// Whether this is a standard header that clients are expected to send. Listing it in `set-request-headers` changes
-    /// the request to the backend, but does not make the proxy own the header.
+    /// Whether this is a standard header that clients are expected to send. If such a header is listed in
+    /// `set-request-headers`, the proxy sets it in the request to the backend, but does not strip it from incoming
+    /// requests.
     pub fn is_client_header(name: &str) -> bool {
         ["accept-", "content-", "if-", "sec-"].iter().any(|start| name.starts_with(start))
             || matches!(
@@ -60,7 +61,8 @@ impl HttpOptions {
     }
 }
 
-/// The canonical names and the values in `set-request-headers`, except for headers that match `is_client_header`.
+/// Parses the lines of `set-request-headers` into pairs of canonical name and value. Skips the headers that match
+/// `is_client_header`.
 pub(super) fn assignments(lines: &[String]) -> impl Iterator<Item = (String, &str)> {
     let pairs = lines.iter().filter_map(|line| split_header(line));
     pairs
@@ -75,7 +77,7 @@ fn describes_client(value: &str) -> bool {
 }
 
 impl ListenerSpec {
-    /// The canonical names of the headers that this listener's settings reserve for the proxy, in all its requests.
+    /// Returns the canonical names of the headers that only the proxy may set in any request to this listener.
     ///
     /// A rule may set a header that the backend trusts, for example as proof that the client logged in. Such a header
     /// is included, so that clients cannot forge it through another rule. The remaining headers that rules set are not
@@ -113,7 +115,8 @@ impl ListenerSpec {
                 }
             }
         }
-        // Leave out the headers that trusted proxies may send. They are removed from all other peers' requests anyway.
+        // Leave out the headers that trusted proxies may send. The proxy removes these headers from the requests of
+        // untrusted clients anyway.
         let relayed = ["x-forwarded-for", "x-forwarded-proto", "x-forwarded-host"];
         for name in relayed.into_iter().chain(http.trusted_header.as_deref()) {
             owned.remove(&HttpOptions::canonical_header(name));

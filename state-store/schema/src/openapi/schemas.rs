@@ -50,7 +50,7 @@ pub(super) fn reference(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }
 
-/// The schema that also accepts null.
+/// Extends `schema` so that it also accepts null.
 pub(super) fn with_null(mut schema: Value) -> Value {
     if !schema["type"].is_string() {
         return json!({ "anyOf": [schema, { "type": "null" }] });
@@ -91,7 +91,7 @@ fn describe_omissions(schema: &mut Value) {
     }
 }
 
-/// Joins the lines of a doc comment, and replaces Rust's `None` with a word.
+/// Joins the lines of a doc comment, and replaces Rust's `None` with `word`.
 fn replace_none(comment: &str, word: &str) -> String {
     let line = Vec::from_iter(comment.split_whitespace()).join(" ");
     line.replace(". `None`", &format!(". It is {word}")).replace("`None`", word)
@@ -114,7 +114,7 @@ fn simplify(schema: &mut Schema) {
         Some("uint32") => _ = object.entry("maximum").or_insert(u32::MAX.into()),
         _ => {}
     }
-    // Replace `prefixItems` with `items`, because many tools, including schemathesis, do not support it. The order
+    // Many tools, including schemathesis, do not support `prefixItems`, so replace it with `items`. The order
     // within a pair then appears only in the description.
     if let Some(Value::Array(mut parts)) = object.remove("prefixItems") {
         parts.dedup();

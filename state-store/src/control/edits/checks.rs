@@ -16,14 +16,15 @@ use crate::pki::sha256;
 
 /// The part of the configuration that determines whether an edit is valid, before and after the edit.
 pub struct Scope<'c> {
-    /// The part before the edit.
+    /// The relevant part of the configuration, before the edit.
     pub old: Cow<'c, ClusterSpec>,
-    /// The part after the edit.
+    /// The relevant part of the configuration, after the edit.
     pub new: ClusterSpec,
 }
 
 impl<'c> Scope<'c> {
-    /// Determines an edit's scope. An adjustment of backends needs only an excerpt of the configuration. Any other edit
+    /// Selects the part of the configuration that must be validated after an edit. For `AdjustBackends`, an excerpt is
+    /// enough. Any other edit
     /// can break a rule that involves any other item, so its scope is the whole configuration.
     pub fn of(cluster: &'c ClusterState, edit: &Edit) -> Result<Scope<'c>, Refusal> {
         let old = match edit {
@@ -83,9 +84,9 @@ pub fn version(cluster: &ClusterState, settings: &impl bincode::Encode) -> Strin
     format!("{:032x}", u128::from_be_bytes(hash(cluster, settings)))
 }
 
-/// Hashes the values on which the receiving director bases its checks of permissions, open sessions and
-/// `expected_version`. These values are the item's settings, the IDs that sessions refer to and, for a backend, its
-/// group's settings.
+/// Hashes the state that the receiving director reads when it checks an edit for permissions, open sessions and
+/// `expected_version`. That state consists of the item's settings and the IDs that sessions refer to. For a backend, it
+/// also includes the group's settings.
 pub fn basis(cluster: &ClusterState, edit: &Edit) -> [u8; 16] {
     let listener = |name: &str| {
         let id = cluster.listeners.get(name).map(|listener| listener.id);
@@ -125,7 +126,8 @@ pub fn stamp(cluster: &ClusterState, command: &mut ControlCommand) {
     }
 }
 
-/// Returns the reason why the leader refuses to propose an edit. Returns `None` for an edit that the replicas will
+/// Returns the leader's reason, if any, for refusing to propose an edit. Returns `None` for an edit that the replicas
+/// will
 /// refuse anyway when they apply it.
 pub(in crate::control) fn objection(cluster: &ClusterState, new: &NewEdit) -> Option<Refusal> {
     if new.validated != Some(cluster.revision) {

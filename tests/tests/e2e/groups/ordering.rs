@@ -1,4 +1,4 @@
-//! Tests which backend serves after another one is full, drained or unreachable.
+//! Tests which backend takes over when the preferred backend is full, drained or unreachable.
 
 use std::io::ErrorKind;
 

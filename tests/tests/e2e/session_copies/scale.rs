@@ -1,4 +1,5 @@
-//! Measures the directors' shares of the sessions, and the failover of many flows by queries.
+//! Measures how sessions are spread over the directors. Also measures a failover in which the surviving directors must
+//! query for many sessions.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};

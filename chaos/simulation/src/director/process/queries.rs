@@ -115,8 +115,8 @@ impl Process {
         self.take_opened(now_us);
     }
 
-    /// Records a query's result for the simulation's checks, and returns the result. If this run disables the queries
-    /// for new connections, such a query returns `Denied` instead.
+    /// Records a query's result for the simulation's checks, and returns the result. If this run disables queries for
+    /// new connections, their results are replaced with `Denied`.
     fn note_result(
         &mut self,
         now_us: u64,

@@ -11,7 +11,8 @@ use crate::world::World;
 const SETTLED_US: u64 = 3_000_000;
 
 impl World {
-    /// Updates whether the placement is settled, and checks the directors' sessions while it is. Call this periodically.
+    /// Tracks whether replicas have stopped moving. If they have, checks the directors' copies of the sessions. Call
+    /// this periodically.
     pub(in crate::world) fn check_placement(&mut self) {
         if self.plan.placement.is_none() {
             return;
@@ -78,7 +79,7 @@ impl World {
         None
     }
 
-    /// Describes why the placement is not final: it is not settled, or not spread over the directors and their domains.
+    /// Returns a message if replicas are still moving, or are poorly spread over the directors and failure domains.
     pub(in crate::world) fn placement_problem(&self) -> Option<String> {
         let placement = self.plan.placement.as_ref()?;
         if !self.is_settled() {

@@ -1,6 +1,6 @@
 //! Allocates the addresses of all Services together, in this order:
 //!
-//! 1. the addresses that Holdfast serves, and then those in a status;
+//! 1. the addresses that Holdfast already serves, and then those listed in a Service's status;
 //! 2. requested addresses;
 //! 3. automatic addresses.
 //!
@@ -54,7 +54,7 @@ pub struct Assignment {
     pub warnings: Vec<Notice>,
     /// Whether the service must keep the addresses that release 0.4.0 gave it.
     pub is_pinned: bool,
-    /// Whether an address in the status belongs to another Service.
+    /// Whether the Service's status lists an address that belongs to another Service.
     pub has_stale_status: bool,
 }
 
@@ -361,7 +361,8 @@ impl Allocator<'_> {
         !self.claimants[index].claim.is_frozen && !self.is_pinned(index)
     }
 
-    /// Postpones the addresses that Holdfast would not accept yet, and chooses the sharing key to send.
+    /// Completes a claimant's assignment and chooses its sharing key. The claimant keeps its current VIPs if Holdfast
+    /// would not accept the new ones yet.
     fn finish(&self, index: usize) -> Assignment {
         let (claimant, mut result) = (&self.claimants[index], self.results[index].clone());
         let claim = claimant.claim;

@@ -22,7 +22,8 @@ const ALTERNATIVES: [(&str, &str); 3] = [
     ),
 ];
 
-/// A set of alternatives. A lower value is better.
+/// A bit set of departures from the default way of reaching and checking a Service's pods. Sets with a lower numeric
+/// value are preferred.
 #[derive(Clone, Copy, PartialEq, Default)]
 pub struct Detour(u8);
 

@@ -9,7 +9,8 @@ use crate::core::scope::service_name;
 pub struct Slices {
     /// The slices by service and UID.
     slices: BTreeMap<(String, String), EndpointSlice>,
-    /// Maps each slice's UID to the name of its service. This finds the former service when a slice's label changes.
+    /// Maps each slice's UID to the name of its service. When a slice's label changes, this map gives the service to
+    /// which the slice used to belong.
     services: BTreeMap<String, String>,
 }
 

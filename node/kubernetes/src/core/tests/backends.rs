@@ -1,4 +1,4 @@
-//! Tests how backends follow pods and nodes.
+//! Tests how a service's backends are updated when pods and nodes change.
 
 use holdfast_schema::config::NoBackend;
 use serde_json::{Value, json};

@@ -11,7 +11,7 @@ use super::endpoint::Ending;
 use super::proxies::listener_name;
 use super::script::{Side, Step};
 
-/// Waits for the log lines of a finished cell (one row run along one route), and returns what is wrong with them.
+/// Waits for the log lines of a finished *cell* (one test case on one route). Returns a message if the lines are wrong.
 pub async fn check(cell: &Cell<'_>, steps: &[Step], logs: &Path) -> Option<String> {
     let directory = logs.join(listener_name(cell.route));
     // Expect a log line only if the client has sent a complete request header.

@@ -1,4 +1,4 @@
-//! Issues the certificates of a row, and performs the handshakes of its client and backend.
+//! Issues the certificates for a test case, and performs the TLS handshakes of the test's client and backend.
 
 use std::sync::Arc;
 
@@ -74,7 +74,8 @@ impl Certificates {
         }
     }
 
-    /// Returns the stream, and the position of the proxy's certificate, counted from 1.
+    /// Performs the client's TLS handshake. Returns the stream and the 1-based index in `listed` of the certificate
+    /// that the proxy presented.
     pub async fn connect(
         &self,
         stream: TcpStream,

@@ -1,7 +1,7 @@
-//! Starts one of the three proxies for a row, with a listener and a backend for each route.
+//! Starts one of the three compared proxies for a test case, with a listener and a backend for each route.
 //!
-//! The peers are configured to resemble Holdfast: they stream bodies, pool connections, and abort the request of a
-//! client that has left.
+//! The other two proxies are configured to resemble Holdfast: they stream bodies, pool connections, and abort a request
+//! if its client disconnects.
 
 use std::fs::{self, File};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -48,7 +48,7 @@ pub struct Setup<'a> {
     pub product: Product,
     pub row: &'a Row,
     pub certificates: &'a Certificates,
-    /// A loopback address that no other row uses.
+    /// A loopback address that no other test case uses.
     pub host: Ipv4Addr,
 }
 

@@ -38,11 +38,11 @@ enum Manner {
     Standard,
     /// The server returns only three records over UDP, without the truncation flag.
     Trimming,
-    /// It responds with this error code.
+    /// The server responds with this error code.
     Failing(u8),
-    /// It never responds over TCP.
+    /// The server never responds over TCP.
     SilentTcp,
-    /// It never responds.
+    /// The server never responds.
     Silent,
 }
 

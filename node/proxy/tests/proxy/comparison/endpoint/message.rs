@@ -53,7 +53,7 @@ pub struct Stream {
     pub is_paused: bool,
     /// The informational statuses.
     pub interim: Vec<u16>,
-    /// The method or the final status.
+    /// The method of a request, or the final status of a response.
     pub title: Option<String>,
     pub fields: Vec<(String, String)>,
     pub is_streamed: bool,
@@ -71,7 +71,7 @@ impl Stream {
         Stream { exchange, ..Stream::default() }
     }
 
-    /// A stream of the backend. The path of a request is the number of its exchange.
+    /// Creates the backend's stream for a request. The request's path contains the number of the exchange.
     pub fn for_path(path: &str) -> Stream {
         Stream::new(path[1..].parse().unwrap_or_else(|_| panic!("unexpected path {path}")))
     }
@@ -108,7 +108,7 @@ impl Stream {
         self.title.as_ref()?.parse().ok()
     }
 
-    /// Whether the response is an error of the proxy. No backend sends these statuses.
+    /// Whether the response is an error that the proxy generated. No backend sends these statuses.
     pub fn is_proxy_error(&self) -> bool {
         matches!(self.status(), Some(400 | 405 | 408 | 411 | 499..))
     }
