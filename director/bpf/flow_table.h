@@ -73,7 +73,7 @@ enum order {
 	CLEAR,   /* no packet of this direction is in flight through the worker */
 	/*
 	 * `order` grows by this amount for each consecutive packet that is passed to the worker. The low 16 bits of
-	 * `order` hold the low 16 bits of the last ticket.
+	 * `order` hold the low 16 bits of the last such packet's ticket (its serial number; see fast_lane.h).
 	 */
 	TICKETED = 0x10000,
 };

@@ -83,7 +83,7 @@ static __always_inline __u32 compute_cookie(const __u64 *key, void *ip, __u8 low
 	return sip_finish(&hash, 4) << 8 | low_byte;
 }
 
-/* The length of a packet together with its frame's padding, or 0 if more than padding follows the packet. */
+/* Returns the packet's length including Ethernet padding, or 0 if there are too many trailing bytes to be padding. */
 static __always_inline __u32 padded_len(struct context *ctx, __u32 length)
 {
 	if (!frame_holds(ctx, length + 1))

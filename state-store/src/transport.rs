@@ -38,7 +38,7 @@ pub trait Transport: Send + Sync {
     }
     /// Sets whether periodic messages may be delayed. Initially they may not.
     fn allow_deferral(&self, _allowed: bool) {}
-    /// Begins to use detours around broken links.
+    /// Enables relaying through other members when a direct link is broken.
     fn allow_relays(&self) {}
     /// See [`crate::liveness::links::Links::failing`].
     fn failing_links(&self) -> Vec<(DirectorId, DirectorId)> {
@@ -64,7 +64,7 @@ pub trait Transport: Send + Sync {
     ) -> BoxFuture<'static, Result<(), String>>;
     /// Sets the members. All other directors are disconnected.
     fn set_members(&self, members: &[PeerInfo]);
-    /// Uses the given address instead of the recorded address to connect to a member, until a connection attempt fails.
+    /// Overrides a member's recorded address until a connection attempt fails.
     fn suggest_address(&self, _director: DirectorId, _address: std::net::SocketAddr) {}
     /// Sets the next director ID to be allocated. A peer that has a lower ID but is not a member must have been
     /// removed, so the transport notifies that peer of its removal. The value 0 disables the notification.
@@ -101,8 +101,8 @@ pub trait Receiver: Send + Sync {
     fn try_message(&self, _from: DirectorId, _message: &Bytes) -> bool {
         false
     }
-    /// Called at every heartbeat with the value of [`crate::liveness::Liveness::is_steady`], on the thread that sends
-    /// heartbeats.
+    /// Reports whether the cluster is *steady*: no member is down, and every member has recent heartbeats from all
+    /// others. The heartbeat thread calls this method at every heartbeat.
     fn steady(&self, steady: bool);
     /// Handles a request. The future yields the reply.
     fn request(&self, from: DirectorId, body: Bytes) -> BoxFuture<'static, Bytes>;

@@ -1,4 +1,4 @@
-//! Measures how a director's work for each session of the cluster falls as the cluster grows.
+//! Measures how each director's work falls as more directors share the same number of sessions.
 //!
 //! Simulated clusters have few sessions, so most of their traffic consists of Raft heartbeats and polls. Each cluster
 //! therefore runs twice, with different numbers of sessions. Subtracting one run from the other removes the fixed
@@ -19,13 +19,13 @@ const CONNECTIONS: [u32; 2] = [450, 900];
 pub struct Cost {
     /// The share of the replicated sessions that the director keeps.
     pub share: f64,
-    /// The largest share of any director.
+    /// The largest fraction of the replicated sessions that any one director keeps.
     pub max_share: f64,
-    /// The records and updates that the director receives for each session of the cluster.
+    /// The number of records and updates that the director receives, divided by the cluster's number of sessions.
     pub records: f64,
     /// Like `records`, for the busiest director.
     pub max_records: f64,
-    /// The bytes that the director sends and receives for each further session of the cluster.
+    /// The additional bytes that the director sends and receives for each additional session in the cluster.
     pub bytes: f64,
     /// The bytes per second that do not depend on the number of sessions.
     pub fixed_bytes: f64,

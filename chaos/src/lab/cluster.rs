@@ -146,7 +146,7 @@ pub async fn wait_until_settled(plan: &Plan, deadline: Duration) -> Result<()> {
     wait_until(plan, Readiness::Settled, deadline).await
 }
 
-/// Waits until every director reports this readiness.
+/// Waits until every director reports the state `readiness`.
 pub async fn wait_until(plan: &Plan, readiness: Readiness, deadline: Duration) -> Result<()> {
     until_every("the cluster settles", deadline, Duration::from_millis(200), async || {
         for machine in plan.directors() {
@@ -166,7 +166,7 @@ pub async fn wait_until(plan: &Plan, readiness: Readiness, deadline: Duration) -
     .with_context(|| logs_hint(plan))
 }
 
-/// The progress of a cluster after a director has started.
+/// How far a cluster has converged since a director started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Readiness {
     /// The cluster serves traffic, but its planned changes have not ended yet. Until they end, every session is
@@ -177,7 +177,7 @@ pub enum Readiness {
 }
 
 impl Readiness {
-    /// Fails unless a status shows at least this readiness.
+    /// Fails unless `cluster` has reached at least the readiness level `self`.
     pub fn check(self, cluster: &ClusterStatus) -> Result<()> {
         let serves = cluster.unsettled.iter().all(|reason| reason.starts_with("a planned change"));
         let is_reached = cluster.settled || self == Readiness::Serving && serves;

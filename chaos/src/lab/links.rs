@@ -198,7 +198,7 @@ pub fn ensure_peers_routed(plan: &Plan) -> Result<()> {
 /// The table that [`block`] makes in the router, or in the bridge's namespace of a LAN.
 const BLOCK_TABLE: &str = "blocked";
 
-/// Where to block the traffic between directors: the nftables family, and the namespaces that this traffic crosses.
+/// Returns the nftables family and the network namespaces for the rules that block traffic between directors.
 fn block_places(plan: &Plan) -> (&'static str, Vec<String>) {
     match plan.topology {
         Topology::Lan | Topology::TwoRouters => ("netdev", vec![plan.switch()]),

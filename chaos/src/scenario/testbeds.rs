@@ -18,8 +18,8 @@ pub(super) struct Testbed {
 }
 
 impl Testbed {
-    /// The number of directors with which the lab starts, given the requested lab `size`. If the lab's steps add
-    /// directors, it starts below `size` by half the number that they add.
+    /// The number of directors with which the lab starts, given the requested lab `size`. If the lab's faults add N
+    /// directors, the lab starts with `size - N / 2`, but at least `self.directors`.
     fn initial_directors(&self, size: Option<u8>) -> u8 {
         let added: u8 = self.faults.iter().map(|fault| fault.added_directors() as u8).sum();
         self.directors.max(size.unwrap_or(0).saturating_sub(added / 2))
@@ -304,7 +304,7 @@ mod tests {
         assert!(error.to_string().contains("--faults: at step 1"), "{error}");
     }
 
-    /// A fault that runs alone needs the same number of directors as in the full matrix, so that it hits the same
+    /// When a fault runs alone, its lab must have as many directors as in the full matrix. The fault then hits the same
     /// director (see `draws.rs`).
     #[test]
     fn single_fault_runs_with_as_many_directors_as_in_full_matrix() {

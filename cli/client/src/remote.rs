@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{self, CertificateError, ClientConfig, RootCertStore};
 
 use crate::failure::Failure;
 
-/// The time after which the next director is tried while the previous attempts continue.
+/// The delay before the next director is tried. Earlier attempts continue in parallel.
 const STAGGER: Duration = Duration::from_millis(250);
 
 /// The time limit for a connection and its handshake.
@@ -31,7 +31,7 @@ const KEEPALIVE: Duration = Duration::from_secs(2);
 
 /// The directors of one cluster.
 pub struct Directors {
-    /// The origin of the addresses, such as `context prod`.
+    /// Describes where the directors' addresses came from, such as `context prod`.
     pub name: String,
     /// The addresses, each as `HOST:PORT`.
     pub addresses: Vec<String>,
@@ -69,7 +69,7 @@ fn describe(error: &io::Error) -> String {
 }
 
 impl Directors {
-    /// Prepares connections to the directors of a token.
+    /// Prepares to connect to the directors whose addresses are in `token`.
     pub fn new(name: String, token: &AccessToken) -> Result<Directors, Failure> {
         if token.addresses.is_empty() {
             return Err(Failure::usage(
@@ -124,8 +124,8 @@ impl Directors {
         }
     }
 
-    /// Connects to the first director that completes a TLS handshake, and returns its index. Waiting for the handshake
-    /// skips daemons that hang. The directors in `except` are not tried.
+    /// Connects to the first director that completes a TLS handshake, and returns its index. A hung daemon never
+    /// completes the handshake, so it is skipped. The directors in `except` are not tried.
     pub async fn connect(
         &self,
         except: &[usize],

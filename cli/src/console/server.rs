@@ -47,7 +47,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Stream for T {}
 struct Connection {
     peer: IpAddr,
     task: JoinHandle<()>,
-    /// Set when a request has presented the secrets of a login.
+    /// Set once a request on this connection has carried valid login credentials.
     authenticated: Rc<Cell<bool>>,
 }
 
@@ -170,7 +170,7 @@ mod tests {
         socket.connect(console.site.address).await.unwrap()
     }
 
-    /// Creates a login, and returns the header lines with its secrets.
+    /// Logs in, and returns the HTTP header lines that authenticate later requests.
     fn log_in(console: &Console) -> String {
         let [cookie, key] = console.logins.add(console.client.clone(), Identity::local());
         format!("cookie: {}={cookie}\r\nx-console-key: {key}\r\n", console.site.cookie_name())

@@ -19,7 +19,8 @@ const CONDITIONS: [(&str, &str); 10] = [
     ("client", "the client is in"),
 ];
 
-/// The key and the phrase of each action of a rule, in the order in which a proxy performs the actions.
+/// Pairs each action's configuration key with the phrase that describes it. The actions are in the order in which a
+/// proxy performs them.
 const STEPS: [(&str, &str); 8] = [
     ("allow", "admit only"),
     ("deny", "refuse"),
@@ -31,7 +32,7 @@ const STEPS: [(&str, &str); 8] = [
     ("status", "respond with status"),
 ];
 
-/// Describes a rule, with its values in backticks. Keys that have no phrase of their own are appended in parentheses.
+/// Describes a rule, with its values in backticks. Keys that the sentence does not cover are appended in parentheses.
 pub fn sentence(rule: &RuleSpec) -> String {
     let phrase = |(key, words): (&str, &str)| {
         let value = rule.get(key).filter(|_| !rule.same(&RuleSpec::default(), key))?;

@@ -1,6 +1,7 @@
 //! Generates the files that `holdfast setup` writes. This module does no I/O.
 //!
-//! Units and BIRD's configuration receive only addresses, numbers, validated names and [plain paths](is_plain_path).
+//! The only values inserted into systemd units and BIRD's configuration are addresses, numbers, validated names and
+//! [plain paths](is_plain_path).
 
 use std::fmt::Write;
 use std::path::Path;
@@ -104,7 +105,7 @@ fn without_instructions(template: &str) -> impl Iterator<Item = &str> {
     template.lines().filter(|line| !(line.starts_with('#') && line.contains("Install to ")))
 }
 
-/// Generates a unit that starts `daemon`, which must be a plain path.
+/// Generates a systemd unit that starts `daemon`. The path must satisfy `is_plain_path`.
 pub fn unit(template: &str, daemon: &Path) -> String {
     let adapt = |line: &str| match line
         .strip_prefix("ExecStart=")

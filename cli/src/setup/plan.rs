@@ -41,7 +41,7 @@ pub enum Step {
     StoreToken(Option<String>),
     /// Runs systemctl with these arguments.
     Systemctl(Vec<&'static str>),
-    /// Waits until the kernel has a route to this director.
+    /// Waits until the kernel has a route to the given address of an existing director.
     AwaitRoute(SocketAddr),
     CreateCluster,
     /// Waits for the daemon to join the cluster with this ID.
@@ -52,7 +52,7 @@ pub enum Step {
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub steps: Vec<Step>,
-    /// The journal from which a later run resumes this run if it fails.
+    /// The journal that lets a later run resume the setup after a failure.
     pub journal: Journal,
     /// Whether the daemon will be running once the steps are complete.
     pub daemon_runs: bool,
@@ -121,7 +121,7 @@ pub fn plan(
             plan.steps.insert(start, Step::AwaitRoute(*director));
         }
     }
-    // Without systemd, setup cannot restart the daemon, which reads its files and the join token only at startup. A
+    // The daemon reads its files and the join token only at startup, and setup cannot restart it without systemd. A
     // daemon that is already running is therefore usable only if the plan changes no file and joins no cluster.
     let is_current = plan.steps.is_empty() && goal != Some(Goal::Join);
     plan.daemon_runs = host.has_systemd || host.daemon_runs && is_current;
@@ -236,8 +236,8 @@ fn configuration(plan: &mut Plan, settings: &Settings, host: &Host) -> Result<()
     let announce = kept.and_then(|node| node.announce.as_ref());
     let generated = bird_file::generate(settings, peering, announce, host)?;
     let agrees = |old: &str| {
-        // The first line holds the checksum of the file as setup wrote it. If the first lines match, the operator
-        // edited the same text that setup would generate now.
+        // The first line holds the checksum of the text that setup generated. Equal first lines therefore mean that the
+        // files differ only by the operator's edits.
         old.lines().next() == generated.lines().next() && peering.is_declared
             || Peering::parse(old).as_ref() == Some(peering)
                 && without_comments(old).contains(&bird_file::table_statement(announce))

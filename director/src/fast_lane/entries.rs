@@ -1,7 +1,7 @@
 //! Stores compiled rewrites in flow entries, and finds them again. `bpf/flow_table.h` reads the same entries.
 //!
 //! A flow entry has room for the last four bytes of each address. An entry with IPv6 addresses keeps the other bytes in
-//! a second entry of its group, its *extension*. The first entry's state word guards both.
+//! a second entry of its group, its *extension*. The first entry's state word also guards the extension.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
@@ -137,7 +137,8 @@ impl FastLane {
         (hash >> 4 & self.setup[4]) * GROUP as u32 + hash.wrapping_add(nth) % GROUP as u32
     }
 
-    /// Returns a key's hash, and prefetches its first two entries. The second is needed in a third of the lookups.
+    /// Returns a key's hash, and prefetches the first two entries that a lookup examines. A third of all lookups need
+    /// the second entry.
     #[inline(always)]
     pub(super) fn prefetch_key(&self, key: &FlowKey) -> Option<u32> {
         let hash = self.hash(key);
@@ -233,8 +234,8 @@ impl FastLane {
         Some(index)
     }
 
-    /// Returns the index and the state word of a key's entry. If two IPv6 keys in a group differ only in their extensions,
-    /// only the first is found.
+    /// Returns the index and the state word of a key's entry. Only the last four bytes of each address are compared. If
+    /// several IPv6 entries match, the first is returned.
     #[inline(always)]
     pub(super) fn find(&self, key: &FlowKey, hash: u32) -> Option<(u32, u64)> {
         let (addresses, ports, kind) = (pair(&key.src, &key.dst, 3), ports(key), kind(key));
@@ -255,9 +256,9 @@ impl FastLane {
         None
     }
 
-    /// Reads the entry whose state word was `before`. Returns `None` if the entry's extension is that of another key,
-    /// or if the entry changed meanwhile. If [`is_nat`] is true for the entry, the caller may set `IS_NAT`, which lets
-    /// the compiler omit the code for all other rewrites.
+    /// Reads the entry whose state word was `before`. Returns `None` if the entry changed meanwhile, or if its
+    /// extension (the remaining IPv6 address bytes) does not match the key. If [`is_nat`] is true for the entry, the
+    /// caller may set `IS_NAT`, which lets the compiler omit the code for all other rewrites.
     #[inline(always)]
     pub(super) fn read<const IS_NAT: bool>(
         &self,

@@ -13,13 +13,14 @@ use holdfast_schema::session::ForwardingMode;
 use super::dnat_replies::DnatReplies;
 use super::{ForwardingTables, ListenerEntry};
 
-/// The time within which all directors apply a change, and register the sessions that they opened before it.
+/// The time that all directors need to apply a new hash mapping and to register the sessions opened under the old
+/// mapping.
 const AGREEMENT_MS: u64 = 1_000;
 
-/// The time after `replicate-after` within which a session reaches all directors.
+/// Once a session is older than `replicate-after`, it is assumed to reach all directors within this time.
 const REPLICATION_MS: u64 = 5_000;
 
-/// One listener's state.
+/// A listener's state for forwarding SYNs by hash, without sessions.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Hashing {
     /// Whether the hash alone selects a new connection's backend, so that the SYN can be forwarded without a session.
@@ -30,7 +31,7 @@ pub(crate) struct Hashing {
 
 #[derive(Debug, Default)]
 struct Choice {
-    /// The time of the first review, or 0.
+    /// The time at which `review_hashes` first saw this mapping, or 0 until then.
     since_ms: AtomicU64,
     is_settled: AtomicBool,
 }
@@ -43,7 +44,7 @@ impl Hashing {
         self.is_possible && since_ms != 0 && now_ms >= since_ms + AGREEMENT_MS
     }
 
-    /// Whether all sessions that were opened under an earlier mapping have been replicated to this director.
+    /// Whether this director has received all sessions that were opened under earlier hash-to-backend mappings.
     pub(crate) fn is_settled(&self) -> bool {
         self.choice.is_settled.load(Relaxed)
     }

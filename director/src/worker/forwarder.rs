@@ -201,7 +201,7 @@ impl PacketCore for Forwarder {
             let Some(check) = self.shared.checks.pop() else { break };
             self.core.check_reach(tables, now_ns, &check, release);
         }
-        // Ignore failures to send these resets and probes, because timers recover from their loss.
+        // Ignore failures to send these resets and probes. If one is lost, a timer handles the session later.
         let send_once = &mut |frame: &mut Frame<'_>, verdict| {
             observer.released(tables, now_ns, frame.packet(), verdict);
             let _ = send(frame.packet());

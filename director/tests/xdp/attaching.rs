@@ -22,7 +22,7 @@ fn shell(link: &Link, script: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The name of the kernel's end of the private pair.
+/// Returns the name of the kernel-side interface of the veth pair that the tc hook uses.
 pub fn private_pair(link: &Link) -> Option<String> {
     shell(link, "ip -br link")
         .split(['@', '\n', ' '])
@@ -30,7 +30,7 @@ pub fn private_pair(link: &Link) -> Option<String> {
         .map(str::to_owned)
 }
 
-/// Native XDP, tcx and a classic filter.
+/// Returns one configuration for each hook: native XDP, tcx and a classic tc filter.
 fn all_hooks() -> [PoolConfig; 3] {
     [
         config(1, XdpMode::Native),
@@ -238,8 +238,7 @@ fn new_program_replaces_the_previous_one() {
         return;
     }
     let link = Link::new(1);
-    // Start on an interface of another namespace, so that the first BPF link to be handed over belongs to the wrong
-    // interface.
+    // Start on an interface in another namespace. The first restart then inherits a BPF link for the wrong interface.
     let elsewhere = Link::new(1);
     let mut pool = start(&elsewhere, &config(1, XdpMode::Native)).unwrap();
     elsewhere.director.ip("link del d0");

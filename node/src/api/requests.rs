@@ -31,7 +31,7 @@ pub(crate) struct Requests {
     in_progress: Mutex<HashMap<Option<String>, usize>>,
 }
 
-/// Counts a request as in progress until the permit is dropped, which also happens when the client disconnects.
+/// A request counts as in progress while its permit exists. The permit is also dropped if the client disconnects.
 pub(crate) struct Permit<'r> {
     requests: &'r Requests,
     token: Option<String>,
@@ -43,7 +43,7 @@ impl Requests {
         self.in_progress.lock().values().sum::<usize>() as u64
     }
 
-    /// Admits a request, or returns the reason why it must wait.
+    /// Admits a request, or returns the reason for refusing it.
     pub fn permit(&self, token: Option<&str>) -> Result<Permit<'_>, String> {
         let (mut counts, token) = (self.in_progress.lock(), token.map(str::to_owned));
         let same_kind = counts.iter().filter(|(other, _)| other.is_some() == token.is_some());
@@ -79,8 +79,8 @@ pub(crate) struct LineBudget {
 }
 
 impl LineBudget {
-    /// Returns `None` if a log line must be omitted. Otherwise returns how many lines were omitted since the last
-    /// logged line.
+    /// Rate-limits log lines. Returns `None` if this line must be omitted. Otherwise returns how many lines were
+    /// omitted since the last logged line.
     pub fn admit(&mut self, now_ms: u64) -> Option<u64> {
         if now_ms / 1_000 != self.second {
             (self.second, self.lines) = (now_ms / 1_000, 0);

@@ -18,7 +18,8 @@ use crate::traffic::ports::{self, ledger::Ledger};
 /// start.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits until this director is a cluster member, then starts the packet forwarder. Returns the ledger of its ports.
+/// Waits until this director is a cluster member, then starts the packet forwarder. Returns the `Ledger` that tracks
+/// which local ports this director has used.
 pub async fn start(api: &Api) -> anyhow::Result<Ledger> {
     let node = &api.node;
     let mut changes = node.changes();

@@ -18,7 +18,7 @@ use crate::traffic::load::Load;
 use crate::traffic::persistence::service::Persistence;
 use crate::traffic::ports;
 
-/// The features whose state determines whether this director is ready.
+/// Handles to the daemon's components that determine whether this director is ready.
 pub struct Readiness {
     pub(crate) node: Arc<Node>,
     pub(crate) forwarder: ForwarderCell,
@@ -82,8 +82,8 @@ impl Readiness {
                 problems.dedup();
             }
             None => {
-                // Ignore a link that is down as long as clients and backends are still reachable, because the
-                // interfaces may be redundant uplinks.
+                // The interfaces may be redundant uplinks, so ignore a failed link while clients and backends are still
+                // reachable.
                 let down = network.link_problems(required);
                 let reaches_both = || {
                     (0..2).any(|f| network.has_default_route(f))

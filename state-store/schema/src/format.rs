@@ -36,7 +36,8 @@ impl Format {
     pub const SEVENTH: Format = Format(7);
     /// Adds owners, their tokens and their services.
     pub const EIGHTH: Format = Format(8);
-    /// Adds sessions that began with a SYN cookie, the placement of shards, and the messages of directors outside a shard.
+    /// Adds SYN-cookie sessions, shard placement, and the messages that directors use for shards that they do not
+    /// store.
     pub const NINTH: Format = Format(9);
     /// Adds state and commands that are encoded by name, such as the active backends and the time left for drains.
     pub const TENTH: Format = Format(10);

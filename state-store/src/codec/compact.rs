@@ -36,7 +36,7 @@ impl Framed for CompactRegister {
 }
 
 impl Register {
-    /// Returns the smallest frame that a cluster with this format can read.
+    /// Encodes this message in the most compact encoding that `format` supports.
     pub fn into_frame(self, format: Format) -> Vec<u8> {
         match format >= Format::NINTH {
             true => super::encode(&CompactRegister(self)),

@@ -37,9 +37,10 @@ struct State {
     addresses: BTreeMap<DirectorId, SocketAddr>,
     /// Whether all members support relays.
     is_enabled: bool,
-    /// Maps the address of each peer that is reached through relays to the peer's ID and the first relay's address.
+    /// The peers that are reached through relays, keyed by address. Each value is the peer's ID and the first relay's
+    /// address.
     detours: BTreeMap<SocketAddr, (DirectorId, SocketAddr)>,
-    /// The unwrapped datagrams of the last batch.
+    /// Datagrams from the last received batch that QUIC has not read yet, without their relay headers.
     unread: VecDeque<(RecvMeta, Vec<u8>)>,
 }
 

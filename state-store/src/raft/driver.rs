@@ -69,7 +69,7 @@ pub enum Input {
     Propose(u16, Vec<u8>, oneshot::Sender<Result<(), u64>>),
     /// A batch of changes that another director has forwarded.
     Forwarded(u16, Vec<u8>),
-    /// Polls of a subscriber, or replies of a leader.
+    /// Subscription messages: polls from a director that has no replica of a shard, or replies from the shard's leader.
     Subscriptions(DirectorId, Subscriptions),
     /// Session changes are waiting in the feed.
     FeedReady,
@@ -84,7 +84,7 @@ pub enum Input {
     /// The members have changed.
     Members(Arc<Routes>),
     /// Reports whether the cluster is *steady*: no member is down, and every member has recent heartbeats from all
-    /// others. Groups become quiescent only while it is.
+    /// others. Raft groups become quiescent only in a steady cluster.
     Steady(bool),
     /// A sink has been attached.
     SinkAttached,
@@ -134,12 +134,12 @@ pub struct Driver<M: Machine> {
     pub(super) pacing: Pacing,
     next_tick: Duration,
     pub(super) ticks: u64,
-    /// The number of consecutive ticks without work in a steady cluster.
+    /// The number of consecutive ticks in which the driver had no work and all members were up and connected.
     pub(super) idle_ticks: u32,
     /// The number of replicas that were discarded since the last tick.
     pub(super) retired: usize,
-    /// Limits how many full session lists a subscriber installs per tick. Each installed list adds the total number of
-    /// sessions in its shard.
+    /// The total number of sessions in the shards whose full session lists were installed during this tick. No further
+    /// list is installed once this count reaches `LISTED_PER_TICK`.
     pub(super) listed: u64,
     pub(super) steady: bool,
     pub(super) hands_over: bool,
@@ -387,9 +387,9 @@ impl<M: Machine> Driver<M> {
 
     fn tick(&mut self, now: Duration) -> Result<(), String> {
         self.ticks += 1;
-        // Send the changes that stayed in the feed because the driver was busy, their group had no leader, or the
-        // connection to the leader was congested. Do this before the tick can start a transfer of leadership, because
-        // raft-rs refuses proposals during a transfer.
+        // Send the session changes that are still queued. Changes stay queued while the driver is busy, their group has
+        // no leader, or the connection to the leader is congested. Do this before the tick can start a transfer of
+        // leadership, because raft-rs refuses proposals during a transfer.
         self.send_changes(now);
         self.pacing.tick();
         (self.retired, self.listed) = (0, 0);
@@ -400,8 +400,8 @@ impl<M: Machine> Driver<M> {
         }
         if self.ticks.is_multiple_of(2) {
             self.run_leader_tasks(now)?;
-            // A poll's nonce reflects the entries that this replica has acknowledged, so those acknowledgements must be
-            // sent before the poll.
+            // Send the queued acknowledgements before polling the leaders. The nonce in a poll message reflects the
+            // entries that this replica has acknowledged.
             self.outbox.flush();
             self.poll_leaders();
         }

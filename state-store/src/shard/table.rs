@@ -23,7 +23,7 @@ struct Chunk {
     changed: u128,
     /// One bit for each slot whose session has changed since [`Table::review`] last visited it.
     unreviewed: Cell<u128>,
-    /// A lower bound of the deadlines of the sessions that are not marked in `unreviewed`.
+    /// No session has a deadline before this time, except possibly those marked in `unreviewed`.
     deadline_ms: Cell<u64>,
 }
 

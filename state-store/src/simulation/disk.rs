@@ -1,5 +1,5 @@
-//! Simulates a disk in memory. The disk completes writes on command, and loses data in a crash as a real disk does. The
-//! writes come as jobs from a driver.
+//! Simulates a disk in memory. A Raft driver submits writes as jobs, and the simulation decides when they complete. A
+//! crash loses data, as on a real disk.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

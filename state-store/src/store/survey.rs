@@ -117,7 +117,7 @@ fn first_voter<'a>(
     match best {
         Some(&(director, form)) => {
             observation.voters_unknown_since = None;
-            // Prefer a surviving voter as the new first voter. The most recent report may come from a subscriber, which
+            // Prefer a surviving voter as the new first voter. The most recent report may come from a director that
             // knows the voters but has no copy of the shard.
             let voted = |(director, own): &&(DirectorId, &ReplicaConfig)| {
                 let replica = cluster.members.get(director).map_or(0, |m| m.replica.0);

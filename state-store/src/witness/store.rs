@@ -289,8 +289,8 @@ impl WitnessStore {
     }
 }
 
-/// Whether the witness need not store `record`. That is the case if the session table has the same session,
-/// `local_session`, and will keep it at least as long as the witness would. The session is not at risk, because an open
+/// Whether the witness can skip storing `record` because the session table already has that session as `local_session`.
+/// The table must keep the session at least as long as the witness would. The session is not at risk, because an open
 /// session in the table is either replicated or will be proposed by this director.
 fn makes_redundant(local_session: &SessionRecord, record: &SessionRecord) -> bool {
     let (flags, idle_ms) = (local_session.flags, local_session.idle_ms());
@@ -301,9 +301,9 @@ fn makes_redundant(local_session: &SessionRecord, record: &SessionRecord) -> boo
         && u64::from(idle_ms) + RETENTION_MS <= local_session.idle_limit_ms().into()
 }
 
-/// Whether `record` is a handshake with the same key as a different, established connection, `local_session`. If so,
-/// the director that registered `record` must be sent `local_session`. That director may be outside the shard, and may
-/// have accepted a forged SYN because it does not know of the established connection.
+/// Whether `record` is a new handshake that reuses the key of the established connection `local_session`. If so, the
+/// witness must send `local_session` to the director that registered `record`. That director may have no replica of the
+/// shard, and may therefore have accepted a forged SYN for the established connection.
 fn is_hidden_by(local_session: &SessionRecord, record: &SessionRecord) -> bool {
     local_session.flags.established()
         && !local_session.flags.closing()

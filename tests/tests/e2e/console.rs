@@ -101,7 +101,7 @@ fn operator_changes_cluster_while_connections_continue() -> Result<()> {
     let exchanges: Vec<Exchange> =
         (0..3).map(|_| Exchange::tcp(client, front)).collect::<Result<_>>()?;
 
-    // Open the review of a removal, and close it without applying the removal.
+    // Open the dialog that reviews a removal, then close it without applying the removal.
     console.click("#heading [data-review]")?;
     console.wait_for("dialog[open] #ended", "This ends 3 live sessions")?;
     console.click("dialog[open] [data-close]")?;

@@ -1,4 +1,4 @@
-//! Draws runs in which each shard is placed on only some of the directors.
+//! Generates random plans in which each shard is stored on only a subset of the directors.
 
 use holdfast_schema::config::SessionCopies;
 use holdfast_schema::format::Format;
@@ -6,16 +6,17 @@ use holdfast_schema::format::Format;
 use super::{Fault, MS, Plan, PlannedFault, S, upgrade};
 use crate::rng::Rng;
 
-/// One seed in this many has placed shards. Such a run costs several times as much as the others.
+/// One seed in `ONE_IN` stores each shard on only a subset of the directors. Such a run costs several times as much as
+/// the others.
 const ONE_IN: u64 = 16;
 const FIRST_SEED: u64 = 10;
 
-/// Whether a seed has placed shards.
+/// Whether this seed's plan stores each shard on only a subset of the directors.
 pub fn is_placed(seed: u64) -> bool {
     seed % ONE_IN == FIRST_SEED
 }
 
-/// The `n`-th seed with placed shards, counted from 1.
+/// Returns the `n`-th seed, counted from 1, whose plan stores each shard on a subset of the directors.
 pub fn nth_seed(n: u64) -> u64 {
     n.saturating_sub(1) * ONE_IN + FIRST_SEED
 }
@@ -36,7 +37,7 @@ impl Placement {
     }
 }
 
-/// The kind of failure for a fault that selects its victims during the run.
+/// How directors fail in a fault whose victims are chosen at run time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// See [`Fault::Kill`].
@@ -63,7 +64,8 @@ impl Failure {
 }
 
 impl Plan {
-    /// The plan of a seed with placed shards. It has all the faults of [`Plan::routed`] too.
+    /// Generates a plan that stores each shard on a subset of the directors. It can also contain any fault of
+    /// [`Plan::routed`].
     pub fn placed(seed: u64) -> Plan {
         let rng = &mut Rng::new(seed, "placement");
         let directors = [4, 4, 5, 5, 6, 6, 6, 6, 7, 7, 8, 9, 10, 11, 12][rng.below(15) as usize];

@@ -168,7 +168,7 @@ pub enum CoveragePoint {
     RevisionSuperseded,
     /// A flood switched SYN cookies on, and a client accepted a cookie.
     CookieInFlood,
-    /// The arbiters refused the claim of a SYN cookie that another director had claimed.
+    /// A director was refused a SYN cookie, because another director had already claimed that cookie.
     CookieRefused,
     /// A director accepted a SYN cookie without the vote of another director.
     CookieGrantedAlone,
@@ -190,7 +190,7 @@ pub enum CoveragePoint {
     CopiesLowered,
     /// A shard was placed on more directors.
     CopiesRaised,
-    /// A director that took part in a replica's move failed within a second of the start of the move.
+    /// Within a second after a replica began to move, one of the directors involved failed.
     FailureInMove,
     /// Most of a placed shard's voters were dead.
     ShardWithoutMajority,
@@ -338,8 +338,8 @@ impl CoveragePoint {
 /// With at least this many seeds, the rare coverage points are required too.
 const RARE_SEEDS: u64 = 10_000;
 
-/// The number of seeds that must together reach every required coverage point. Fewer seeds miss some points by chance,
-/// so they are allowed to miss a tenth of the points.
+/// The number of seeds that must together reach every required coverage point. A smaller run may miss a tenth of the
+/// points, because it misses some by chance.
 const COMPLETE_SEEDS: u64 = 300;
 
 /// How often each coverage point was reached.

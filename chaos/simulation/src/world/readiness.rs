@@ -56,8 +56,8 @@ impl World {
         }
     }
 
-    /// Sets the connection time of flooded directors' half-open UDP flows to now, which exempts these flows from the
-    /// check. With direct server return, a UDP flow stays half-open until its second datagram, even if its client
+    /// Exempts half-open UDP flows on flooded directors from the readiness check, by recording them as just connected.
+    /// With direct server return, a UDP flow stays half-open until its second datagram, even if its client
     /// already has a reply.
     fn note_unconfirmed_flows(&mut self) {
         let now_us = self.queue.now_us();
@@ -114,8 +114,8 @@ impl World {
                 let is_fresh = record.idle_ms() < record.idle_limit_ms() / 2;
                 let client = record.key.source();
                 let flow = forwarding::encode_socket(client);
-                // A joining director that is outside the shard fetches the session on demand, so it is enough that two
-                // replicas have it. Accept one replica if no other is running, because replicas can die after the
+                // A joining director without a replica of the shard fetches the session on demand, so two replicas with
+                // the session are enough. Accept one replica if no other is running, because replicas can die after the
                 // flush.
                 let has =
                     |p: &Process| !matches!(p.table.find(&record.key), SessionLookup::NotFound);

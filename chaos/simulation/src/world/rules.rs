@@ -49,7 +49,8 @@ pub enum Rule {
     OneHolder,
     /// When all faults have healed, the shards are spread evenly, and each Raft group consists of its shard's directors.
     Placement,
-    /// All replicas of a shard have its replicated sessions. Any other director has only the sessions that it needs.
+    /// Every replica of a shard has all of that shard's replicated sessions. Any other director has only the sessions
+    /// that it needs.
     Copies,
     /// Rule 4: a director never panics. A panic would break all other rules too.
     NoPanic,

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::World;
 
-/// The time after the last connection's start within which nearly all sessions have expired, in microseconds.
+/// Nearly all sessions have expired this many microseconds after the last connection started.
 const EXPIRY_US: u64 = 90_000_000;
 
 /// The work of all directors, from the first connection until the sessions have expired.
@@ -17,7 +17,7 @@ pub struct Workload {
     pub seconds: f64,
     /// For each director, the records and updates that it received as a witness, replica or subscriber.
     pub records: Vec<u64>,
-    /// The total size of the messages of Raft, subscriptions, registrations and queries.
+    /// The total size of all Raft, subscription, registration and query messages.
     pub bytes: u64,
     /// For each director, its share of the replicated sessions when the last connection began.
     pub shares: Vec<f64>,

@@ -21,7 +21,7 @@ pub struct Timeline {
     pub directors: Vec<DirectorHistory>,
     /// The host's CPU utilization.
     pub busy: CpuUsage,
-    /// The machine's pauses.
+    /// The periods during which the host was paused.
     #[serde(default)]
     pub pauses: Pauses,
 }

@@ -36,7 +36,7 @@ pub struct Addresses {
     pub placeholders: Placeholders,
 }
 
-/// Returns the VIPs and ports of a front, if the file or the options specify them.
+/// Returns the VIPs and ports for the listening address `front`, if the file or the options specify them.
 pub fn known_vips(options: &Options, front: &Front) -> Vec<(IpAddr, NumberSet)> {
     let with_ports = |vip: &IpAddr| (*vip, front.ports.clone());
     let every =
@@ -109,7 +109,7 @@ impl Addresses {
         Ok(address)
     }
 
-    /// Returns the VIPs and ports of a front. An unknown VIP becomes a placeholder.
+    /// Returns the VIPs and ports for the listening address `front`. An unknown VIP becomes a placeholder.
     pub fn of_front(
         &mut self,
         context: &mut Context<'_>,

@@ -1,4 +1,4 @@
-//! Handles the headers that proxies remove from a client's request before they choose a rule.
+//! Handles the request headers that a proxy removes before it chooses a rule.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,8 @@ use crate::context::Context;
 use crate::routing::{header_name, number_reviews, review};
 use crate::statement::Origin;
 
-/// Closes the rules that test a header which proxies remove, and writes notes about the header's other uses.
+/// Finds the rules that test a header that Holdfast's proxies remove, and blocks their requests until the operator has
+/// reviewed them. Other uses of such headers get a note.
 pub(super) fn check(context: &mut Context<'_>, origin: &Origin, listener: &mut ListenerSpec) {
     let owned = listener.owned_headers();
     let http = &mut listener.options.http;
@@ -51,9 +52,9 @@ pub(super) fn check(context: &mut Context<'_>, origin: &Origin, listener: &mut L
             !is_removed(&name)
         });
         if closure.headers != rule.headers {
-            // If this is already a review rule (only review rules have names), drop it. The rule that it closes comes
-            // next and tests the same headers, so the next iteration adds a new review rule that omits the removed
-            // headers.
+            // A named rule is a review rule, which blocks the next rule's requests until the operator has reviewed
+            // them. Drop it. The next rule tests the same headers, so the next iteration adds a new review rule without
+            // the removed headers.
             if rule.name.is_some() {
                 continue;
             }
@@ -65,8 +66,8 @@ pub(super) fn check(context: &mut Context<'_>, origin: &Origin, listener: &mut L
     http.rules = rules;
 }
 
-/// Finds a header in `owned` that the source program passes from the client to some servers. Holdfast's proxies remove
-/// these headers from a client's request.
+/// Finds a header in `owned` that the original load balancer forwards from the client to at least one server.
+/// Holdfast's proxies remove these headers from a client's request.
 fn passed_on<'o>(
     http: &HttpOptions,
     has_group: bool,

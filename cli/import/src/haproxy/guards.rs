@@ -16,7 +16,7 @@ use crate::values::number;
 /// A test of a password, a body size or a request rate in a haproxy condition. Holdfast has no such conditions, so the
 /// test becomes settings of a rule, such as `max-body`.
 pub struct Guard<'s> {
-    /// The haproxy test, with the result that it has for a request that passes the guard.
+    /// The haproxy test, and its result for an allowed request.
     pub passing: Assumed<'s>,
     pub options: RequestOptions,
     /// For a rate limit, the stick table that counts the requests.
@@ -75,8 +75,8 @@ pub fn find<'s>(
     })
 }
 
-/// Translates a rate limit on a sample such as `sc_http_req_rate(0)`. Returns `None` unless the sample's counter tracks
-/// every request by the client's address.
+/// Translates a rate limit on a sample such as `sc_http_req_rate(0)`. Returns `None` unless that stick counter is
+/// tracked unconditionally and keyed by the client's address (`src`).
 fn rate<'s>(
     sections: &[&'s Statement],
     tables: &HashMap<&str, &'s Statement>,
@@ -108,7 +108,7 @@ fn rate<'s>(
     Some((options, std::ptr::from_ref(table)))
 }
 
-/// Adds a guard's keys to an outcome. Returns false if they cannot be combined with the earlier rules.
+/// Adds the request restrictions in `guard` to `outcome`. Returns false if they conflict with earlier rules.
 pub fn apply(guard: &RequestOptions, counter: Option<Counter>, outcome: &mut Outcome<'_>) -> bool {
     let has_password = !outcome.edits("authorization");
     let own = &mut outcome.rule.request;

@@ -11,7 +11,8 @@ use crate::{Class, Error};
 
 /// Adds the settings of a frontend and one of its backends to a service. Returns false if no server is reachable.
 ///
-/// A TCP listener has one group, so it denies the clients that haproxy may send to another backend.
+/// A Holdfast TCP listener has only one group. Clients that haproxy may send to a different backend are therefore
+/// denied.
 pub fn translate<'s>(
     context: &mut Context<'_>,
     file: &File<'_, 's>,

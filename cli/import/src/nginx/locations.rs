@@ -13,8 +13,8 @@ use crate::routing::{Cell, Cells, Edit, Field, Outcome, Rewrite, Test, Truth, re
 use crate::statement::Statement;
 use crate::{Class, Error};
 
-/// The maximum number of restrictions that are reported as the reasons for closing a location. The limit bounds the
-/// work for each cell. Any further restriction is still reported as left out.
+/// Limits how many untranslatable restrictions are listed as reasons for blocking a location's requests. This bounds
+/// the work for each host and path. Further restrictions are still reported as left out of the import.
 const MAX_CLOSERS: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -31,11 +31,11 @@ pub struct Location<'s> {
     pub kind: Kind,
     pub path: &'s str,
     pub test: Test,
-    /// Whether nginx adds a missing final `/` with a redirect, such as from `/a` to this location's path `/a/`.
+    /// Whether nginx redirects a request for this location's path that lacks the final `/`, such as `/a` to `/a/`.
     pub attracts_parent: bool,
     scripts: Vec<Script<'s>>,
     pub rules: Vec<Rule>,
-    /// The restrictions that rules cannot express.
+    /// The nginx statements that restrict access in a way that Holdfast rules cannot express.
     closed_by: Vec<&'s Statement>,
     /// The pool, or `None` if nginx serves the requests itself.
     pool: Option<usize>,
@@ -43,9 +43,9 @@ pub struct Location<'s> {
     settings: RuleSpec,
     zone: Option<limits::Zone>,
     max_body: &'s str,
-    /// The clients that `satisfy any` exempts from authentication, and their settings.
+    /// A test for the clients that `satisfy any` exempts from authentication, and the rule settings for those clients.
     exempt: Option<(Test, RuleSpec)>,
-    /// The change of the path that `proxy_pass` makes.
+    /// How `proxy_pass` rewrites the request path.
     rewrite: Option<Rewrite<'s>>,
     edits: Vec<Edit>,
     /// See [`headers::keeps_named_hosts`].
@@ -137,7 +137,7 @@ impl<'s> Reader<'_, 's> {
         Ok(locations)
     }
 
-    /// Returns the location for requests that match no other location, if the server's `try_files` forwards them.
+    /// Builds a catch-all location if the server's own `try_files` forwards the requests that match no location.
     pub fn implicit_location(
         &mut self,
         context: &mut Context<'_>,
@@ -255,7 +255,7 @@ impl<'s> Reader<'_, 's> {
         Ok(())
     }
 
-    /// Reads where `block` sends the requests of a location.
+    /// Reads the directives in `block` that determine where a location's requests go.
     fn content(
         &mut self,
         context: &mut Context<'_>,
@@ -402,7 +402,8 @@ impl<'s> Reader<'_, 's> {
     }
 }
 
-/// Returns a block's `try_files`, and the named location that forwards the requests for which no file exists.
+/// Returns a block's `try_files` statement and its fallback: the named location that forwards a request if no file
+/// matches.
 fn fallback<'s>(
     levels: &Levels<'s>,
     block: &'s Statement,
@@ -444,8 +445,8 @@ impl<'s> Location<'s> {
             || self.nested.iter().any(Location::is_useful)
     }
 
-    /// Whether the location passes every request of a cell to the same servers as `other`, with the same path,
-    /// headers and limits.
+    /// Whether this location and `other` forward the requests in `cell` identically: to the same servers, with the same
+    /// path, headers and limits.
     pub fn forwards_like(&self, other: &Location<'_>, cell: &Cell<'_>) -> bool {
         let [own, others] =
             [&self.edits, &other.edits].map(|edits| edits.iter().filter(|e| !e.in_response));
@@ -460,7 +461,8 @@ impl<'s> Location<'s> {
             && own.eq(others)
     }
 
-    /// Applies the location to a cell. `is_named` is true if the cell's host is an exact name of the location's server.
+    /// Updates `outcome` with this location's handling of the requests in `cell`. `is_named` is true if the cell's host
+    /// exactly matches a `server_name` of the enclosing server.
     pub fn decide(&self, cell: &Cell<'_>, is_named: bool, outcome: &mut Outcome<'s>) {
         if !directives::run(&self.scripts, cell, outcome) {
             match (access::verdict(&self.rules), self.pool) {
@@ -491,7 +493,7 @@ impl<'s> Location<'s> {
         self.finish(is_named, outcome);
     }
 
-    /// Adds the settings that also apply to the location's redirects and fixed responses.
+    /// Adds the settings that apply whether the location forwards, redirects or sends a fixed response.
     pub fn finish(&self, is_named: bool, outcome: &mut Outcome<'s>) {
         outcome.rule.request.max_body.get_or_insert_with(|| self.max_body.to_owned());
         let is_corrected =

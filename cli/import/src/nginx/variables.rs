@@ -7,7 +7,8 @@ use crate::statement::{Statement, is_one_of};
 const MAX_VARIABLES: usize = 8;
 const MAX_LENGTH: usize = 256;
 
-/// Substitutes the constant variables in a text of the innermost block. Returns `None` if the text has none.
+/// Expands the variables in `text` that have a constant value in the innermost block. Returns `None` if there are no
+/// such variables.
 pub fn resolve(levels: &Levels<'_>, text: &str) -> Option<String> {
     let mut parts = text.splitn(MAX_VARIABLES + 1, '$');
     let mut result = parts.next()?.to_owned();

@@ -1,11 +1,12 @@
 //! Converts the source program's request routing to an ordered list of rules.
 //!
-//! For each cell, a reader computes the outcome in the source program, using that program's order of evaluation.
-//! [`apply`] then lists the rules of each cell, from the most to the least specific. It omits a cell if a later, less
-//! specific one already has the same outcome.
+//! Requests are divided by host and path into *cells*. The importer for the source program computes how that program
+//! handles each cell. [`apply`] then lists the cells' rules, from the most to the least specific. It omits a cell if a
+//! less specific cell already has the same outcome.
 //!
-//! The source program may refuse some requests of a cell by a test that rules cannot express. A review rule then
-//! precedes the cell's rule, so the result never admits more requests than the original.
+//! The source program may refuse some of a cell's requests with a test that Holdfast rules cannot express. A *review
+//! rule* then blocks the cell's requests until the operator has reviewed it, so the result never admits more requests
+//! than the original.
 
 mod conditions;
 mod fields;
@@ -30,7 +31,7 @@ pub use outcome::{Counter, Edit, Outcome, redirect, refuses, response, review, s
 pub use rewrite::Rewrite;
 pub use variables::{has_header_variables, template};
 
-/// The name prefix of review rules.
+/// The name prefix of *review rules*, which block requests until the operator has reviewed the import.
 pub const REVIEW_PREFIX: &str = "review-";
 
 const CLOSED_REASON: &str = "without it clients might reach more than before, so the rules named `review-N` \
@@ -39,14 +40,15 @@ const CLOSED_REASON: &str = "without it clients might reach more than before, so
 const PARTIAL_REASON: &str = "some requests depend on two regular expressions for the path, or on too many conditions, \
     so the further conditions count as untranslatable";
 
-/// The number of comparisons that cost one item of the budget.
+/// This many comparisons count as one unit of the import's work budget.
 const COMPARISONS_PER_ITEM: usize = 64;
 
-/// The rules of one cell in a host's table.
+/// The rules for one `Cell`: the requests that match a given host and path.
 struct Entry<'c> {
     path: &'c str,
     is_exact: bool,
-    /// The cell's branches. Set only if `rules` are also correct for every more specific cell with the same branches.
+    /// The `Branch` values from which `rules` were built. If this is `Some`, a more specific cell with equal branches
+    /// can use the same rules.
     branches: Option<Vec<Branch<'c>>>,
     /// The rules without their host conditions. Each is paired with the counter of its rate limit, if it has one.
     rules: Vec<(RuleSpec, Option<Counter>)>,
@@ -58,7 +60,7 @@ impl PartialEq for Entry<'_> {
     }
 }
 
-/// Adds the condition for a cell's path to an action.
+/// Returns the rule `action`, restricted to the path of the given `Cell`.
 fn with_path(&Cell { path, is_exact, .. }: &Cell<'_>, action: RuleSpec) -> RuleSpec {
     RuleSpec {
         path: is_exact.then(|| path.to_owned()),
@@ -70,7 +72,8 @@ fn with_path(&Cell { path, is_exact, .. }: &Cell<'_>, action: RuleSpec) -> RuleS
 }
 
 impl<'c> Entry<'c> {
-    /// Builds the rules of a cell. Calls `close` for each rewrite that these rules cannot express.
+    /// Builds the rules for the host and path in `cell`. Calls `close` for each rewrite that these rules cannot
+    /// express.
     fn new(
         cell: &Cell<'c>,
         branches: Vec<Branch<'c>>,
@@ -112,7 +115,7 @@ impl<'c> Entry<'c> {
     }
 }
 
-/// Whether every key that is set has a value that is valid in a cluster file.
+/// Whether a cluster file would accept all values in `settings`.
 pub fn is_valid<T: Settings>(settings: &T) -> bool {
     let mut valid = true;
     settings.for_each_newer_key(&mut |name, _| {

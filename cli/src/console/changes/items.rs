@@ -32,7 +32,7 @@ impl Submission {
         }
     }
 
-    /// Adds the item to `items`, or changes it there. Returns the resulting item.
+    /// Adds the submitted item to `items`, or updates the existing item. Returns the resulting item.
     pub fn apply<'i, T: Table>(&self, items: &'i mut Vec<T>) -> Result<&'i mut T, Problem> {
         let index = match (index_of(items, self.kind, &self.name), self.is_new) {
             (Ok(_), true) => {

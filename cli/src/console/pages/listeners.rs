@@ -45,7 +45,7 @@ pub fn owner_tag(item: &str) -> Markup {
     html! { @if let Some(service) = ServiceName::of(item) { span.tag { "owner " (service.owner) } } }
 }
 
-/// Links to the first few of some items.
+/// Renders links to the first `MAX_GROUPS` of `names`, followed by the number of remaining names.
 pub fn links(path: &str, names: &[&str]) -> Markup {
     html! {
         @for (index, name) in names.iter().take(MAX_GROUPS).enumerate() {

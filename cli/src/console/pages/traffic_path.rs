@@ -18,7 +18,7 @@ use crate::operations::problems::http_errors;
 /// The number of listeners, and of groups, that are drawn.
 const MAX_ROWS: usize = 6;
 
-/// The number of a group's backends that get a dot.
+/// The maximum number of dots drawn for a group. Each dot is one backend.
 const MAX_DOTS: usize = 16;
 
 const WIDTH: f64 = 1_100.0;

@@ -10,7 +10,7 @@ use super::traffic::Input;
 use crate::support::packet::{Packet, at, verified_endpoints};
 use crate::support::{BACKENDS, CLIENT, DNS, VIP, cluster};
 
-/// Every total length of server ID and nonce, with and without encryption.
+/// Returns seeds for every combined length of server ID and nonce, with and without encryption.
 pub fn seeds() -> Vec<Vec<u8>> {
     (0..30).map(|n| [n, n / 4, n / 2 - n / 4, n].into_iter().chain(n..n + 60).collect()).collect()
 }

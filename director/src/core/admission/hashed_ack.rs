@@ -1,10 +1,12 @@
 //! Opens the session of a connection whose SYN was [forwarded without one](super::hashed_syn).
 //!
-//! - A segment that matches the note of a SYN opens the session with that SYN's backend. It waits for a query only if
-//!   the hash has just changed, because another copy of the SYN may then have a session with another backend.
-//! - The note may have been overwritten, or be on another director. Such a segment waits for a query. If no session with
-//!   another backend can exist, the segment is forwarded by the hash. It may be forged, so the session opens only when
-//!   a later segment shows progress.
+//! The director keeps a *note* of each such SYN, which records the backend that the hash selected.
+//!
+//! - A segment that matches a note opens a session with the noted backend. If the hash mapping has just changed, the
+//!   segment first waits for a query, because another copy of the SYN may have a session with another backend.
+//! - A segment without a note waits for a query, because the note may have been overwritten or be on another director.
+//!   If no session with another backend can exist, the segment goes to the backend that the hash selects. The segment
+//!   may be forged, so the session opens only when a later segment shows progress.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::FlowKey;
@@ -22,8 +24,8 @@ use crate::session::{Side, Slot};
 use crate::tables::{ListenerEntry, Refusals};
 use crate::wire::TcpFlags;
 
-/// The maximum advance of the sequence and acknowledgement numbers, added together, between two client segments of a
-/// new connection.
+/// Limits how far a new connection may advance between two client segments. The increases of the sequence number and
+/// the acknowledgement number are added together.
 const MAX_PROGRESS: u32 = 1 << 16;
 
 /// A client's segment that may complete a handshake whose SYN was forwarded without a session.
@@ -48,7 +50,7 @@ fn expecting_listener<'t>(ctx: &BatchContext<'t>, key: &FlowKey) -> Option<&'t L
 }
 
 impl Core {
-    /// Handles a client's segment without a session, if it belongs to a hashed handshake.
+    /// Handles a client segment that has no session because its SYN was forwarded statelessly, by hash.
     pub(in crate::core) fn accept_hashed(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -68,8 +70,8 @@ impl Core {
             .then(|| self.open_hashed(ctx, frame, candidate, backend))
     }
 
-    /// Like `accept_hashed`, for a key whose session is half-open, ending or idle. An ACK is as easy to forge as a SYN
-    /// here, so it may replace that session only in the cases in which a SYN could.
+    /// Like `accept_hashed`, for a key whose session is half-open, ending or idle. Here an ACK is as easy to forge as a
+    /// SYN, so the ACK may replace the session only if a SYN could.
     pub(in crate::core) fn accept_hashed_over(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -90,8 +92,8 @@ impl Core {
         let is_lost =
             ctx.tables.is_dead(old) || ctx.tables.ends_sessions(listener.id, old, ctx.now_ms);
         let has_ended = !is_own_syn && (flags.closing() || expiring);
-        // An unanswered session may be replaced by a session with the noted backend. The client retransmits an
-        // unanswered SYN, and if the hash has changed meanwhile, the retransmission went to another backend.
+        // A session whose SYN is unanswered may be replaced by a session with the backend `noted`. The client
+        // retransmits such a SYN, and the retransmission goes to another backend if the hash mapping has changed.
         let is_unanswered =
             is_own_syn && !flags.established() && !flags.has(SessionFlags::BACKEND_ANSWERED);
         match noted {
@@ -138,8 +140,9 @@ impl Core {
             && self.hashed_backend(ctx, listener, key).is_some_and(|hashed| hashed.id == backend)
     }
 
-    /// Handles a segment for whose SYN this director has no note. Opens the session if the sequence or acknowledgement
-    /// number has advanced since the flow's previous segment, and otherwise forwards the segment without a session.
+    /// Handles a segment when this director has no record of the connection's SYN. Opens the session if the sequence or
+    /// acknowledgement number has advanced since the flow's previous segment, and otherwise forwards the segment
+    /// without a session.
     fn accept_unnoted(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -149,9 +152,9 @@ impl Core {
     ) -> Option<Verdict> {
         let Candidate { key, meta, segment, listener, .. } = *candidate;
         let is_elsewhere = candidate.replaces.is_none() && self.table.was_registered(key);
-        // The connection can count as new even after an inconclusive lookup, if that lookup shows that no session was
-        // replicated. Requiring an authoritative denial would not work: handshakes move between directors after a
-        // failure or a drain, which is exactly when such denials are unavailable.
+        // The connection may count as new if the lookup ruled out a replicated session, even if it could not rule out a
+        // young session. Handshakes move between directors after a failure or a drain, and at those times the witnesses
+        // cannot rule out young sessions.
         let is_new = denied || ctx.is_unfound() && listener.hashing.is_settled() && !is_elsewhere;
         if !is_new || !listener.hashing.is_agreed(ctx.now_ms) {
             return None;
@@ -170,7 +173,7 @@ impl Core {
         })
     }
 
-    /// Opens the session that the SYN would have opened, and forwards the segment with it.
+    /// Opens the session that the SYN would have opened, then forwards the segment.
     fn open_hashed(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -203,7 +206,8 @@ impl Core {
             OpenOutcome::Contended => return self.park(ctx, frame, key),
             OpenOutcome::Refused(reason, _) => return self.drop(reason),
         };
-        // Erase the SYN's note, so that a late copy of this segment cannot open another session.
+        // Erase the record of the statelessly forwarded SYN, so that a late copy of this segment cannot open another
+        // session.
         if let Some(notes) = self.table.fast_lane() {
             notes.set_note(candidate.syn_fingerprint(ctx), None);
         }
@@ -211,7 +215,7 @@ impl Core {
     }
 
     /// Infers from a `dnat` client's ACK that the backend has answered. The session has no record of the SYN-ACK if a
-    /// director translated that segment without the session.
+    /// director forwarded the SYN-ACK statelessly.
     fn assume_syn_ack(&self, ctx: &BatchContext<'_>, slot: Slot, ack: &Segment) {
         let session = self.table.session(slot);
         let flags = session.flags();

@@ -1,5 +1,5 @@
-//! Sheds a flood's packets while the worker cannot keep up. They would otherwise fill its receive ring, which delays and
-//! drops the packets of real connections too.
+//! Drops flood packets while the worker cannot keep up. Otherwise the receive ring would fill, and the packets of real
+//! connections would be delayed or lost too.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 
@@ -34,8 +34,8 @@ impl Core {
                 || session.age_ms(ctx.now_ms) >= LIFETIME_NS / 1_000_000)
     }
 
-    /// Whether to drop a datagram that has no session and is indistinguishable from the flood on its listener. A flow
-    /// is shed only once, so its next datagram passes.
+    /// Whether to drop a datagram without a session because the worker is overloaded and the listener is flooded. Only
+    /// one datagram of each flow is dropped, so a retry passes.
     pub(in crate::core) fn sheds_datagram(
         &self,
         ctx: &BatchContext<'_>,

@@ -112,8 +112,8 @@ impl DenialCache {
         self.get(key).map(|denial| denial.last_ns)
     }
 
-    /// Whether a segment with this key was already dropped because of a denial. If so, another denial can reset the
-    /// client.
+    /// Whether a segment with this key was already dropped because the peers reported that its session does not exist.
+    /// If so, a second such report allows the director to reset the client.
     pub(super) fn has_refusal(&self, key: &FlowKey) -> bool {
         self.get(key).is_some_and(|denial| denial.first.is_some())
     }

@@ -300,8 +300,8 @@ impl Core {
         session.revive();
     }
 
-    /// Holds one endpoint's probe reply while the other directors are queried about the other endpoint. If no query is
-    /// possible, the session is kept.
+    /// Parks an endpoint's reply to a TCP probe, and queries the other directors about the opposite endpoint. If no
+    /// query is possible, the session is kept.
     #[cold]
     pub(in crate::core) fn query_other_end(
         &mut self,

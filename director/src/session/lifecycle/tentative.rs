@@ -23,27 +23,26 @@ use crate::tables::ForwardingTables;
 /// The number of counters. Listeners whose IDs differ by a multiple of this number share a counter.
 const COUNTERS: usize = 1_024;
 
-/// The upper bound of the limit on a listener's young, forgeable sessions. More sessions count as a flood even in a
-/// very large table.
+/// A listener with more young, forgeable sessions than this counts as flooded, however large the table is.
 const MAX_YOUNG: u32 = 16_384;
 
-/// The limit on a listener's young sessions is divided by this number while half of the table, the pool or the port
-/// class is in use.
+/// Divides a listener's limit on young sessions during a shortage. There is a shortage when the session table, the
+/// half-open pool or the port class is at least half full.
 const SCARCITY_DIVISOR: u32 = 16;
 
-/// The age from which the sweep may confirm a session whose client is silent, in milliseconds.
+/// The sweep may confirm a tentative session of this age without a further client packet, in milliseconds.
 const CONFIRM_AFTER_MS: u64 = 3_000;
 
-/// The number of sessions that the sweep confirms per second.
+/// The maximum number of tentative sessions that the sweep promotes to ordinary sessions per second.
 const CONFIRMED_PER_SECOND: u32 = 200;
 
-/// Counts each listener's forgeable sessions that are young or tentative.
+/// Counts, for each listener, the young or tentative sessions that a forged source address could have opened.
 pub(in crate::session) struct ForgeableCounts {
     listeners: Box<[AtomicI32; COUNTERS]>,
     /// The number of directors, all of which replicate their sessions into this table.
     directors: AtomicU32,
-    /// The number of listeners whose count exceeds the limit divided by `SCARCITY_DIVISOR`. These listeners share one
-    /// limit, because a flood may be spread over them.
+    /// The number of listeners with more than `young_limit() / SCARCITY_DIVISOR` forgeable sessions. These listeners
+    /// share one limit, because a flood may be spread over them.
     busy: AtomicU32,
 }
 
@@ -57,7 +56,7 @@ impl ForgeableCounts {
         &self.listeners[listener.0 as usize % COUNTERS]
     }
 
-    /// Updates the count after a session's state word has changed.
+    /// Updates the listener's count of young sessions after a session's state word has changed from `old` to `new`.
     pub(in crate::session) fn update(&self, record: Record<'_>, old: u64, new: u64) {
         let is_udp = is_udp(record);
         if !is_udp && record.mode() == ForwardingMode::FullNat {
@@ -83,7 +82,7 @@ pub(in crate::session) fn is_udp(record: Record<'_>) -> bool {
 }
 
 impl SessionTable {
-    /// Counts the directors and the listeners that share the limit.
+    /// Recounts the directors, and the busy listeners that share the limit on young sessions.
     pub(super) fn divide_young_limit(&self, tables: &ForwardingTables) {
         self.forgeable.directors.store(tables.directors() as u32, Ordering::Relaxed);
         let lowest = (self.young_limit() / SCARCITY_DIVISOR).cast_signed();
@@ -112,8 +111,8 @@ impl SessionTable {
         if bits & state::NEVER_REPLICATE != 0 {
             return is_scarce;
         }
-        // Also lower the limit when the pool is half full, because a flood of several listeners could fill the pool
-        // before any one listener reaches its normal limit.
+        // Also lower the limit when the pool of half-open sessions is half full. A flood against several listeners
+        // could fill that pool before any listener reaches its normal limit.
         let is_scarce =
             is_scarce || self.counts.half_open.load(Ordering::Relaxed) > self.max_half_open / 2;
         self.exceeds_young_limit(listener_of(record), if is_scarce { SCARCITY_DIVISOR } else { 1 })
@@ -140,9 +139,9 @@ impl SessionTable {
         is_first
     }
 
-    /// Whether a flush confirms the session with this state word. Tentative sessions may be real, because a burst of
-    /// real flows looks like a flood. A flush therefore confirms them, provided that the table would be at most half
-    /// full after adding all directors' tentative sessions.
+    /// Whether a flush promotes a tentative session with the state word `bits` to an ordinary session. Tentative
+    /// sessions may be real, because a burst of real flows looks like a flood. A flush therefore promotes them, unless
+    /// adding every director's tentative sessions would fill more than half of the table.
     pub(in crate::session) fn flush_confirms(&self, bits: u64) -> bool {
         let flags = SessionFlags(bits as u16);
         let exempt = state::NEVER_REPLICATE | state::DETACHED | state::EXPIRING;
@@ -176,7 +175,8 @@ impl Session<'_> {
         self.record.get(word::STATE) & state::TENTATIVE != 0
     }
 
-    /// Treats a `dnat` session as forgeable, because no director has recorded the SYN-ACK that its client acknowledges.
+    /// Marks a half-open `dnat` session as tentative if the table is under pressure. No director recorded the SYN-ACK,
+    /// so the client's ACK cannot be verified and may be forged.
     pub(crate) fn note_unverified(&self) {
         let bits = self.record.get(word::STATE);
         if bits & state::HALF_OPEN != 0 && self.table.is_under_pressure(self.record, bits) {
@@ -192,8 +192,9 @@ impl Session<'_> {
 }
 
 impl Step<'_> {
-    /// Confirms tentative sessions at a low rate, because a silent client may be real. During a flood, these
-    /// confirmations stop once established sessions fill a quarter of the table. Returns the session's next due time.
+    /// Promotes tentative (possibly forged) sessions to ordinary sessions at a low rate, because a silent client may be
+    /// real. During a flood, promotion stops once established sessions fill a quarter of the table. Returns the
+    /// session's next due time.
     pub(super) fn review_tentative(&mut self, slot: Slot, record: Record<'_>) -> u64 {
         let half_open = self.table.counts.half_open.load(Ordering::Relaxed);
         let has_room =

@@ -87,8 +87,8 @@ impl SessionTable {
         }
     }
 
-    /// Replaces the half-open session in `slot` with an earlier connection that a witness has reported, if `is_in_use`
-    /// returns true for that connection's record.
+    /// Replaces the half-open session in `slot` with an earlier established session that a witness reported for the
+    /// same key. Does nothing unless `is_in_use` accepts the earlier session's record.
     pub(crate) fn restore_hidden(
         &self,
         slot: Slot,
@@ -128,7 +128,8 @@ impl SessionTable {
         }
     }
 
-    /// Whether this process opened the half-open session `remote`, and has since replaced it with an open connection.
+    /// Whether this process created the half-open session `remote`, and has since replaced it with an established
+    /// session.
     /// The witnesses still report `remote` as the newer of the two sessions.
     fn has_yielded(&self, remote: &SessionRecord) -> bool {
         let Incarnation { creator, counter, isn, .. } = remote.incarnation;
@@ -239,8 +240,8 @@ impl SessionTable {
             Wait::No => self.duplicates.candidates.try_lock(),
         };
         let Some(mut candidates) = candidates else { return false };
-        // If `other` is established, it is an earlier connection hidden by a half-open session with the same key.
-        // Hidden connections may fill only half of the map, so that room remains for duplicates.
+        // If `other` is established, it is not a duplicate but an earlier connection, whose key a half-open session now
+        // occupies. Such connections may fill only half of the map, to leave room for duplicates.
         let room = if other.flags.established() { MAX_CANDIDATES / 2 } else { MAX_CANDIDATES };
         if candidates.len() >= room {
             candidates.retain(|_, (since, _)| now < *since + CANDIDATE_TIMEOUT_MS);
@@ -286,8 +287,8 @@ impl SessionTable {
         self.adopt_candidate(slot, now_ms, ack, |_, other| matches_duplicate(other))
     }
 
-    /// Replaces the session in `slot` with the record that was kept aside, if `matches` accepts that record and its
-    /// time of arrival. If the record lacks the backend's sequence number, `ack` provides the number.
+    /// Replaces the session in `slot` with the record that `duplicates.candidates` holds for the same key, if
+    /// `matches(arrival_time, record)` is true. `ack` supplies the backend's sequence number if the record lacks it.
     fn adopt_candidate(
         &self,
         slot: Slot,

@@ -40,7 +40,7 @@ struct Occupant {
     flags: SessionFlags,
 }
 
-/// The current occupant of a key.
+/// What the session table currently holds for a flow key.
 enum KeyState {
     Vacant,
     /// A session that is being freed. Its L2 entry is about to be removed.

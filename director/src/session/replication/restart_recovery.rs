@@ -2,9 +2,9 @@
 //!
 //! The slab's memory outlives its process if a service manager keeps the file descriptor. The next process creates a
 //! new slab and copies from the old slab those sessions that the store lacks, which are mainly recently opened
-//! sessions. It also copies the stored sessions of the shards that this director has no replica of, because those are
-//! not on its disk. All other sessions come from the store. A record is skipped if its version word shows that the old
-//! process was in the middle of writing it.
+//! sessions. It also copies replicated sessions if this director has no replica of their shard, because those sessions
+//! are not on its disk. All other sessions come from the store. A record is skipped if its version word shows that the
+//! old process was in the middle of writing it.
 //!
 //! During the restart, another director may have taken a session over, and the client may have reused its port. A
 //! recovered record may therefore be stale, and is treated like a record received from another director
@@ -130,17 +130,17 @@ impl SessionTable {
         self.slab.header(header::SHUTDOWN).store(CLEAN_SHUTDOWN, Ordering::Release);
     }
 
-    /// Saves the *known* blocks of local ports for the next process. A block is known if this table has all of the
-    /// director's sessions that use its ports.
+    /// Saves the *known* blocks of local ports for the next process. A block (a range of ports) is known if this table
+    /// contains every session that the director has on those ports.
     pub fn set_known_ports(&self, known: [PortBlocks; 2]) {
         for (word, blocks) in (header::KNOWN_PORTS..).zip(known) {
             self.slab.header(word).store(blocks, Ordering::Release);
         }
     }
 
-    /// The previous process's known blocks of local ports. A block is omitted if one of that process's stored sessions
-    /// used the block and is missing from this table. Call this method after [`SessionTable::recover_from`] has
-    /// succeeded and the stored sessions are loaded.
+    /// Returns the blocks of local ports that the previous process saved with `set_known_ports`. A block is omitted if
+    /// this table lacks a replicated session that used one of the block's ports. Call this method after
+    /// [`SessionTable::recover_from`] has succeeded and the stored sessions are loaded.
     pub fn inherited_ports(&self, previous: &PreviousSlab) -> [PortBlocks; 2] {
         let mut known = [0, 1].map(|index| previous.header(header::KNOWN_PORTS + index));
         let _guest = self.slab.epochs.guest();
@@ -158,8 +158,8 @@ impl SessionTable {
     }
 
     /// Recovers the previous process's sessions that are missing or out of date in the store, and returns their number.
-    /// Also restores its stored sessions outside [`SessionTable::stored_shards`], which are not counted.
-    /// Call this method after `set_cluster` and `set_stored_shards`, and before any other use of the table.
+    /// Also restores replicated sessions whose shards are not in [`SessionTable::stored_shards`], but does not count
+    /// them. Call this method after `set_cluster` and `set_stored_shards`, and before any other use of the table.
     pub fn recover_from(
         &self,
         previous: &PreviousSlab,
@@ -195,9 +195,9 @@ impl SessionTable {
         Ok(recovered)
     }
 
-    /// Restores the stored sessions of the shards to which this director subscribes. This keeps their local ports
-    /// reserved until each shard's leader sends its list of these sessions. Sessions that have ended are freed when the
-    /// list arrives.
+    /// Restores the previous process's replicated sessions in the shards that this director does not store. This keeps
+    /// their local ports reserved until each shard's leader sends its list of these sessions. Sessions that have ended
+    /// are freed when the list arrives.
     fn restore_subscribed(&self, previous: &PreviousSlab, now: u64) {
         let on_disk = self.stored_shards();
         if on_disk == ShardSet::ALL {
@@ -206,8 +206,8 @@ impl SessionTable {
         // A session that seems to have timed out is restored too, because another director may be forwarding it.
         for old in previous.records().filter(|old| is_recoverable(*old) && is_stored(*old)) {
             if self.shard_of(old.bucket()).is_some_and(|shard| !on_disk.contains(shard)) {
-                // Reset the generation, so that the owner in the leader's list overrides a local adoption that never
-                // reached the store.
+                // Reset the generation, so that the owner reported by the shard's leader wins. This director may have
+                // adopted the session without that change reaching the store.
                 let description = SessionRecord { generation: 0, ..old.describe(now) };
                 let _ = self.accept(&description, now, Source::Store);
             }

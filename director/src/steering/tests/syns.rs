@@ -115,7 +115,7 @@ fn random_option(rng: &mut SmallRng) -> Vec<u8> {
     }
 }
 
-/// Returns a frame, and whether the program must handle it.
+/// Returns a random SYN frame, and whether the BPF program must handle that frame.
 fn random_syn(rng: &mut SmallRng, is_v6: bool, ports: &[u16]) -> (Vec<u8>, bool) {
     let port = *ports.choose(rng).unwrap();
     let (mut client, mut tcp) = usual_syn(rng, is_v6, port);
@@ -144,7 +144,7 @@ fn random_syn(rng: &mut SmallRng, is_v6: bool, ports: &[u16]) -> (Vec<u8>, bool)
     (frame, oddity >= 12)
 }
 
-/// The program and a worker, which share the fast lane's memory.
+/// The XDP program and a worker, which share the fast lane's memory.
 struct Pair {
     steering: Steering,
     program: OwnedFd,
@@ -160,7 +160,7 @@ impl Pair {
         assert_eq!(steering.fast_lane().closed_reason(), None);
         let table = Arc::new(SessionTable::new(1_024, 256, DirectorId(1), 1));
         table.set_fast_lane(steering.fast_lane().clone());
-        // The worker's clock is an hour ahead, so that the lease outlasts the test.
+        // Set the worker's clock an hour ahead, so that the fast lane's lease does not expire during the test.
         let now_ns = monotonic_ns() + 3_600_000_000_000;
         steering.fast_lane().renew_lease(now_ns / 1_000_000);
         let (worker, config) = (table.register_worker(), CoreConfig::for_workers(1_024, 1));

@@ -5,14 +5,15 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use super::{check, owned};
 
-/// Attaches a program in an interface's driver.
+/// Attaches an XDP program to an interface in native (driver) mode.
 pub(crate) fn xdp_link(program: BorrowedFd<'_>, interface: u32) -> io::Result<OwnedFd> {
     const BPF_XDP: u32 = 37;
     const XDP_FLAGS_DRV_MODE: u32 = 1 << 2;
     create(program, interface, BPF_XDP, XDP_FLAGS_DRV_MODE)
 }
 
-/// Attaches a program to an interface's ingress, ahead of all others. Fails with `EINVAL` before Linux 6.6.
+/// Attaches a program to an interface's ingress hook, ahead of all other programs. Fails with `EINVAL` before Linux
+/// 6.6.
 pub(crate) fn tcx_link(program: BorrowedFd<'_>, interface: u32) -> io::Result<OwnedFd> {
     const BPF_TCX_INGRESS: u32 = 46;
     const BPF_F_BEFORE: u32 = 1 << 3;

@@ -12,7 +12,7 @@ use crate::dual_stack::read;
 
 const FROM: SocketAddrV4 = SocketAddrV4::new(CLIENT, 2_000);
 
-/// A director with a session to backend 1 in the fast lane, and a second backend.
+/// Returns a director with two backends and one session. The session goes to backend 1 and uses the fast lane.
 fn with_session(kind: (ForwardingMode, Protocol)) -> Director {
     let mut director = Director::new(kind, &[1], |_| {});
     assert_eq!(director.connect(FROM), Ok(1));

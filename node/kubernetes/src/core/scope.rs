@@ -12,15 +12,18 @@ pub const DEFAULT_CLASS: &str = "holdfast.internal/lb";
 const FINALIZER: &str = "holdfast.internal/load-balancer";
 const CONDITION: &str = "holdfast.internal/Served";
 
-/// One class of Services in one Kubernetes cluster.
+/// The Services that a controller manages: those with one load balancer class, in one Kubernetes cluster.
 pub struct Scope {
     class: String,
     is_default: bool,
-    /// The suffix of every `origin` field that this controller writes. It identifies the cluster and the class.
+    /// The suffix of every `origin` field that this controller writes. It identifies the Kubernetes cluster and the
+    /// load balancer class.
     mark: String,
-    /// Each class has its own finalizer, so that no controller removes another controller's.
+    /// The name of this controller's finalizer. Each load balancer class uses a different name, so controllers cannot
+    /// remove each other's finalizers.
     pub finalizer: String,
-    /// The type of the condition, which also differs between classes.
+    /// The `type` of the status condition that this controller sets on Services. Each load balancer class has its own
+    /// type.
     pub condition: String,
 }
 
@@ -34,8 +37,9 @@ impl Scope {
         Scope { class: class.to_owned(), is_default, mark, finalizer, condition }
     }
 
-    /// Whether this Kubernetes Service should have a service in Holdfast. A Service without a class stays served once
-    /// it has the finalizer. This prevents an outage if a leader is started without `--default-class` by mistake.
+    /// Whether this Kubernetes Service should have a service in Holdfast. A Service without a class is also served if
+    /// it already has this controller's finalizer. This prevents an outage if the controller is started without
+    /// `--default-class` by mistake.
     pub fn serves(&self, service: &Service) -> bool {
         service.spec.r#type == "LoadBalancer"
             && service.metadata.deletion_timestamp.is_none()

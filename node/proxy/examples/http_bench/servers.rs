@@ -28,7 +28,7 @@ pub const LARGE_BYTES: usize = 1 << 20;
 pub enum Proxy {
     Nginx,
     Haproxy,
-    /// The name in the results, the program, and the number of rules.
+    /// The label to print in the results, the path of the executable, and the number of rules.
     Holdfast(&'static str, PathBuf, u16),
 }
 

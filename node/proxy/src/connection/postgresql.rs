@@ -52,9 +52,8 @@ async fn cancel(request: Bytes, listener: &Listener, client: &Client) {
                 .await
                 .ok()?;
         stream.write_all(&request).await.ok()?;
-        // Wait until the backend closes its connection, because the client takes the closing of its own connection to
-        // mean that the cancel request was processed. A request that is processed later could cancel the client's next
-        // query.
+        // Wait until the backend closes its connection. Closing the client's connection signals that the cancel request
+        // was processed. If that happened too early, the request could cancel the client's next query.
         stream.read_u8().await.ok()
     });
     join_all(deliveries).await;

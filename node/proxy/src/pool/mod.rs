@@ -27,7 +27,7 @@ use crate::limits::{IDLE_PER_BACKEND, POOL_TIME, SAFE_POOL_TIME};
 use crate::request::Upload;
 use crate::routing::Group;
 
-/// How long a private pool keeps a connection whose backend has announced no limit.
+/// How long a per-client pool keeps an idle connection if the backend has announced no keep-alive timeout.
 const PRIVATE_POOL_TIME: Duration = Duration::from_secs(24 * 3600);
 /// An idle connection expires this long before the backend's announced timeout. The margin is capped at half of that
 /// timeout.
@@ -50,7 +50,7 @@ pub(crate) struct Pool {
 /// Which idle HTTP/1 connections a request may use.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reuse {
-    /// Any connection, because the request can be retried if it races with the backend's close.
+    /// Any idle connection. The request can be retried if the backend closes the connection at the same moment.
     Any,
     /// Only connections that the backend is not about to close.
     Safe,
@@ -87,7 +87,7 @@ struct Http2 {
     open: OnceCell<http2::Open>,
     /// See [`Destination::host`].
     host: Option<Box<str>>,
-    /// Counts the open streams, each of which holds a clone.
+    /// Each open stream holds a clone of this `Rc`, so the reference count tracks the number of streams.
     streams: Rc<()>,
     /// The time at which the connection is closed if no request uses it.
     expires: Cell<Instant>,
@@ -186,7 +186,8 @@ impl Pool {
         self.start_sweeping();
     }
 
-    /// Removes a failed link's connection from the pool; its other streams continue. `broken` is `None` on a timeout.
+    /// Removes the connection of the failed `link` from the pool. Other HTTP/2 streams on that connection continue.
+    /// `broken` is `None` if the failure was a timeout.
     pub fn discard(&self, link: Link, broken: Option<&Broken>) {
         if broken.is_some_and(|broken| broken.loss == Loss::Silent) {
             self.http1.borrow_mut().remove(&link.key);

@@ -89,7 +89,7 @@ failures! {
 }
 
 impl Failure {
-    /// The gRPC status code, for an HTTP status that gRPC clients would report as `UNKNOWN`.
+    /// Returns an explicit gRPC status code if gRPC clients would map this failure's HTTP status to `UNKNOWN`.
     pub fn grpc_status(self) -> Option<u16> {
         const RESOURCE_EXHAUSTED: u16 = 8;
         const UNIMPLEMENTED: u16 = 12;

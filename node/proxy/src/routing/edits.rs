@@ -25,7 +25,7 @@ enum Value {
     Variable(Template),
 }
 
-/// The name that stands for all spellings of a header. See [`HttpOptions::canonical_header`].
+/// Normalizes a header name, so that its different spellings compare equal. See [`HttpOptions::canonical_header`].
 #[inline]
 pub(crate) fn canonical(name: &HeaderName) -> Cow<'_, str> {
     let name = name.as_str();
@@ -57,7 +57,8 @@ impl Value {
 }
 
 impl Edits {
-    /// Appends the header removals, then the header assignments. A name that is set repeatedly gets all values.
+    /// Appends the header removals, then the header assignments. If `set` names a header several times, the header
+    /// receives all of those values.
     pub(super) fn then(
         mut self,
         remove: &[String],
@@ -90,8 +91,8 @@ impl Edits {
         Ok(self)
     }
 
-    /// Returns the edits of the headers whose values the proxy sets itself. The rule's `Restrictions` apply these edits
-    /// too.
+    /// Returns only the edits for proxy-owned headers, whose values the proxy sets itself. The rule's `Restrictions`
+    /// apply these edits too.
     pub(super) fn of_owned_headers(&self) -> Edits {
         let set = self.0.iter().filter(|edit| matches!(edit, Edit::Set(..))).map(Edit::name);
         let set: Vec<_> =
@@ -99,14 +100,14 @@ impl Edits {
         Edits(Arc::new(self.0.iter().filter(|edit| set.contains(&edit.name())).cloned().collect()))
     }
 
-    /// Whether an edit names this header, in any spelling.
+    /// Whether any edit applies to the header `name`. Names are compared in their canonical form.
     pub(super) fn covers(&self, name: &HeaderName) -> bool {
         (self.0.iter().map(Edit::name)).any(|edited| {
             edited.as_str().len() == name.as_str().len() && canonical(edited) == canonical(name)
         })
     }
 
-    /// Removes the client's fields that an edit names.
+    /// Removes each of the client's headers for which there is an edit.
     pub fn remove_edited(&self, headers: &mut HeaderMap) {
         if !self.0.is_empty() {
             for name in headers.keys().filter(|name| self.covers(name)).cloned().collect::<Vec<_>>()

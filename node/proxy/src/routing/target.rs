@@ -12,7 +12,8 @@ use siphasher::sip::SipHasher13;
 
 use super::{Backend, Group, Lease, Listener, Presented, Unavailable};
 
-/// 2^64 divided by the golden ratio. Even a few consecutive multiples are spread evenly over the 64-bit range.
+/// 2^64 divided by the golden ratio. Its consecutive multiples are spread evenly over the 64-bit range, even in short
+/// runs.
 const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The groups that share a rule's requests, with their weights.
@@ -59,8 +60,8 @@ impl Target {
         let mut hasher = SipHasher13::new_with_key(&listener.hash_key);
         let mut scheduler = listener.scheduler;
         if let Some(session) = cookie.session() {
-            // Schedule by the hash of the session. If the cookie identifies no usable backend, all requests of the
-            // session then go to the same substitute.
+            // Schedule by hashing the cookie's session value. If the cookie identifies no usable backend, all requests
+            // with that value still go to one backend.
             scheduler = Scheduler::SourceHash;
             hasher.write(session);
         } else {
@@ -115,7 +116,8 @@ impl Target {
             .collect()
     }
 
-    /// Finds the most recent backend in `bound` that is in one of the groups and still serves its existing clients.
+    /// Finds the last usable backend in `bound`. A backend is usable if it belongs to one of this target's groups and
+    /// still serves its existing clients.
     fn bound_to(&self, bound: &[BackendId]) -> Option<(&Arc<Group>, Option<&Arc<Backend>>)> {
         bound.iter().rev().find_map(|id| {
             self.shares.iter().find_map(|(group, _)| {
@@ -153,7 +155,7 @@ impl Target {
 }
 
 impl Selection<'_> {
-    /// Selects the next backend to try, and counts the request as in flight there.
+    /// Selects the next backend to try, and increments that backend's count of requests in flight.
     pub fn lease(&self) -> Result<Lease, Unavailable> {
         match self.named {
             Some(backend) => Ok(Lease::beyond_limit(backend)),

@@ -12,7 +12,8 @@ use super::trust::Trust;
 const CLIENT: [u8; 4] = [192, 0, 2, 7];
 const PROXY: [u8; 4] = [10, 0, 0, 1];
 
-/// Checks that no text of a client changes its address or scheme, or survives as an item of the header.
+/// Checks that a client cannot spoof its address or scheme through a forwarding header. Entries that the client
+/// supplied must be removed from a header that arrives through a trusted proxy.
 pub fn check(data: &[u8]) {
     let text: Vec<u8> =
         data.iter().copied().filter(|b| *b == b'\t' || !b.is_ascii_control()).collect();
@@ -30,7 +31,8 @@ pub fn check(data: &[u8]) {
         assert_eq!(resolve(PROXY, name, &[&joined]), expected(appended));
         assert_eq!(resolve(PROXY, name, &[&text, appended]), expected(appended));
         assert_eq!(resolve(CLIENT, name, &[&text]), expected(&text));
-        // A backend that trusts the same proxies must find the same client in the shortened header.
+        // Resolving the forwarded header again, as a backend that trusts the same proxies would, must yield the same
+        // client.
         let first = resolve(PROXY, name, &[&text]);
         assert_eq!(resolve(PROXY, name, &[first.2[name].as_bytes()]), first);
     }
@@ -43,7 +45,7 @@ fn headers(name: &str, fields: &[&[u8]]) -> HeaderMap {
         .collect()
 }
 
-/// Returns the client, whether it used TLS, and the remaining headers.
+/// Returns the client's address, whether the client used TLS, and the remaining headers.
 fn resolve(peer: [u8; 4], name: &str, fields: &[&[u8]]) -> (IpAddr, bool, HeaderMap) {
     let options = HttpOptions {
         trusted_proxies: vec![Prefix::containing(PROXY.into(), 8)].into(),

@@ -30,11 +30,11 @@ pub(super) struct Certificate {
     pub predecessor: Option<Arc<Certificate>>,
 }
 
-/// The validity of a certificate's dates as a client sees it, from best to worst.
+/// The result of a client's check of a certificate's dates. The variants are ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Validity {
     Valid,
-    /// An issuer's certificate is not valid. A client may know another path to a root.
+    /// An issuer's certificate has expired or is not valid yet. A client may still find another chain to a root.
     IssuerInvalid,
     /// The certificate has expired or is not valid yet.
     Invalid,
@@ -151,7 +151,7 @@ fn without_bom(text: &str) -> &[u8] {
     text.trim_start_matches('\u{feff}').as_bytes()
 }
 
-/// Caches the values parsed from named sources.
+/// Caches parsed values by name. Each value (`T`) is stored with its unparsed input (`S`).
 pub(super) struct Cache<S, T>(BTreeMap<String, Parsed<S, T>>);
 
 struct Parsed<S, T> {
@@ -168,7 +168,8 @@ impl<S, T> Default for Cache<S, T> {
 }
 
 impl<S: Clone + PartialEq, T> Cache<S, T> {
-    /// Parses the changed sources and removes the absent ones. `parse` also receives the current value.
+    /// Parses the entries of `sources` that are new or changed, and drops cached values whose names are not in
+    /// `sources`. The second argument of `parse` is the previously cached value.
     pub fn update(
         &mut self,
         sources: &BTreeMap<String, S>,

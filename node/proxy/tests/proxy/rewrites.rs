@@ -1,4 +1,4 @@
-//! Tests rewritten prefixes, and variables.
+//! Tests variables and the rewriting of path prefixes.
 
 use crate::support::*;
 

@@ -69,7 +69,7 @@ fn is_reordered<T>(old: &[T], new: &[T], name: fn(&T) -> &String) -> bool {
     !new.iter().filter_map(|item| positions.get(name(item))).is_sorted()
 }
 
-/// The backends or the discovery sources of some groups, by `group/name`.
+/// Collects the backends or the discovery sources of the given groups, keyed by `group/name`.
 fn members<'s, T>(
     groups: &[&'s GroupSpec],
     list: fn(&GroupSpec) -> &Vec<T>,

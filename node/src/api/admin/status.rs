@@ -45,8 +45,8 @@ pub fn build_status(api: &Api) -> Status {
     warnings.extend(crate::os::disk::Disk::of(data_dir).and_then(|disk| disk.warning(data_dir)));
     warnings.extend(crate::cluster::take_over::warnings(&api.node));
     warnings.extend(failing_links(&api.node));
-    // Omit the pair's warning if this director has lost the LAN. The warning advises a take-over, but the other
-    // director may only appear to be down.
+    // Omit `pair_warning`, which advises a take-over, if this director is cut off from the LAN. The other director may
+    // then only appear to be down.
     if !api.lan.as_ref().is_some_and(|lan| lan.view().is_detached()) {
         warnings.extend(super::quorum::pair_warning(&api.node));
     }

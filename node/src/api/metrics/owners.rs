@@ -6,7 +6,7 @@ use holdfast_schema::cluster::ClusterState;
 
 use super::scrape::Scrape;
 
-/// Reports how much of its grant each owner uses.
+/// Reports each owner's numbers of services, VIPs and listeners, and its limit on listeners.
 pub fn collect(cluster: &ClusterState, out: &mut Scrape) {
     for owner in cluster.owner_names() {
         let (services, grant) = (cluster.services.of(owner), cluster.spec.owner(owner));

@@ -1,4 +1,5 @@
-//! Runs discovery while this director leads the control group. Without any leader, each director runs it for itself.
+//! Runs discovery while this director leads the control group. While there is no leader, each director runs its own
+//! discovery.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use super::poll::Pollers;
 use super::{Discovery, sessions};
 use crate::cluster::Node;
 
-/// The minimum interval between two steps, which limits the rate of proposals.
+/// The minimum interval between two iterations of the discovery loop. It limits the rate of Raft proposals.
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The interval between two searches for the sessions of vanished backends. Each search scans every session table.
@@ -28,7 +29,7 @@ const LEADERLESS: Duration = Duration::from_millis(2_500);
 
 /// The state of one term as leader, or of one period without a leader.
 struct Leader {
-    /// `None` without a leader.
+    /// The Raft term, or `None` while there is no leader.
     term: Option<u64>,
     pollers: Pollers,
     /// The cluster state and the health version for which no change is left to propose.

@@ -1,6 +1,6 @@
-//! Keeps the timers of failback delays and slow starts. Only the leader of the cluster runs them. It publishes the
-//! result in the health version, so that all directors change at once. A new leader continues from the last version.
-//! This module does no I/O.
+//! Keeps the timers of failback delays and slow starts. Only the leader of the cluster runs them. The leader publishes
+//! their effects in the versioned health state, so that all directors switch at once. A new leader continues from the
+//! last published version. This module does no I/O.
 //!
 //! A backend is *available* if it is healthy, not draining and has a weight above 0.
 
@@ -74,8 +74,8 @@ impl Timers {
         next
     }
 
-    /// Whether a group still keeps its stored choice of backends after a restart. The first check results arrive in any
-    /// order and take effect at once, so one late or failed check could otherwise switch the group to another backend.
+    /// Whether a group still keeps its stored choice of backends after a restart. Without this grace period, one late
+    /// or failed check could switch the group to another backend, because the first results take effect as they arrive.
     /// Once another backend has passed, the chosen backends get `fall` intervals plus one timeout to pass too.
     fn is_resuming(
         &mut self,
@@ -133,8 +133,8 @@ impl Timers {
         let (serving, _) = sizes.serving(min_healthy, held)?;
         let (best, _) = sizes.serving(min_healthy, Tier::default())?;
         if serving == best {
-            // Start to hold the serving tier only if a backend of a better tier has failed or was taken out of service.
-            // The failback delay must not apply to a backend that has merely not been added or checked yet.
+            // Pin the group to the tier `serving` only if a backend in a preferred tier has failed or was taken out of
+            // service. The failback delay must not apply to a backend that has merely not been added or checked yet.
             let lower = group.backends.values().filter(|b| b.tier(transitions) < serving);
             let is_withdrawn = lower.clone().any(|backend| !backend.is_available(&|_| true));
             let mut results = lower.map(|backend| healthy.get(&backend.id));

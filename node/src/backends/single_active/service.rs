@@ -1,4 +1,4 @@
-//! Exchanges claims and grants with the other directors.
+//! Requests leases on active backends from the other directors, and answers their lease requests.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,17 +24,18 @@ use crate::traffic::forward::ForwarderCell;
 /// The interval between two requests while all leases are held.
 const RENEW_MS: u64 = 500;
 
-/// The interval between two requests during a change.
+/// The interval between two lease requests while the leases are changing.
 const RETRY_MS: u64 = 100;
 
-/// The time limit for a response. With the intervals, it bounds the number of open requests.
+/// The time limit for a response. Together with `RENEW_MS` and `RETRY_MS`, it bounds the number of outstanding
+/// requests.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The request for grants. The response lists the groups whose claims are granted.
+/// A request for leases. The response lists the groups for which a lease is granted.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// The sender's claims.
+    /// The leases that the sender requests.
     ActiveBackends(Claims),
 }
 
@@ -77,7 +78,7 @@ impl SingleActive {
         grantor.respond(view, from, &claims, mono_ms())
     }
 
-    /// The version of the leases, and the leases.
+    /// Returns the leases and their version number.
     pub fn leases(&self) -> (u64, Leases) {
         let lessee = &self.state.lock().lessee;
         (lessee.version, lessee.leases())
@@ -88,7 +89,7 @@ impl SingleActive {
         self.state.lock().lessee.installed = version;
     }
 
-    /// The backend of a group to which this director forwards.
+    /// Returns the backend to which this director forwards the traffic of `group`.
     pub fn active(&self, group: GroupId) -> Option<BackendId> {
         self.leases()
             .1
@@ -133,8 +134,8 @@ impl SingleActive {
         ))
     }
 
-    /// Obtains and renews the leases. Call this only after the forwarder has started and replaced the previous run's
-    /// XDP program, because the first request releases the grants on which that program relies.
+    /// Obtains and renews the leases. Call this only after the forwarder has replaced the previous run's XDP program.
+    /// That program relies on the previous run's leases, which the first lease request releases.
     pub async fn run(self: Arc<Self>, forwarder: ForwarderCell) {
         let (node, mut changes) = (&self.node, self.node.changes());
         let (mut responses, mut sent_ms) = (FuturesUnordered::new(), 0);
@@ -172,9 +173,9 @@ impl SingleActive {
         }
     }
 
-    /// Builds the view from the cluster state. A group keeps its previous selection until a new leader has selected a
-    /// backend. From format 10 on, the selections come from the cluster state. A restarted director uses them only
-    /// after it has caught up (`is_current`), because its own disk may still name a former backend.
+    /// Builds the view from the cluster state. A group keeps its active backend until a new control leader has selected
+    /// a backend for it. From format 10 on, the selections come from the cluster state. A restarted director uses them
+    /// only after it has caught up (`is_current`), because its own disk may still name a former backend.
     fn next_view(&self, cluster: &ClusterState, is_current: bool, old: &View) -> View {
         let version = self.health.current();
         let active = match cluster.format >= Format::TENTH {

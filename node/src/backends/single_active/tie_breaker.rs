@@ -1,4 +1,4 @@
-//! Lets a tie-breaker grant the directors' claims. The tie-breaker makes no claims of its own.
+//! Lets a tie-breaker answer the directors' lease requests. The tie-breaker requests no leases itself.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use super::grantor::Grantor;
 use super::{Request, View};
 use crate::os::clock::mono_ms;
 
-/// A tie-breaker's grants.
+/// The leases that a tie-breaker has granted.
 pub struct TieBreakerGrants(Mutex<Grantor>);
 
 impl Default for TieBreakerGrants {

@@ -6,7 +6,7 @@ use crate::os::shm::SLOTS;
 /// The interval between checks while a heartbeat is late.
 pub const POLL_NS: u64 = 5_000_000;
 
-/// The threshold for detecting that the whole machine was paused, which shows as a late check. The daemon cannot write
+/// A check that is later than this indicates that the whole machine was paused. The daemon cannot write
 /// heartbeats during such a pause, so the pause adds only `PAUSE_NS` to a heartbeat's age.
 const PAUSE_NS: u64 = 20_000_000;
 
@@ -20,8 +20,8 @@ struct SlotState {
     age_ns: u64,
 }
 
-/// Watches heartbeats, which are times of the monotonic clock. A slot whose value is 0 has never been written and is
-/// ignored.
+/// Watches the daemon's heartbeats. Each heartbeat is a timestamp from the monotonic clock, stored in its own slot. A
+/// slot whose value is 0 has never been written and is ignored.
 pub struct Watch {
     timeout_ns: u64,
     checked_ns: u64,
@@ -72,8 +72,8 @@ mod tests {
 
     const MS: u64 = 1_000_000;
 
-    /// Sleeps and checks as the guard does, until a slot times out or `until` has passed. Returns the time, the slot and
-    /// the number of checks. `heartbeat` takes the time and the slot.
+    /// Sleeps and checks as the guard does, until a slot times out or `until` has passed. Returns the final time, the
+    /// slot that timed out and the number of checks. `heartbeat(now, slot)` supplies a slot's last heartbeat.
     fn run(
         watch: &mut Watch,
         until: u64,
@@ -94,7 +94,7 @@ mod tests {
     fn stopped_heartbeat_is_detected_in_time() {
         for timeout in [10, 50, 150, 5_000].map(|ms| ms * MS) {
             for stop in (100..200).map(|ms| ms * MS) {
-                // Slot 1 is always updated, and slot 2 until `stop`. The other slots are never written.
+                // Slot 1 is always updated. Slot 2 is updated until the time `stop`. The other slots are never written.
                 let heartbeat = |now: u64, slot| [0, now, now.min(stop), 0][usize::min(slot, 3)];
                 let (at, silent, _) = run(&mut Watch::new(timeout, 0), u64::MAX, heartbeat);
                 assert_eq!(silent, Some(2));

@@ -1,4 +1,5 @@
-//! Sends the probes of a [handover](super::handover) on a thread of their own.
+//! Runs a thread that probes whether the routers can deliver traffic without this director's routes; see
+//! [handover](super::handover).
 
 use std::io;
 use std::sync::Arc;

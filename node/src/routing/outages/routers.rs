@@ -1,4 +1,4 @@
-//! Checks the delivery through each of several routers, and describes the routers. This module does no I/O.
+//! Checks each router's packet delivery separately, and reports the routers' status. This module does no I/O.
 //!
 //! A *path* consists of one [uplink](Router::is_uplink) for each family, plus the gateways that are not uplinks. Those
 //! gateways might lead only to backends, so they are not checked on their own.
@@ -24,7 +24,7 @@ struct Path {
     probes: usize,
 }
 
-/// The results of each path, by its uplinks.
+/// The probe results for each path, keyed by the path's uplink routers.
 #[derive(Default)]
 pub struct Paths(BTreeMap<Vec<Router>, Path>);
 
@@ -228,7 +228,7 @@ mod tests {
     use super::super::delivery::tests::{router, targets};
     use super::*;
 
-    /// The report after ten rounds with two IPv4 routers, while clients' traffic arrives.
+    /// Runs ten rounds of probes through two IPv4 routers while client traffic arrives, and returns the report.
     fn report(loses: impl Fn(String, u8) -> bool) -> Report {
         report_with_policy(&[], loses)
     }

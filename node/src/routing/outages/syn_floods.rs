@@ -19,7 +19,7 @@ const MAX_REPORTED: usize = 128;
 /// The maximum length of a failure's label.
 const MAX_LABEL: usize = 40;
 
-/// The handling of SYNs, by listener.
+/// The status of each listener's SYN flood defence.
 pub type Syns = BTreeMap<ListenerId, SynStatus>;
 
 /// Selects the listeners for a director's report. If there are too many, listeners with failures or floods are kept

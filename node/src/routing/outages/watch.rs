@@ -135,7 +135,7 @@ struct Watch {
     /// The targets of the last probes, or `None` while no probes are sent.
     targets: Option<Targets>,
     results: Vec<(Probe, bool)>,
-    /// The number of consecutive rounds in which only other directors have received the probes for this director's LIPs.
+    /// The number of consecutive rounds in which probes to this director's LIPs arrived only at other directors.
     bypassed_rounds: u32,
     redirects: Redirects,
     mtu_age: MtuAge,
@@ -151,7 +151,7 @@ struct Watch {
     cookie_failures: HashMap<ListenerId, CookieFailures>,
 }
 
-/// Reports a peer address that the machine no longer has.
+/// Returns a finding if the `peer-address` is no longer assigned to this machine.
 fn lost_peer_address(address: IpAddr, connected: &[Prefix]) -> Option<Finding> {
     let is_link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let exists =

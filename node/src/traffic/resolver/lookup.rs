@@ -1,4 +1,4 @@
-//! Combines the answers to one lookup, and decides how long each recipient is awaited.
+//! Combines the answers to one lookup, and decides how long to wait for each queried director.
 
 use holdfast_director::core::tuning::PATIENCE_NS;
 use holdfast_director::core::{MissAnswer, MissKind, MissQuery};
@@ -123,9 +123,9 @@ impl Lookup {
         })
     }
 
-    /// Whether the lookup must still wait for a replica of the shard. An answer from a witness outside the shard is not
-    /// enough, because that witness does not learn when its copy becomes obsolete. A replica's `Unknown` is not enough
-    /// either, because that replica may still be receiving the shard.
+    /// Whether the lookup must still wait for a replica of the shard. An answer from a witness that is not a replica is
+    /// not enough, because such a witness is not notified when its copy becomes obsolete. A replica's `Unknown` is not
+    /// enough either, because that replica may still be receiving the shard.
     fn lacks_replica(&self) -> bool {
         let mut replicas =
             self.states.iter().filter(|(id, _)| self.recipients.replicas.contains(id));
@@ -150,7 +150,7 @@ impl Lookup {
         }
     }
 
-    /// Whether the wanted record may still be on its way to the recipients.
+    /// Whether this lookup may have reached the queried directors before the session's record did.
     pub(super) fn may_be_early(&self, cluster: &ClusterState) -> bool {
         let misses_owner = || !self.query.has_record() && self.states.len() < live(cluster).count();
         self.wanted().is_none()
@@ -188,10 +188,9 @@ impl Lookup {
                 && !witnesses.is_empty()
                 && all(|s| *s == State::Absent(true))
         };
-        // Answer a `Challenge` lookup with `Denied` if all members have answered and none has the wanted record. A
-        // committed session cannot be overlooked: the director that receives the backend's SYN-ACK registers the
-        // session with the witnesses before it commits the cookie. A witness would therefore have the record even if
-        // that director has failed since.
+        // Answer a `Challenge` lookup with `Denied` if all members have answered and none has the wanted record. This
+        // cannot miss a session that was already committed. The director that receives the backend's SYN-ACK registers
+        // the session before it commits, so a witness has the record even if that director has failed.
         let has_all_answers =
             || is_complete && commits(cluster) && live(cluster).count() == cluster.members.len();
         match &self.best {

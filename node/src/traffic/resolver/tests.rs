@@ -167,7 +167,7 @@ fn query(kind: MissKind) -> MissQuery {
     )
 }
 
-/// A query by a director that has session 1.
+/// Returns a query that revalidates the record `session(1)`.
 fn revalidation(kind: MissKind) -> MissQuery {
     MissQuery { known: Some(session(1).incarnation), ..query(kind) }
 }

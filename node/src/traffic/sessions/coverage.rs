@@ -21,7 +21,8 @@ pub fn lacking_during(
     (0..count).map(ShardId).filter(|s| !before.contains(*s) || !after.contains(*s)).collect()
 }
 
-/// Names the shards that no responding director stores. The text is meant for the list of missing directors.
+/// Names the shards that no responding director stores. The caller adds this text to its list of directors that did not
+/// respond.
 pub fn uncovered<'r>(
     cluster: Option<&ClusterState>,
     lacking: impl IntoIterator<Item = &'r Vec<ShardId>>,

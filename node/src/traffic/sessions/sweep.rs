@@ -21,7 +21,8 @@ const IDLE_AFTER_MS: u64 = 2_000;
 /// The longest sleep. A new session or a change of the cluster state ends it sooner.
 const IDLE_STEP: Duration = Duration::from_secs(1);
 
-/// A flush is logged once it has lasted this long, and then repeatedly at this interval.
+/// The interval between log messages about a flush that is still running. It is also the delay before the first
+/// message.
 pub const SLOW_FLUSH_MS: u64 = 10_000;
 
 /// Runs the sweep until the daemon stops. Call this function on a dedicated thread, so that the sweep and the network

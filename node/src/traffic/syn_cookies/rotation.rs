@@ -13,10 +13,10 @@ use crate::cluster::summary::CookieClock;
 /// The time for which one key issues cookies. A cookie is valid for less than two epochs.
 pub const EPOCH_MS: u64 = 30_000;
 
-/// The difference between two directors' clocks that is tolerated. A key is accepted this long before its epoch.
+/// The tolerated clock difference between two directors. A key is accepted this long before its epoch begins.
 const SKEW_MS: u64 = 3_000;
 
-/// The origin of a clock, and an epoch.
+/// Identifies a cookie key by its clock's `origin` and its epoch number.
 type KeyName = (u64, u64);
 
 /// A director's clock and keys.
@@ -35,7 +35,7 @@ fn derive(secret: &[u8], (origin, epoch): KeyName) -> [u64; 2] {
 }
 
 impl Rotation {
-    /// Starts a new clock. `origin` must differ from that of earlier starts.
+    /// Starts a new clock. Every start of the daemon must use a different `origin`.
     pub fn new(origin: u64, now_ms: u64) -> Rotation {
         Rotation {
             clock: CookieClock { origin, elapsed_ms: 0 },
@@ -90,8 +90,8 @@ impl Rotation {
     }
 }
 
-/// The keys that only this process has. Cookies issued with these keys need no arbiters, because no other director can
-/// claim them.
+/// The keys that only this process has. No other director can accept a cookie issued with these keys, so accepting such
+/// a cookie needs no vote.
 #[derive(Default)]
 pub struct OwnKeys {
     rotation: Option<Rotation>,
@@ -100,8 +100,8 @@ pub struct OwnKeys {
 }
 
 impl OwnKeys {
-    /// Updates this process's own keys in `ring`. New cookies are issued with these keys only while `lacks_arbiters` is
-    /// true.
+    /// Updates this process's own keys in `ring`. New cookies use these keys only while too few directors are available
+    /// to vote on cookies (`lacks_arbiters`).
     pub fn review(
         &mut self,
         (now_ms, lacks_arbiters): (u64, bool),

@@ -66,7 +66,7 @@ impl OwnerSpec {
 }
 
 impl ClusterSpec {
-    /// The grant of the owner with this name.
+    /// Returns the `[[owner]]` entry with this name.
     pub fn owner(&self, name: &str) -> Option<&OwnerSpec> {
         self.owners.iter().find(|owner| owner.name == name)
     }

@@ -92,7 +92,7 @@ impl World {
         assert!(has_progressed, "the group makes no progress");
     }
 
-    /// Ends a disk's stall, and asserts that all directors then apply all proposals from `first` on.
+    /// Resumes the stalled disk, and asserts that all directors apply proposal `first` and every later proposal.
     fn assert_recovers(&mut self, stalled: usize, first: u64) {
         self.stall(stalled, false);
         self.until_applied(&[0, 1, 2]);
@@ -138,7 +138,7 @@ fn crash_loses_no_acknowledged_entry_or_vote() {
         let mut roles = world.roles();
         world.propose(50);
         world.until_applied(&roles[..1]);
-        // The rounds take turns in crashing the leader, a follower, and all replicas.
+        // Successive rounds crash the leader, then a follower, then all replicas.
         roles.rotate_left(round % 3);
         let (victims, others) = roles.split_at(if round % 3 == 2 { 3 } else { 1 });
         victims.iter().for_each(|at| world.stall(*at, true));

@@ -12,7 +12,7 @@ use holdfast_tests::prelude::*;
 
 use super::{BACKENDS, SERVICE, listen, set_copies, wait_for_shares};
 
-/// The number of sessions. Half of them use TCP, and fill their listener's `max-connections`.
+/// The number of sessions. Half of them use TCP, which brings the TCP listener to its `max-connections` limit.
 const SESSIONS: usize = 320;
 /// The pause between two exchanges of a busy session.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -23,7 +23,7 @@ struct Traffic {
     busy: [Held; 2],
     /// TCP and UDP sessions that exchange data only between the operations.
     idle: [Held; 2],
-    /// The client's and the backend's side of each session at the start.
+    /// The client-side and backend-side flow keys of each session at the start of the test.
     keys: HashSet<(FlowKey, FlowKey)>,
     _servers: Vec<Server>,
 }
@@ -50,7 +50,8 @@ impl Traffic {
         Ok(Traffic { clients, busy, idle, keys, _servers: servers })
     }
 
-    /// Runs an operation under traffic, and then checks the sessions, their counts and the limit.
+    /// Runs an operation under traffic. Then checks that the sessions are unchanged and correctly counted, and that
+    /// `max-connections` is still enforced.
     fn survives(
         &self,
         cluster: &mut Cluster,

@@ -1,4 +1,4 @@
-//! Tests that `syn-cookies = "auto"` and `"always"` serve every real client that `"never"` serves.
+//! Tests that every real client that works with `syn-cookies = "never"` also works with `"auto"` and `"always"`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -21,9 +21,9 @@ enum Fault {
     Stall,
     /// The router drops the packets that match this rule, until it has dropped one for each client.
     Loss(&'static str),
-    /// The servers have a window of less than a full segment.
+    /// The servers' TCP receive window is smaller than one full segment.
     SmallWindow,
-    /// The backend's link silently drops longer packets.
+    /// The backend's link silently drops packets larger than this MTU.
     Mtu(u16),
 }
 
@@ -72,7 +72,7 @@ async fn request(vip: SocketAddr, len: usize) -> Result<()> {
     Ok(())
 }
 
-/// Runs a server and its clients, a thousand of which connect per second. Returns the clients' errors.
+/// Runs a server, and connects clients to it at a rate of 1,000 per second. Returns the clients' errors.
 async fn run(
     listener: std::net::TcpListener,
     vip: SocketAddr,
@@ -88,7 +88,7 @@ async fn run(
     Ok(tasks.join_all().await.into_iter().filter_map(Result::err).collect())
 }
 
-/// Runs a row with all values of `syn-cookies` at once, each on a new listener. Returns the failures.
+/// Runs one test case with all values of `syn-cookies` concurrently, each on a new listener. Returns the failures.
 fn compare(bed: &Testbed<'_>, row @ (name, keys, clients, _, fault): Row) -> Result<Vec<String>> {
     let add = |setting| bed.add(IPV4, &format!("syn-cookies = \"{setting}\"\n{keys}"));
     let services = SETTINGS.into_iter().map(add).collect::<Result<Vec<_>>>()?;
@@ -141,7 +141,7 @@ fn compare(bed: &Testbed<'_>, row @ (name, keys, clients, _, fault): Row) -> Res
 fn every_setting_serves_all_real_clients() -> Result<()> {
     let lab = Lab::up(1, 1, 1)?;
     let (bed, mut failures) = (Testbed::new(&lab), Vec::new());
-    // Raise the limit of open files, because the rows with many clients need more sockets than the usual soft limit
+    // Raise the limit on open files, because test cases with many clients need more sockets than the usual soft limit
     // allows.
     let pid = std::process::id();
     run_in(bed.client, &format!("prlimit --pid {pid} --nofile=$(ulimit -Hn)"))?;

@@ -7,8 +7,8 @@ use holdfast_tests::prelude::*;
 use super::testbed::{IPV4, Testbed, accept, converse};
 use super::transfer::exchange_blocks;
 
-/// The flood's SYNs per second. Each of the two directors receives about four times the rate at which it starts to
-/// issue cookies.
+/// The flood's SYNs per second. The rate at each of the two directors is about four times the threshold for issuing
+/// cookies.
 const RATE: u32 = 4_000;
 
 #[test]

@@ -30,9 +30,9 @@ pub(super) struct Commands {
     pending: Vec<Pending>,
     start: Option<Pending>,
     tries: usize,
-    /// The leader that a follower has named, and the time of that reply.
+    /// The current leader according to a follower's reply, and the time of that reply.
     pub(super) hint: Option<(DirectorId, u64)>,
-    /// The `Started` commands that this leader has proposed for other directors, and whose outcomes it awaits.
+    /// The pending `Started` commands that this leader has proposed on behalf of other directors.
     watched: BTreeMap<DirectorId, (RequestId, oneshot::Receiver<ControlOutcome>)>,
 }
 

@@ -30,8 +30,8 @@ pub(in crate::core) enum WaitFor {
     Answer,
     /// The release of a lock in the session table.
     Lock,
-    /// The flow waits until the number of open sessions is below its limits. The value is the backend of a handshake in
-    /// progress, or `None` for a SYN.
+    /// Room for another session under the connection limits. The value is `None` for a SYN. For a handshake in
+    /// progress, it is the backend that was already chosen.
     Capacity(Option<BackendId>),
 }
 
@@ -47,7 +47,7 @@ pub(in crate::core) struct Flow {
     /// The number of queries for these packets, and the time of the last one.
     pub(in crate::core) queries: u8,
     pub(in crate::core) queried_ns: u64,
-    /// Whether the query has not been charged to the budget yet.
+    /// True until the query has been counted against the rate limit for queries.
     pub(in crate::core) is_on_credit: bool,
     pub(in crate::core) claim: Option<CookieOutcome>,
     /// For a cookie session, the time at which to send the next SYN to the backend. `None` means that the SYN is sent
@@ -164,13 +164,14 @@ impl WaitingRoom {
         self.packets.len().min(self.flows.len()) / 4
     }
 
-    /// Whether another flow of this client may wait for capacity. One client may use a quarter of `held_share`.
+    /// Whether this client may have one more flow waiting at a connection limit. One client may use a quarter of
+    /// `held_share`.
     pub(in crate::core) fn may_hold(&self, client: &Addr) -> bool {
         self.used_packets < self.held_share()
             && self.by_key.keys().filter(|key| key.src == *client).count() < self.held_share() / 4
     }
 
-    /// Checks the limits for a further packet of a flow.
+    /// Checks whether the limits allow `flow` to queue another packet.
     fn check_limits(&self, flow: &Flow) -> Result<(), DropReason> {
         if flow.key.is_fragment() {
             let is_full = flow.packets >= MAX_FRAGMENTS || self.fragments >= self.packets.len() / 4;
@@ -189,7 +190,8 @@ impl WaitingRoom {
         }
     }
 
-    /// Copies a packet to the end of its flow. If none of the flow's packets waits yet, adds `new` and returns its ID.
+    /// Appends a copy of the packet to its flow's queue. If the flow is not in the waiting room yet, inserts `new` and
+    /// returns the new flow's ID.
     pub(in crate::core) fn park(
         &mut self,
         new: &Flow,

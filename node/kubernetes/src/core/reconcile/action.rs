@@ -1,11 +1,11 @@
-//! Defines the messages between the reconciler and the shell.
+//! Defines the messages between the reconciler and the shell, the code that performs its I/O.
 
 use holdfast_schema::admin::{ServiceChange, ServiceDocument};
 
 use crate::core::notice::Notice;
 use crate::core::objects::{Ingress, Kind, Metadata, Object};
 
-/// An update from a watch.
+/// An update from a watch on the Kubernetes API.
 pub enum Update {
     /// All objects of a kind.
     Listed(Kind, Vec<Object>),
@@ -18,14 +18,15 @@ pub enum Update {
 /// A request that the shell must send for one Service.
 pub enum Action {
     Holdfast(Change),
-    /// The metadata identify the Service, and the version on which the decision is based.
+    /// A write to the Kubernetes API. `Metadata` identifies the Service, and the resource version from which the write
+    /// was computed.
     Kubernetes(Box<Metadata>, Write),
 }
 
 /// A change of a service.
 pub enum Change {
     Put(ServiceChange),
-    /// A dry run, which checks some backends.
+    /// A dry run of the change, which includes health checks of some backends.
     Try(ServiceChange),
     Delete {
         generation: u64,

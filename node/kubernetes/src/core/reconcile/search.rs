@@ -12,13 +12,13 @@ use crate::core::mapping::detour::Detour;
 
 #[derive(Default)]
 pub struct Search {
-    /// The directors' last report, if there is one.
+    /// The problem that the directors last reported. `None` means no report, and `Some(None)` means no problem.
     pub observed: Option<Option<ServiceProblem>>,
     /// Whether `observed` is newer than the last change of the service.
     pub is_current: bool,
     /// The path that has passed a dry run most recently.
     pub chosen: Option<Detour>,
-    /// The result of the last probe. A failed probe is repeated.
+    /// The result of the last dry run that probed the node ports. A failed probe is repeated.
     pub probe: Option<Result<(), String>>,
     pub next_round: Option<Instant>,
     tried: Vec<Detour>,
@@ -30,7 +30,7 @@ impl Search {
         self.observed.as_ref()?.as_ref()
     }
 
-    /// Records a report, and returns whether the Service needs a new plan.
+    /// Records the problem that the directors report, if any. Returns whether the Service needs a new plan.
     pub fn observe(&mut self, problem: Option<ServiceProblem>) -> bool {
         if self.problem().is_some() != problem.is_some() || !self.is_current && problem.is_some() {
             (self.rounds, self.next_round) = (0, None);
@@ -41,8 +41,9 @@ impl Search {
         is_new
     }
 
-    /// The paths to try in one round, in order. A working service keeps its path, with one exception: it may switch
-    /// from the plain check back to kube-proxy's health port. That switch is safe because it ends no connection.
+    /// The paths to try in one round, in order. A working service keeps its path, except that its health check may
+    /// switch from node ports or pings back to kube-proxy's health port. That switch is safe because it ends no
+    /// connection.
     pub fn candidates(&self, current: Detour) -> Vec<Detour> {
         match self.problem() {
             _ if !self.is_current => Vec::new(),
@@ -70,7 +71,8 @@ impl Search {
         self.next_round.is_some() && self.tried.contains(&detour)
     }
 
-    /// Records the result of a dry run. The pause between two rounds grows from 2 s to about four minutes, or 16 s for probes.
+    /// Records the result of a dry run. The pause between rounds of dry runs starts at 2 s and doubles. It is capped at
+    /// 16 s for probes of the node ports, and otherwise at 256 s.
     pub fn record(&mut self, detour: Detour, result: Result<(), String>, now: Instant) {
         if self.next_round.is_none() {
             (self.tried, self.rounds) =

@@ -13,7 +13,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use super::*;
 use crate::tls::selection::Selection;
 
-/// The clock of both sides.
+/// The clock that the TLS client and server share.
 #[derive(Debug, Default)]
 struct Clock(AtomicU64);
 
@@ -29,7 +29,7 @@ impl TimeProvider for Clock {
     }
 }
 
-/// Periods of validity, in years. In 2035 the first is valid, and in 2045 the second.
+/// The start and end years of the certificates' validity. `EARLY` covers 2035, and `LATE` covers 2045.
 const EARLY: (i32, i32) = (2030, 2040);
 const LATE: (i32, i32) = (2040, 2050);
 
@@ -143,7 +143,7 @@ async fn acceptable_certificate_is_presented_in_any_order() {
         fixture.server(&list.iter().map(|index| pool[*index].clone()).collect::<Vec<_>>())
     };
     let (servers, clients) = (lists.iter().map(server).collect::<Vec<_>>(), fixture.clients());
-    // Use the same servers in both years, because the selection must follow the clock without being rebuilt.
+    // Reuse the servers for both years, to check that a running server selects certificates by the current time.
     for year in [2035, 2045] {
         fixture.clock.set_year(year);
         for (number, client) in clients[..3].iter().enumerate() {

@@ -37,7 +37,7 @@ pub struct System {
     hosts: PathBuf,
     /// The port of the name servers, which `resolv.conf` cannot express.
     port: u16,
-    /// The time for which a lookup waits for one server and protocol before it also tries the next.
+    /// How long a lookup waits before it starts a parallel attempt with the next server or protocol.
     head_start: Duration,
 }
 

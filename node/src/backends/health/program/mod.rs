@@ -68,7 +68,7 @@ impl Programs {
             .await
     }
 
-    /// Like [`Programs::run`], for any program of the folder.
+    /// Like [`Programs::run`], but runs the program `name` from the folder of check programs.
     pub async fn run_named(
         &self,
         name: &str,

@@ -62,7 +62,8 @@ impl Hops {
     }
 }
 
-/// The condition of a gateway, best first. A prefix uses only those of its gateways that are in the best condition.
+/// The condition of a gateway. The variants are ordered from best to worst. A prefix uses only those of its gateways
+/// that are in the best condition.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Condition {
     /// No fault is known.
@@ -87,7 +88,8 @@ pub struct Gateway {
     pub mac: Option<[u8; 6]>,
     /// For IPv4 and for IPv6, the length of the shortest prefix that is routed through this gateway.
     pub lengths: [Option<u8>; 2],
-    /// Whether the gateway belongs to a prefix that has no resolved gateway.
+    /// Whether some prefix is routed through this gateway, and none of that prefix's gateways answers address
+    /// resolution.
     pub blocks_route: bool,
 }
 
@@ -125,7 +127,7 @@ pub struct Inputs {
 struct Exit<'a> {
     /// The route's position among those of its prefix.
     rank: usize,
-    /// Whether the route has the lowest metric of its prefix.
+    /// Whether this route has the lowest metric among the routes to the same prefix.
     is_best: bool,
     port: u8,
     mtu: u16,
@@ -139,8 +141,8 @@ impl Exit<'_> {
 }
 
 impl Inputs {
-    /// Returns those next hops of a prefix's routes that are on data interfaces. The list is empty if the routes with
-    /// the lowest metric use no data interface.
+    /// Returns the next hops in `routes` that use a data interface. All of `routes` have the same prefix. The list is
+    /// empty if the routes with the lowest metric use no data interface.
     fn exits<'a>(&self, routes: &'a [RouteEntry]) -> Vec<Exit<'a>> {
         let forwarding = routes.iter().take_while(|r| !r.via.is_empty() && r.unsupported.is_none());
         let mut exits = Vec::new();
@@ -158,8 +160,7 @@ impl Inputs {
         exits
     }
 
-    /// The data interfaces on which a remote address is on-link, according to the longest prefix that matches the
-    /// address.
+    /// Returns the data interfaces on which `ip` is on-link, using longest-prefix match.
     fn on_link(&self, ip: IpAddr) -> impl Iterator<Item = Exit<'_>> {
         let longest = self.routes.covering(Prefix::host(ip)).next();
         let longest = longest.filter(|_| !self.routes.own_addresses.contains(&ip));

@@ -628,7 +628,8 @@ mod any_order {
 
 const LOWEST: DesiredLevels = DesiredLevels { vips: Level::Draining, lips: Level::Draining };
 
-/// A drain in which the probes for the LIPs have reached only the draining director for a minute.
+/// Returns a world whose drain is waiting, because the routers still deliver the LIP probes only to the draining
+/// director.
 fn waiting_drain() -> World {
     let mut world = World::serving();
     (world.machine.convergence_ms, world.inputs.state) = (90_000, Some(MemberState::Draining));

@@ -24,7 +24,7 @@ impl Samples {
         roles.into_iter().map(|(name, role)| (name.to_owned(), grant(role))).collect()
     }
 
-    /// Every change of the tokens.
+    /// Returns a sample of each command that changes access tokens.
     pub(crate) fn access_commands(&self) -> Vec<(&'static str, AccessCommand)> {
         each!(self.0, AccessCommand {
             7 AccessCommand::Add { .. } => AccessCommand::Add { name: "t1".into(), grant: grant(Role::Deployer) },

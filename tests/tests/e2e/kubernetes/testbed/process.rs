@@ -44,7 +44,7 @@ impl Process {
         Ok(Process { child, log })
     }
 
-    /// Waits until `is_ready` succeeds. An error contains the end of the log.
+    /// Waits until `is_ready` succeeds. On failure, the error includes the end of the program's log.
     pub fn wait_until(&mut self, mut is_ready: impl FnMut() -> Result<()>) -> Result<()> {
         let result =
             eventually("the program starts", 2 * TIMEOUT, || match self.child.try_wait()? {

@@ -24,7 +24,7 @@ impl Policy {
     pub const ALL: [Policy; 3] = [Policy::Cluster, Policy::Local, Policy::Pods];
 }
 
-/// The `ports` of a Service that has this port for TCP and UDP.
+/// Builds a Service's `ports` field, which exposes `port` for both TCP and UDP.
 pub fn ports(port: u16) -> Value {
     json!([
         {"name": "http", "port": port, "targetPort": "http"},
@@ -101,7 +101,7 @@ impl Service<'_> {
         self.bed.api().delete(&self.path())
     }
 
-    /// Holdfast's service for this Service.
+    /// Returns the Holdfast service that corresponds to this Kubernetes Service.
     pub fn document(&self) -> Result<Option<ServiceDocument>> {
         let origin = format!("default/{}", self.name);
         Ok(self
@@ -215,7 +215,7 @@ impl Service<'_> {
         })
     }
 
-    /// Waits until the condition has this reason.
+    /// Waits until the Service's status condition has the given `reason`.
     pub fn wait_for_condition(&self, reason: &str) -> Result<()> {
         self.wait(&format!("the condition has the reason {reason}"), || {
             let conditions = &self.object()?["status"]["conditions"];
@@ -228,7 +228,7 @@ impl Service<'_> {
         Ok(self.object()?["metadata"]["finalizers"].is_array())
     }
 
-    /// Fails if the Service has an address, or a service in Holdfast.
+    /// Fails if the Kubernetes Service has an address or a corresponding Holdfast service.
     pub fn expect_unserved(&self) -> Result<()> {
         let ingress = &self.object()?["status"]["loadBalancer"]["ingress"];
         ensure!(ingress.is_null(), "{} has {ingress}", self.name);

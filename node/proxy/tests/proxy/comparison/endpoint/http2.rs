@@ -116,7 +116,7 @@ impl Http2 {
         Poll::Ready(())
     }
 
-    /// Sends as much as the windows permit. Is ready when the stream has failed.
+    /// Sends as much as the flow-control windows permit. Returns `Ready` only if the stream has failed.
     fn send(&mut self, cx: &mut Context, index: usize, stream: &mut Stream) -> Poll<()> {
         while let Some(&part) = stream.outbox.front() {
             let ends = matches!(stream.outbox.get(1), Some(Part::End));
@@ -134,7 +134,8 @@ impl Http2 {
         Poll::Pending
     }
 
-    /// Returns the data that did not fit into the window, or `None` if the stream has failed.
+    /// Sends one part of a message. Returns the data that did not fit into the flow-control window, or `None` if the
+    /// stream has failed.
     fn send_part(
         &mut self,
         cx: &mut Context,

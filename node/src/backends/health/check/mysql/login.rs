@@ -31,15 +31,15 @@ const NATIVE: &[u8] = b"mysql_native_password";
 const CACHING_SHA2: &[u8] = b"caching_sha2_password";
 const ED25519: &[u8] = b"client_ed25519";
 
-/// The methods that send the password itself.
+/// The authentication methods that send the password unhashed.
 const CLEARTEXT: [&[u8]; 3] = [b"sha256_password", b"mysql_clear_password", b"dialog"];
 
-/// The first packet of a server.
+/// The first packet that a MySQL server sends.
 pub(super) struct Greeting {
     pub(super) is_mariadb: bool,
     pub(super) offers_tls: bool,
     nonce: Vec<u8>,
-    /// The method with which a login with a password begins.
+    /// The authentication method to try first when logging in with a password.
     method: &'static [u8],
 }
 
@@ -64,7 +64,7 @@ pub(super) struct Reply {
     pub(super) payload: Vec<u8>,
     /// The reason why the password could not be used.
     pub(super) obstacle: Option<&'static str>,
-    /// Whether the server regards the login as one with a password.
+    /// Whether the server counts this login as using a password. An `ed25519` login always counts.
     pub(super) has_password: bool,
 }
 
@@ -111,14 +111,14 @@ impl Login<'_> {
                 [OK, ..] | [ERROR, _, _, ..] => {
                     return Ok(Reply { payload, obstacle, has_password });
                 }
-                // The server requests another method.
+                // The server requests a different authentication method.
                 [EOF, request @ ..] => {
                     let (method, nonce) = split_at_nul(request);
                     (method, self.proof(method, nonce.get(..NONCE_LEN).unwrap_or(nonce)))
                 }
                 // The server has found the password in the cache of `caching_sha2_password`.
                 [1, 3] => continue,
-                // The server requests the password itself.
+                // The server requests the password in cleartext.
                 [1, ..] => (CACHING_SHA2, self.cleartext()),
                 _ => return Err(refusal(connection, &payload)),
             };
