@@ -113,7 +113,7 @@ pub fn filter(netns: &str, hook: &str, rules: &str) -> Result<()> {
 pub struct Filter<'a>(&'a str);
 
 impl<'a> Filter<'a> {
-    /// Sets the rules.
+    /// Installs the nftables `rules` at the prerouting hook of `netns`.
     pub fn add(netns: &'a str, rules: &str) -> Result<Filter<'a>> {
         filter(netns, "prerouting", rules).map(|()| Filter(netns))
     }

@@ -106,7 +106,7 @@ impl Clients {
         Ok(self.open(from, to)?.1)
     }
 
-    /// Checks that the directors drop a connection from each of these addresses, for this reason.
+    /// Connects from each address, and checks that the directors drop the connection with the given drop reason.
     pub fn ensure_dropped(
         &self,
         cluster: &Cluster,

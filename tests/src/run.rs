@@ -164,7 +164,7 @@ pub fn command_in(netns: &str, program: impl AsRef<std::ffi::OsStr>) -> Command 
     command
 }
 
-/// Runs a shell script that must succeed in a namespace, and returns its output. Wildcards are not expanded.
+/// Runs a shell script in a namespace, and returns its output. The script must succeed. Wildcards are not expanded.
 pub fn run_in(netns: &str, script: &str) -> Result<String> {
     stdout_of(command_in(netns, "sh").args(["-efc", script]))
 }

@@ -57,7 +57,7 @@ pub struct StepFacts {
     pub guard_releases_injected: u64,
     /// The number of web clients that did not resume their exchanges in time.
     pub stuck_web_clients: u64,
-    /// The machine's pauses until the step was evaluated.
+    /// The host machine's pauses, recorded up to the evaluation of this step.
     pub pauses: Pauses,
 }
 

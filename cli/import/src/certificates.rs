@@ -30,7 +30,8 @@ impl Context<'_> {
         self.stored(origin, file, format!("--ca {}", quoted(file)))
     }
 
-    /// Returns the name of the proxies' file that replaces `source`. `task` describes how to obtain its contents.
+    /// Chooses a file name for `source` on the proxies, and adds a note that asks the operator to put the file there.
+    /// The note begins with `task`.
     pub fn proxy_file(
         &mut self,
         origin: &Origin,

@@ -1,4 +1,4 @@
-//! Defines an authenticated request, which gives a page its parameters, its data and its rights.
+//! Defines `Visit`, an authenticated request. Pages use it to read parameters, fetch data and check the user's rights.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -79,7 +79,7 @@ pub fn child(path: &str, name: &str) -> String {
     format!("{path}/{}", utf8_percent_encode(name, RESERVED))
 }
 
-/// Appends the fields that are not empty to a path.
+/// Builds a URL from `path` and the query parameters `fields`, omitting empty values.
 pub fn url(path: &str, fields: &[(&str, &str)]) -> String {
     let fields: Vec<_> = fields.iter().filter(|(_, value)| !value.is_empty()).collect();
     match serde_urlencoded::to_string(fields) {
@@ -104,7 +104,7 @@ impl Visit {
         self.parameters.text(name)
     }
 
-    /// The URL of this page with some other parameters.
+    /// Returns this page's URL, with the parameters in `changed` added or replaced.
     pub fn url_with(&self, changed: &[(&str, &str)]) -> String {
         let all = self.parameters.0.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         let fields: BTreeMap<&str, &str> = all.chain(changed.iter().copied()).collect();
@@ -140,8 +140,8 @@ impl Visit {
         get_within(&self.login.client, path, PAGE_TIMEOUT).await
     }
 
-    /// Returns a reason if the login's role may not use an API route. The console uses the result only for display; the
-    /// director enforces the roles.
+    /// Returns why the user's role may not use an API route, or `None` if it may. The console uses the result only for
+    /// display; the director enforces the roles.
     pub fn denial(&self, route: Route) -> Denial {
         let identity = &self.login.identity;
         (!identity.may(route)).then(|| {
@@ -149,13 +149,13 @@ impl Visit {
         })
     }
 
-    /// Returns a reason if the login may not change this listener or group through an API route.
+    /// Returns why the user may not call `route` to change a listener or group, or `None` if the call is allowed.
     pub fn item_denial(&self, item: &str, route: Route) -> Denial {
         let owned = ServiceName::of(item).map(|s| format!("Only owner {} changes this", s.owner));
         owned.or_else(|| self.denial(route))
     }
 
-    /// Returns a reason if the login may not drain a group's backends or change their weights.
+    /// Returns why the user may not drain or reweight a group's backends, or `None` if that is allowed.
     pub fn deploy_denial(&self, group: &str) -> Denial {
         let is_unnamed = !self.login.identity.may_deploy(group);
         let unnamed = is_unnamed.then(|| format!("Your token does not name group {group}"));

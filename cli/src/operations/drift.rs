@@ -12,7 +12,8 @@ use crate::client::Client;
 use crate::diff::{self, Change, ChangeKind};
 use crate::failure::Failure;
 
-/// Adds the current drains to a file's configuration. Returns the backends and sources that the file would undrain.
+/// Copies the drains in `current` into `file`. Returns the backends and sources that applying `file` would otherwise
+/// have undrained.
 pub fn keep_drains(current: &ClusterSpec, file: &mut ClusterSpec) -> Vec<String> {
     let (groups, mut kept): (HashMap<_, _>, _) =
         (current.groups.iter().map(|group| (&group.name, group)).collect(), Vec::new());

@@ -11,7 +11,7 @@ fn token(addresses: &[String]) -> String {
     AccessToken { name, secret: [1; 32], authority: [2; 32], addresses }.encode()
 }
 
-/// Runs `holdfast` with one variable, and expects an exit code and a text in its output.
+/// Runs `holdfast` with the environment variable `variable`. Asserts that it exits with `code` and prints `text`.
 fn expect(home: &Path, variable: (&str, &str), line: &str, code: i32, text: &str) {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_holdfast"));
     command.env_clear().env("HOME", home).envs([variable]).args(line.split(' '));

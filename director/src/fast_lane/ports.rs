@@ -7,7 +7,7 @@ use super::FastLane;
 use super::layout::{CPU_STATS_WORDS, INDEXES, PORTS};
 use crate::port;
 
-/// The index of the first card's per-CPU counter of frames that were sent with `XDP_TX`.
+/// The offset of the `XDP_TX` counters within a CPU's statistics. There is one counter per network card.
 const RETURNED: usize = 8;
 
 /// The interface of a port. The default value stands for a missing interface.

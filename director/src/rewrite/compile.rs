@@ -29,7 +29,7 @@ pub(crate) struct Direction {
 }
 
 impl ListenerEntry {
-    /// The client's direction of a connection to `backend`, in any mode but full NAT.
+    /// Builds the client-to-backend direction of a connection. Not for full NAT.
     pub(crate) fn direction(&self, key: &FlowKey, backend: &BackendEntry) -> Direction {
         let src_port = self.backend_port(backend, key.dst_port);
         Direction {
@@ -65,11 +65,11 @@ fn constant_header_sum(addresses: u64, protocol: u8) -> u16 {
 }
 
 impl Rewrite {
-    /// Compiles a direction. `route` returns the next hop towards a flow's source. The error is the reason why the
-    /// direction's packets must be dropped.
+    /// Compiles the rewrite for one direction of a session. `route` returns the next hop towards a flow's source. The
+    /// error is the reason why the direction's packets must be dropped.
     ///
-    /// The fast lane stores the result. If this function starts to read another value from `tables`, then
-    /// `ForwardingTables::changes_rewrites` must compare that value.
+    /// The fast lane caches the result. `ForwardingTables::changes_rewrites` must therefore compare every value that
+    /// this function reads from `tables`.
     #[inline]
     pub(crate) fn compile(
         direction: &Direction,

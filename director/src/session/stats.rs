@@ -28,8 +28,7 @@ pub struct PassCounts {
     pub expiring: u64,
 }
 
-/// The set of counters in which a session is counted, with one bit for each field of [`PassCounts`], in the order of
-/// the fields.
+/// A bit set of the counters that include a session. Bit `n` stands for field `n` of [`PassCounts`].
 #[derive(Clone, Copy, Default)]
 pub(super) struct Categories(u8);
 

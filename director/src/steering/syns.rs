@@ -1,4 +1,4 @@
-//! Keeps the XDP program's [plan](super::syn_plan) and its key for SYN cookies current, and collects its counts of SYNs.
+//! Updates the XDP program's [plan](super::syn_plan) and SYN cookie key, and reads the program's SYN counters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,8 +56,9 @@ impl SynMaps {
         }
     }
 
-    /// Writes the plan and the key, if they have changed. The workers handle all SYNs during the write. If the write
-    /// fails, they keep handling all SYNs until a later call succeeds.
+    /// Updates the XDP program's plan (the listeners whose SYNs it handles) and its cookie key, if they have changed.
+    /// The workers handle all SYNs during the write. If the write fails, they keep handling all SYNs until a later call
+    /// succeeds.
     pub(crate) fn update(
         &mut self,
         tables: Arc<ForwardingTables>,

@@ -1,5 +1,6 @@
-//! Decides whether the packets of an existing session may still pass. Two features *fence* a backend: the deadline of
-//! its drain, and `single-active`, with which a director forwards only to the backend for which it holds a lease.
+//! Decides whether the packets of an existing session may still pass. Two features can *fence* a backend, that is, stop
+//! its traffic: a drain deadline and `single-active`. With `single-active`, a director forwards only to the backend
+//! whose lease it holds.
 //!
 //! Times are milliseconds of `CLOCK_MONOTONIC`.
 
@@ -97,8 +98,8 @@ impl Fences {
         }
     }
 
-    /// Whether a group has lost or replaced its lease, or has begun to need one, since `previous`. The fast lane may
-    /// then have sessions that no current lease covers.
+    /// Whether, since `previous`, any group has become `single-active` or had its lease removed or replaced. The fast
+    /// lane may then have sessions that no current lease covers.
     pub(super) fn revokes_since(&self, previous: &Fences) -> bool {
         self.leases.iter().any(|(group, new)| match previous.leases.get(group) {
             Some(Some(old)) => new.as_ref().is_none_or(|new| !Arc::ptr_eq(old, new)),

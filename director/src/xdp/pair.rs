@@ -20,7 +20,8 @@ pub(crate) struct PrivatePair {
     netlink: Netlink,
 }
 
-/// The names of both ends. They depend on the first data interface, because several directors can share a machine.
+/// Returns the interface names of the veth pair's two ends. They depend on the first data interface, because several
+/// directors can share a machine.
 fn names(first: &str) -> [String; 2] {
     let mut hasher = siphasher::sip::SipHasher13::new();
     hasher.write(first.as_bytes());
@@ -37,7 +38,7 @@ fn remove(netlink: &Netlink, end: &Interface) -> io::Result<()> {
 }
 
 impl PrivatePair {
-    /// Creates the pair of the director whose first data interface is `first`, with a queue for each worker.
+    /// Creates the veth pair, with one queue per worker. Its names derive from `first`, the first data interface.
     pub(crate) fn create(first: &str, workers: u32, mtu: u32) -> Result<PrivatePair, XdpError> {
         PrivatePair::remove_stale(first)?;
         let names = names(first);

@@ -33,8 +33,8 @@ impl Exposition {
         self.sample(metric, "", labels, value);
     }
 
-    /// Adds a histogram of durations. `bucket` returns the observations in one bucket, without those of the lower
-    /// buckets. The last bucket has the index `bounds_us.len()`, and no upper bound.
+    /// Adds a histogram of durations. `bucket(i)` must return the non-cumulative count of bucket `i`. The last bucket
+    /// has the index `bounds_us.len()`, and no upper bound.
     pub fn histogram(
         &mut self,
         metric: Metric<'_>,
@@ -80,7 +80,7 @@ impl Exposition {
     }
 }
 
-/// The manual's table of these metrics.
+/// Formats the metrics as a Markdown table for the documentation.
 pub fn markdown(metrics: &[Metric<'_>]) -> String {
     let mut text = String::from("| metric | kind | labels | meaning |\n|---|---|---|---|\n");
     for Metric { name, kind, labels, help } in metrics {
@@ -90,7 +90,7 @@ pub fn markdown(metrics: &[Metric<'_>]) -> String {
     text
 }
 
-/// The manual's table of a label's values and their meanings.
+/// Formats a label's values and their meanings as a Markdown table for the documentation.
 pub fn values_markdown(label: &str, values: &[(&str, &str)]) -> String {
     let rows = values.iter().map(|(value, help)| format!("| `{value}` | {help} |\n"));
     format!("| {label} | meaning |\n|---|---|\n{}", rows.collect::<String>())

@@ -135,7 +135,7 @@ async fn post_all(url: &str, mut queue: mpsc::Receiver<Event>, results: &[Atomic
     }
 }
 
-/// The queues of the receivers that the node file names.
+/// One event queue for each receiver configured in the node file.
 pub(super) struct Receivers(Vec<mpsc::Sender<Event>>);
 
 impl Receivers {

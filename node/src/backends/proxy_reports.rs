@@ -52,7 +52,7 @@ impl Known {
 #[derive(Default)]
 pub struct Registry {
     known: Mutex<BTreeMap<String, Known>>,
-    /// The recent requests, by connection.
+    /// Each proxy's latest request counts, keyed by the ID of its connection to this director.
     traffic: Mutex<BTreeMap<u64, HttpTraffic>>,
 }
 

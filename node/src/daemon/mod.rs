@@ -263,8 +263,8 @@ impl Tasks {
         let resolver = misses.clone().run(queue);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         self.essential("the resolver").spawn_thread("hf-queries", move || {
-            // Raise the priority, because held packets wait for this thread. It stays below the workers' priority, so
-            // that their rings do not overflow.
+            // Raise this thread's priority, because held packets wait for it. Keep it below the workers' priority, so
+            // that the workers' rings do not overflow.
             forward::use_control_priority();
             runtime.block_on(resolver);
         })?;

@@ -78,7 +78,8 @@ impl FdStorage {
     }
 
     /// Imports the previous process's sessions into `table`, and stores the table's memory with the service manager.
-    /// `restarted` is true if this director has run before. Returns the previous memory if it was usable.
+    /// `restarted` is true if this director has run before. Returns the previous process's session memory if the import
+    /// succeeded.
     pub fn hand_over_sessions(
         &self,
         table: &SessionTable,

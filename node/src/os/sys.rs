@@ -39,7 +39,7 @@ pub fn adopt_fd(number: i32) -> io::Result<OwnedFd> {
 }
 
 /// Closes every descriptor above 2 except those in `keep`, so that a child does not keep its parent's sockets alive.
-/// Call this function only at the very start of a program, or of a thread with a descriptor table of its own.
+/// Call it only at the very start of a program. A thread with its own descriptor table may also call it as it starts.
 pub fn close_all_but<const N: usize>(mut keep: [i32; N]) {
     keep.sort_unstable();
     let close = |from: i32, to: i32| {

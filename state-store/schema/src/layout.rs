@@ -35,8 +35,8 @@ pub(crate) fn read_header<D: Decoder>(
     Ok((layout, read_string(length, from)?))
 }
 
-/// Reads the layout version and the length of the string or list with which the value begins. Fails if the layout is
-/// newer than `newest`.
+/// Reads a value's layout version, and the length of its leading string or list. Fails if the layout is newer than
+/// `newest`.
 pub(crate) fn read_marker<D: Decoder>(
     newest: Format,
     type_name: &str,

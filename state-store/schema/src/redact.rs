@@ -175,8 +175,8 @@ pub fn json_text(source: &str) -> serde_json::Result<String> {
                 start = None;
             }
             (b'\\', _) => (is_plain, _) = (false, bytes.next()),
-            // Every phrase that `secret_start` looks for contains a byte for which one of the next three arms clears
-            // `is_plain`. A string without such a byte needs no redaction.
+            // The next three arms are a quick filter: every phrase that `secret_start` looks for makes one of them
+            // clear `is_plain`. A string that stays plain needs no redaction.
             (b' ' | b'=' | b'@', _) => is_plain = false,
             (b':', _) => is_plain &= u8::is_ascii_digit(&previous),
             (b'f' | b'F', _) => is_plain &= !matches!(previous, b'h' | b'H'),

@@ -22,7 +22,7 @@ pub const STEP_INTERVAL: Duration = Duration::from_millis(500);
 /// therefore moves no replicas.
 pub const REPLACE_AFTER: Duration = Duration::from_secs(30);
 
-/// The maximum number of shards that copy a replica at the same time.
+/// The maximum number of shards whose replicas are being moved at the same time.
 const MAX_MOVES: usize = 8;
 
 /// How suitable a director is for storing replicas, from best to worst.
@@ -48,8 +48,8 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Whether a director is down but not yet lost. A later step may then move replicas even if the cluster's state
-    /// stays the same.
+    /// Whether any director has been down for less than `REPLACE_AFTER`. A later step may then move replicas even if
+    /// the cluster's state stays the same.
     pub fn is_waiting(&self, now: Duration) -> bool {
         self.down_since.values().any(|since| now < *since + REPLACE_AFTER)
     }
@@ -104,9 +104,9 @@ impl<'c> Draft<'c> {
 
     fn plan(mut self, progress: &[ShardProgress]) -> Vec<Vec<DirectorId>> {
         let shards = 0..self.replicas.len();
-        // An empty placement means that every director stores every shard. Return it only after the last replica has
-        // been copied. While the placement lists replicas, a query can wait for a replica that already has the shard.
-        // An empty placement disables that wait.
+        // An empty placement means that every director stores every shard. Do not return it while a replica is still
+        // being copied. Queries wait for a replica that already has the shard's data, but only if the placement is not
+        // empty.
         let is_copying = self.cluster.is_placed() && progress.contains(&ShardProgress::Moving);
         if self.cluster.members.len() <= self.copies
             && !is_copying
@@ -198,7 +198,8 @@ impl<'c> Draft<'c> {
             let gain = [isize::MAX, -(replicas.len() as isize), 0];
             return Some(Move { shard, from: None, to: target(None)?, gain });
         }
-        // While one of a shard's replicas is down, only the replicas of lost directors may move.
+        // While one of the shard's directors is down, a replica may move only if its director is lost (down for
+        // `REPLACE_AFTER`).
         let is_whole = !replicas.iter().any(|director| self.is_down(*director));
         let movable = replicas.iter().filter(|director| is_whole || self.lost.contains(director));
         let moves = movable.filter_map(|director| {

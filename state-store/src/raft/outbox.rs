@@ -26,11 +26,11 @@ struct PendingBatch {
 /// How long a message may wait to share a packet with others.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Urgency {
-    /// The message may wait for the director's next heartbeat. Used for the shards' periodic Raft heartbeats, which are
-    /// most of an idle cluster's work because shards with sessions are never quiescent.
+    /// The message may wait for the director's next heartbeat. Used for the shards' periodic Raft heartbeats. These are
+    /// most of an idle cluster's work, because a shard sends them as long as it has sessions.
     #[default]
     NextHeartbeat,
-    /// Any other periodic heartbeat or response.
+    /// A periodic heartbeat or response that `NextHeartbeat` does not cover.
     Periodic,
     Immediate,
 }

@@ -1,8 +1,8 @@
 //! Lets a director follow a shard of which it has no replica. Such a *subscriber* polls the leader for changes to the
 //! subscriber's sessions. The leader therefore keeps no state for subscribers, and a lost message needs no repair.
 //!
-//! A replica that is no longer placed on its director polls too. The leader replies only after it has removed that
-//! replica from the group, so the replica discards its log when a reply arrives.
+//! A director also polls if it still has a replica that the placement no longer assigns to it. The leader replies only
+//! after removing that replica from the Raft group, so a reply means that the log can be discarded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,18 +30,19 @@ const SEARCH_TICKS: usize = 6;
 /// heartbeats.
 const RETIRED_PER_TICK: usize = 4;
 
-/// Limits how many listings are installed between two ticks. A *listing* is the full list of a subscriber's sessions in
-/// one shard, and all sessions of that shard count towards this limit. The sink scans its whole table for each listing,
-/// which delays heartbeats in a cluster with many sessions.
+/// The budget per tick for installing *listings*, the full lists of a subscriber's sessions in one shard. Each listing
+/// is charged its shard's total number of sessions. The limit exists because installing a listing scans the whole
+/// session table, which delays heartbeats.
 pub(super) const LISTED_PER_TICK: u64 = 16_384;
 
 /// A subscriber's state for one shard.
 pub(super) struct Subscription {
-    /// The leader's last report. `applied` is the index up to which the sink has received the changes.
+    /// The leader's last report. Its `applied` field is the log index up to which the `SessionSink` has received
+    /// changes.
     progress: Progress,
     pub(super) silent_ticks: usize,
     position: Position,
-    /// The sessions from the listing's pages so far, and the leader's applied index when it sent the first page.
+    /// The sessions received so far in a paged listing, and the leader's applied index at the first page.
     listing: (Vec<SessionRecord>, u64),
     /// The latest log index at which this director was known to be outside the group. A snapshot at or below this index
     /// is ignored, because it was meant for the replica that has since been discarded.
@@ -75,8 +76,8 @@ impl<M: Machine> Group<M> {
             return false;
         }
         match message.get_msg_type() {
-            // Ignore vote requests. An empty log makes every candidate look up to date, so this replica could elect a
-            // former voter that has missed its own removal.
+            // Ignore vote requests. With an empty log, this replica would consider every candidate up to date. It could
+            // then elect a former voter that does not know it was removed.
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => self.raw.raft.term > 0,
             MessageType::MsgHeartbeat => message.commit > 0 && self.subscribes(),
             MessageType::MsgSnapshot => {
@@ -87,8 +88,8 @@ impl<M: Machine> Group<M> {
         }
     }
 
-    /// Sends the group's sessions to a new sink. A subscriber has no replica, so it requests a new listing from the
-    /// leader.
+    /// Sends the group's sessions to a new `SessionSink`. A subscriber has no replica, so it fetches the sessions from
+    /// the leader again.
     pub(super) fn sync_sink(&mut self) {
         let synced = match &mut self.subscription {
             None => self.machine.sync_sink(),
@@ -158,7 +159,8 @@ impl<M: Machine> Group<M> {
             && self.subscribes()
     }
 
-    /// Passes a reply to the sink. Returns the next poll if it is due at once.
+    /// Passes the session changes in the leader's reply to the `SessionSink`. Returns another poll if one must be sent
+    /// immediately.
     fn accept(&mut self, reply: Reply, conf: ConfState) -> Option<Poll> {
         let Reply { leader, term, applied, sessions, .. } = reply;
         self.nonce += 1;
@@ -232,9 +234,9 @@ impl<M: Machine> Driver<M> {
         batches.into_iter().for_each(|(to, batch)| self.send_subscriptions(to, &batch, true));
     }
 
-    /// Sends a batch on the connection that carries Raft's acknowledgements, so that a replica's poll cannot overtake
-    /// that replica's acknowledgements. An [idle](Subscriptions::is_idle) batch uses the heartbeats' connection
-    /// instead, where it can share a packet with a heartbeat.
+    /// Sends a batch of polls and replies. It uses the same connection as Raft's acknowledgements, so that a poll
+    /// cannot overtake them. An [idle](Subscriptions::is_idle) batch uses the heartbeats' connection instead, where it
+    /// can share a packet with a heartbeat.
     fn send_subscriptions(&self, to: DirectorId, batch: &Subscriptions, is_periodic: bool) {
         let class = if batch.is_idle() { TrafficClass::Control } else { TrafficClass::Log };
         // Dropping a batch under congestion is safe, because the next poll requests the same changes again.
@@ -316,8 +318,7 @@ impl<M: Machine> Driver<M> {
 }
 
 impl Subscriptions {
-    /// Whether the batch carries no work: all polls come from subscribers with a complete listing, and all replies are
-    /// empty.
+    /// Whether the batch carries no work: every poll asks only for new changes, and every reply is empty.
     fn is_idle(&self) -> bool {
         let follows =
             |poll: &Poll| poll.replica.is_none() && matches!(poll.position, Position::After(_));

@@ -80,7 +80,7 @@ impl Store {
         self.peers_with(false)
     }
 
-    /// Like [`Store::peers`], with the tie-breaker.
+    /// Like [`Store::peers`], but includes the tie-breaker.
     pub fn control_peers(&self) -> Vec<PeerStatus> {
         self.peers_with(true)
     }
@@ -144,7 +144,7 @@ impl Store {
         led_shards.map(|(shard, _)| ShardId(shard)).collect()
     }
 
-    /// The shards of which this director receives all sessions.
+    /// The shards that this director stores in full.
     pub fn shards_stored(&self) -> ShardSet {
         let (Some(member), Some(view)) = (self.shared.member(), self.shared.published.view())
         else {
@@ -186,7 +186,7 @@ impl Store {
         shards_with_leader.map(|(shard, _)| ShardId(shard)).collect()
     }
 
-    /// Whether the sink has yet to receive sessions that this director's own disk holds.
+    /// Whether sessions from this director's disk are still being loaded into the session table.
     pub fn is_loading_sessions(&self) -> bool {
         let Some(member) = self.shared.member() else { return false };
         let mut states = member.sessions.get().into_iter().flat_map(|groups| &groups.states);

@@ -133,7 +133,7 @@ impl RegistrarHandle {
         self.hand_over()
     }
 
-    /// The time until [`RegistrarHandle::send`] must be called if no sessions are opened.
+    /// Milliseconds until the next heartbeat is due. Call [`RegistrarHandle::send`] by then, even if no session opens.
     pub fn heartbeats_in_ms(&self) -> u64 {
         let (roles, now_ms) = self.roles_and_time();
         roles.registrar().lock().heartbeats_in_ms(now_ms)

@@ -22,7 +22,7 @@ pub(super) struct ParkedPackets {
     at: BTreeMap<u32, VecDeque<(Vec<u8>, bool)>>,
     /// The length of the PROXY header, which shifts the sequence numbers of the client's data.
     header: Option<u32>,
-    /// The differences between SYN cookies and the initial sequence numbers of their backends.
+    /// Sequence number offsets. Each is the difference between a SYN cookie and the backend's initial sequence number.
     splices: BTreeSet<u32>,
 }
 

@@ -158,9 +158,9 @@ impl World {
     }
 
     /// Whether a UDP flow may leave the backend `from`, although no backend was drained. Unless a fixed hash chooses
-    /// the backend, a director that cannot find the flow's session may choose another backend. That is permitted if the
-    /// cluster is not calm, if director `id` is cut off from the shard, or if no director has a session for the flow
-    /// that is older than `SPREAD_US`.
+    /// the backend, a director that cannot find the flow's session may choose another backend. That is permitted while
+    /// the cluster is not calm (see the `calm` module), and while director `id` is cut off from the shard. It is also
+    /// permitted unless the flow has an open session older than `SPREAD_US` on some director.
     pub(super) fn may_reschedule(&self, id: u32, flow: FlowId, packet: &[u8], from: u32) -> bool {
         let (now_us, scheduling) = (self.queue.now_us(), &self.plan.scheduling);
         let is_change =

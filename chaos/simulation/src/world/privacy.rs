@@ -33,7 +33,7 @@ fn sample(packet: &[u8]) -> Option<Sample> {
 }
 
 impl World {
-    /// Records the client of the segment that has completed a backend's handshake.
+    /// Records which client a backend has accepted. `packet` is the segment that completed the handshake.
     pub(super) fn note_accepted_client(&mut self, backend: u32, packet: &[u8]) {
         if let (Some((src, ..)), Some(flow)) =
             (frame::sockets(packet), self.flow_by_addresses(packet))
@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    /// Records the client for which a backend sends a packet.
+    /// Records which client a backend's packet is meant for.
     pub(super) fn note_intended_client(&mut self, backend: u32, packet: &[u8]) {
         let Some(sample) = sample(packet) else { return };
         let client = match fingerprint(packet) {

@@ -11,7 +11,7 @@ use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
 use crate::scenario::wait::until;
 
-/// Begins or ends a fault. The target is a leaf, or a director that loses its first uplink.
+/// Begins or ends a fault. `target` is a leaf router or a director. For a director, the fault affects its first uplink.
 async fn set(plan: &Plan, step: StepName, target: Machine, is_broken: bool) -> Result<()> {
     let (far_end, port) = (plan.far_end(target), target.name());
     match (step, is_broken) {

@@ -102,8 +102,8 @@ impl Report {
         if self.reason.contains("before the first step") {
             parts.push(self.timeline.from_ms..begin(0));
         }
-        // If `reason` names no step on the timeline, the run may have failed in an aborted step, which the timeline
-        // omits. Check the time after the last recorded step instead.
+        // The timeline omits an aborted step. If `reason` names none of the recorded steps, look for pauses after the
+        // last of them.
         if parts.is_empty() {
             parts.push(faults.last().map_or(0, |last| last.end_ms)..u64::MAX);
         }

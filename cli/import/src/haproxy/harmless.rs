@@ -1,7 +1,7 @@
 //! Lists haproxy's harmless settings that have no translation.
 //!
-//! Any setting that is neither translated nor listed here closes the listeners and rules that it affects. The options of
-//! `bind` and `server` have their lists in `binds.rs` and `servers.rs`.
+//! If a setting is neither translated nor listed here, the affected listeners and rules are *closed*: they deny all
+//! clients. The options of `bind` and `server` have their lists in `binds.rs` and `servers.rs`.
 
 use super::checks::CHECK_OPTIONS;
 use crate::Class;
@@ -13,7 +13,7 @@ use crate::model::{
 use crate::statement::{Statement, is_one_of};
 use crate::values::millis;
 
-/// The sections that take effect only through a setting of a proxy.
+/// The haproxy sections that have no effect unless a proxy section refers to them.
 pub const SECTIONS: &[Explanation] = &[
     ("peers", Class::NotNeeded, "directors always share their sessions and persistence tables"),
     (
@@ -88,8 +88,8 @@ const PROXY: &[Explanation] = &[
     ("stick-table", Class::NotNeeded, "no imported rule uses this table"),
 ];
 
-/// The keywords of rules. If a rule's action is neither translated nor in [`ACTIONS`], the listeners and rules that it
-/// affects are closed.
+/// The keywords that begin a haproxy rule. If its action is neither translated nor in [`ACTIONS`], the affected
+/// Holdfast listeners and rules deny all clients.
 const RULES: &str =
     "tcp-request http-request http-response http-after-response redirect block req* rsp*";
 
@@ -97,7 +97,7 @@ const RULES: &str =
 const TRANSLATED: &str = "bind balance default_backend use_backend server server-template default-server stick \
     http-check tcp-check external-check disabled enabled";
 
-/// The keywords that have a translation, but are harmless with any value.
+/// Tuning keywords. The importer translates them, and losing an untranslatable value is harmless.
 const TUNING: &str =
     "timeout clitimeout srvtimeout contimeout maxconn rate-limit retries redispatch no";
 
@@ -118,7 +118,7 @@ pub const ACTIONS: &str = "track-sc* sc-* capture set-var* unset-var* set-log-le
 pub const RESPONSE_ACTIONS: &str = "set-header add-header del-header replace-header replace-value set-status \
     rspadd rspdel rspidel rsprep rspirep";
 
-/// Whether a statement of a proxy is harmless, or is handled by a reader.
+/// Whether the importer either translates a statement in a proxy section or knows it to be harmless.
 pub fn is_known(statement: &Statement) -> bool {
     match (statement.keyword(), statement.word(1)) {
         ("mode", mode) => matches!(mode, "tcp" | "http"),
@@ -136,8 +136,8 @@ pub fn is_known(statement: &Statement) -> bool {
     }
 }
 
-/// Whether it is harmless both to apply a statement and to omit it. This matters inside a conditional block, which
-/// haproxy may skip.
+/// Whether a statement is harmless regardless of whether it takes effect. This matters inside a conditional block,
+/// which haproxy may skip.
 pub fn is_inert(section: &str, statement: &Statement) -> bool {
     let keyword = statement.keyword();
     match section {
@@ -156,7 +156,7 @@ pub fn is_inert(section: &str, statement: &Statement) -> bool {
     }
 }
 
-/// Returns the class and reason of the note for an unused statement of a proxy.
+/// Returns the class and the reason to report for an untranslated statement in a proxy section.
 pub fn explanation(statement: &Statement, is_http: bool) -> Option<(Class, &'static str)> {
     let at = usize::from(statement.keyword() == "no");
     let (keyword, argument) = (statement.word(at), statement.word(at + 1));

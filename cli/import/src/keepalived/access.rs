@@ -1,5 +1,5 @@
-//! Translates the address lists of DPVS. Also closes each virtual server that has an untranslated setting, unless the
-//! setting is harmless.
+//! Translates the address lists of DPVS. Also makes a virtual server deny all clients if it has an untranslated setting
+//! that is not known to be harmless.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -56,7 +56,8 @@ impl<'s> Lists<'s> {
         Ok(Lists(lists))
     }
 
-    /// Adds the lists that a virtual server names. A reference that cannot be translated remains unused.
+    /// Adds the access lists that a virtual server refers to. If a list cannot be translated, the referring statement
+    /// is not marked as used.
     pub fn apply(&self, block: &Statement, service: &mut Service) {
         for (phase, (reference, keyword, admits)) in LISTS.into_iter().enumerate() {
             let list = |name| {
@@ -79,7 +80,8 @@ fn addresses(text: &str) -> Option<Vec<Prefix>> {
     }
 }
 
-/// Closes a service for each statement of its block that was not translated completely and is not harmless.
+/// Makes a service deny all clients if a statement in its block is neither fully translated nor harmless. Each such
+/// statement is reported.
 pub fn close_for_losses(context: &mut Context<'_>, block: &Statement, service: &mut Service) {
     let is_check = |statement: &Statement| {
         is_one_of(statement.keyword(), CHECKS) || statement.keyword() == "url"

@@ -29,8 +29,7 @@ fn comparison(levels: &Levels<'_>, variable: &str, operator: &str, value: &str) 
     let is_name = !value.contains(|c: char| c == '*' || c.is_ascii_uppercase());
     Some(match (variable, operator) {
         ("$host", "=") if is_name => Test::host(value),
-        // The host test is only approximate here, because `$http_host`, unlike `$host`, may contain a port or capital
-        // letters.
+        // This test is approximate, because `$http_host` may contain a port or capital letters, unlike `$host`.
         ("$http_host", "=") if is_name => {
             Test::All(vec![Test::host(value), Test::Constant(Truth::MostlyYes)])
         }

@@ -1,8 +1,8 @@
-//! Selects the server and the location of a cell as nginx does.
+//! Selects the server and the location that nginx would use for a *cell*, the requests that match one host and path.
 //!
 //! A *rival* is a server name or location that Holdfast's rules cannot express, but that nginx may select for some
-//! requests of a cell. The importer closes a cell that has a rival, unless the rival treats the requests in the same
-//! way as the selected location.
+//! requests of a cell. If a cell has a rival, the importer blocks the cell's requests. The exception is a rival that
+//! handles them exactly like the selected location.
 
 use std::collections::HashSet;
 
@@ -30,12 +30,13 @@ pub struct Server<'s> {
 #[derive(Default)]
 pub struct Names<'s> {
     pub tests: Vec<Test>,
-    /// The names that rules cannot match.
+    /// The server names that Holdfast's rules cannot express.
     pub others: Vec<&'s str>,
 }
 
 impl<'s> Names<'s> {
-    /// Reads a server's names. nginx ignores those in `taken`, the names of earlier servers with the same address.
+    /// Reads a server's names. `taken` holds the names that earlier servers on the same address already use, which
+    /// nginx ignores here.
     pub fn read(
         context: &mut Context<'_>,
         block: &'s Statement,
@@ -132,7 +133,7 @@ pub fn decide<'s>(servers: &[Server<'s>], default: usize, cell: &Cell<'_>) -> Ou
             outcome.closed_by.push(rival.block);
         }
     }
-    // Do not close a rule that redirects, because a redirect exposes neither a backend nor any content.
+    // A redirect exposes neither a backend nor any content, so the rule need not deny requests.
     if outcome.rule.redirect.is_some() {
         outcome.closed_by.clear();
     }

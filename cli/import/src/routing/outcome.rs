@@ -15,10 +15,11 @@ pub type Counter = *const Statement;
 pub struct Outcome<'s> {
     /// A rule without conditions.
     pub rule: RuleSpec,
-    /// The untranslatable statements that may refuse some of these requests. They close the cell.
+    /// The untranslatable statements that may refuse some of these requests. If there are any, the imported rules block
+    /// all of these requests.
     pub closed_by: Vec<&'s Statement>,
     pub rewrite: Option<Rewrite<'s>>,
-    /// The zone or table that counts the requests for the rule's rate.
+    /// The nginx zone or haproxy stick table that the rule's rate limit uses.
     pub counter: Option<Counter>,
 }
 
@@ -35,7 +36,7 @@ impl PartialEq for Outcome<'_> {
 pub struct Edit {
     pub in_response: bool,
     pub name: String,
-    /// A [`super::template`]. `None` removes the header.
+    /// The header's new value, as a [`super::template`]. `None` removes the header.
     pub value: Option<String>,
 }
 
@@ -48,7 +49,7 @@ impl Edit {
         (!name.contains(':') && is_valid(&outcome.rule)).then_some(edit)
     }
 
-    /// The budget cost of the edit.
+    /// The amount that this edit counts against the importer's work budget.
     pub fn size(&self) -> usize {
         1 + self.value.as_ref().map_or(0, String::len) / 64
     }
@@ -124,7 +125,8 @@ pub fn refuses(rule: &RuleSpec) -> bool {
     rule.status.is_some_and(|status| status >= 400)
 }
 
-/// The review rule that precedes a rule. [`super::number_reviews`] completes its name.
+/// Builds a *review rule*, which is placed before `rule` and blocks the same requests until an operator has reviewed
+/// the import. [`super::number_reviews`] completes its name.
 pub fn review(rule: &RuleSpec) -> RuleSpec {
     RuleSpec {
         name: Some(REVIEW_PREFIX.to_owned()),

@@ -1,4 +1,4 @@
-//! Moves the settings that a listener's rules share to the listener.
+//! Moves a setting from a listener's rules to the listener itself if the rules have that setting in common.
 //!
 //! A listener's limits and response headers also apply to rules that redirect or send a fixed response. Moving a
 //! setting must not give those rules a limit or header that they did not have.
@@ -10,7 +10,7 @@ use holdfast_schema::config::{HttpOptions, Keys, ListenerProtocol, RuleSpec};
 use super::{Counter, header_name, refuses};
 use crate::model::Service;
 
-/// The keys in which a rule's value replaces the listener's.
+/// The keys for which a rule can override the listener's value.
 const OVERRIDES: [&str; 5] =
     ["idle-timeout", "response-timeout", "connect-timeout", "max-body", "retry-status"];
 pub const RATE: [&str; 4] =
@@ -20,8 +20,8 @@ pub fn clear(rule: &mut RuleSpec, keys: &[&str]) {
     keys.iter().for_each(|key| _ = rule.set(key, None));
 }
 
-/// Moves the rate limit that the most rules share to the listener. Each rule's limit counts separately, so rules can
-/// share a counter only through the listener's limit. `counters` has the zone or table of each rule.
+/// Moves the most common rate limit from the rules to the listener, because only a listener's limit can count several
+/// rules together. `counters` holds each rule's nginx zone or haproxy stick table.
 pub fn move_rate(http: &mut HttpOptions, counters: &[Option<Counter>]) {
     let limit = |rule: &RuleSpec, counter: &Option<Counter>| {
         Some(((*counter)?, rule.request.rate()?, rule.request.request_burst))
@@ -62,8 +62,8 @@ fn take_shared(
     shared
 }
 
-/// Moves the settings that all forwarding rules share to the listener. If the last rule only names a group, that
-/// group becomes the listener's group instead.
+/// Moves a setting to the listener if all forwarding rules share it. If the last rule only names a group, that group
+/// becomes the listener's group instead.
 pub fn move_to_listener(service: &mut Service) {
     move_overrides(service);
     let http = &mut service.options.http;
@@ -97,7 +97,8 @@ pub fn move_to_listener(service: &mut Service) {
     service.pool = http.rules.pop_if(is_plain).and_then(|rule| rule.group?.parse().ok());
 }
 
-/// For each setting that every forwarding rule has, sets the listener's value to that of the last forwarding rule.
+/// Moves a setting to the listener if every forwarding rule sets it. The listener takes the last such rule's value, and
+/// rules with a different value keep theirs.
 fn move_overrides(service: &mut Service) {
     let http = &mut service.options.http;
     if http.rules.iter().all(|rule| rule.response_timeout_ms == rule.idle_timeout_ms) {

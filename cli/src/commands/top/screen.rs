@@ -12,7 +12,7 @@ pub const PANES: [&str; 5] = ["DIRECTORS", "LISTENERS", "BACKENDS", "HTTP", "PRO
 /// The index of the pane of problems, which keeps its order.
 pub const PROBLEMS: usize = 4;
 
-/// The index of the pane of HTTP requests, which is hidden while it is empty.
+/// The index of the HTTP pane. This pane is hidden while it is empty.
 pub const HTTP: usize = 3;
 
 /// The number of columns that can be sorted by: the name, the state and the numbers.

@@ -1,5 +1,5 @@
-// Keeps a form's input in the tab's storage, so that it survives the end of a login and a reload. Keys and passphrases
-// are never stored.
+// Keeps a form's input in the tab's storage, so that it is not lost when the login expires or the page reloads. Keys
+// and passphrases are never stored.
 
 /**
  * The changed fields of the page's form, each with its new and its original value. An entry stays even if searching or

@@ -1,4 +1,4 @@
-//! Plans a new site, and the addition of pasted servers.
+//! Plans two changes: creating a site, and adding servers from a pasted list.
 
 use std::num::NonZeroU16;
 

@@ -33,7 +33,7 @@ pub fn badge((tone, text): (Tone, impl Render)) -> Markup {
     html! { span.badge.(tone.class()) { (text) } }
 }
 
-/// Displays a message, with its parts in backticks as code.
+/// Renders a message. Text in backticks is shown as code.
 pub fn prose(text: &str) -> Markup {
     html! {
         @for (index, part) in text.split('`').enumerate() {
@@ -107,7 +107,7 @@ pub fn card(title: &str, actions: Markup, body: Markup) -> Markup {
     }
 }
 
-/// A form that submits all its fields for a review.
+/// An edit form with Cancel and Review buttons.
 pub fn editor(action: &str, back: &str, fields: Markup) -> Markup {
     html! {
         form #editor method="post" action=(action) {
@@ -167,7 +167,7 @@ pub fn query_field(name: &str, label: &str, example: &str, value: &str) -> Marku
     }
 }
 
-/// A labelled choice of a query form. The choice may be left empty.
+/// A labelled drop-down list for a query form. Its first option, "any", has an empty value.
 pub fn query_choice(name: &str, label: &str, words: &[&str], value: &str) -> Markup {
     html! {
         label {

@@ -236,7 +236,8 @@ pub fn example() -> ClusterSpec {
     parse_cluster(EXAMPLE_CLUSTER, "example").unwrap()
 }
 
-/// The response if the request reads a single listener, group or backend of `spec`, at revision 7.
+/// Answers a GET request for a single listener, group or backend from `spec`, at revision 7. Returns `None` for other
+/// requests.
 pub fn read_item(spec: &ClusterSpec, request: &Request) -> Option<Reply> {
     let group = |name: &str| spec.groups.iter().find(|group| group.name == name);
     let found = match request.line().strip_prefix("GET /v1/")?.split('/').collect::<Vec<_>>()[..] {

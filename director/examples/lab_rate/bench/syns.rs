@@ -20,7 +20,7 @@ use crate::setups::{BACKEND_PORT, Family, PORT};
 use crate::support::cluster::{ME, cluster};
 use crate::support::traffic;
 
-/// Client number `n`'s SYN, with the options that Linux sends.
+/// Builds the SYN of client `n`, with the options that Linux sends.
 fn syn(n: usize) -> Result<Vec<u8>> {
     let client = Family::V4.client(n);
     let (IpAddr::V4(from), IpAddr::V4(to)) = (client.ip(), Family::V4.vip().ip()) else {

@@ -22,8 +22,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let [tcp, _, failover] = session_seeds([0; 3]);
     let opening = step(SETUP, &[0; 3]).len() + step(OPEN, &[0; 5]).len();
     let seed = |n: u8| {
-        // Cut the opening steps from the script, so that it continues the cookie's connection instead of opening a new
-        // one.
+        // Remove the script's first steps, which open a connection. The remaining steps then use the connection that
+        // the SYN cookie opened.
         let script = &[&tcp, &failover][usize::from(n % 3 / 2)][opening..];
         let numbers = [255, 255, 255, 200, 240, 0, 0, n, 200, n];
         [&[n % 4, n / 4 % 4, n / 16][..], &numbers, &options(5), &options(2 + n % 5), script]
@@ -128,7 +128,7 @@ impl Connection {
         assert!(!self.run.has_session(), "a session was opened without a valid cookie");
     }
 
-    /// Checks that the client's ACK makes the director send the backend a SYN with the client's sequence number and
+    /// Sends the client's ACK. Checks that the backend then receives a SYN with the client's sequence number and
     /// options.
     fn acknowledge(&mut self) {
         let (sent, isn) = (self.send(Spec::default()), self.run.flows[0].next[0].wrapping_sub(1));
@@ -140,7 +140,7 @@ impl Connection {
         assert!(self.run.has_session());
     }
 
-    /// The backend's SYN-ACK is acknowledged, and is not passed to the client.
+    /// Sends the backend's SYN-ACK, and checks that the director acknowledges it without forwarding it to the client.
     fn accept(&mut self) {
         let (options, backend) =
             (self.options[1], Spec { flow_bits: Spec::BACKEND, ..Spec::default() });

@@ -34,7 +34,7 @@ use crate::persistence::{BindingClaim, Locked};
 use crate::session::Slot;
 use crate::tables::{Affinity, BackendEntry, Bound, ListenerEntry};
 
-/// Whether a listener's established sessions are replicated at this age.
+/// Whether an established session of age `age_ms` has reached the listener's `replicate-after`.
 fn is_replicated_at(listener: &ListenerEntry, age_ms: u64) -> bool {
     matches!(listener.replicate_after, ReplicateAfter::Millis(ms) if age_ms >= u64::from(ms))
 }
@@ -85,9 +85,9 @@ impl Core {
         Err(Verdict::Parked)
     }
 
-    /// A new `dnat` flow's reply key could collide with the reply key of a replicated session that this director does
-    /// not store. In that case, this function holds the flow's first packet for a query. Otherwise it returns the
-    /// method for choosing the backend.
+    /// Returns the method for choosing the backend, or holds a new `dnat` flow's first packet and starts a query. The
+    /// query is needed if the flow's reply key might already belong to a replicated session that this director does not
+    /// store.
     pub(super) fn check_reply_key(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -130,8 +130,8 @@ impl Core {
     }
 
     /// Installs `record` if its session is replicated in a shard that this director does not store. The record is the
-    /// result of a query, and belongs to a different connection than the waiting packet. With the record installed,
-    /// this director handles the packet as a replica of the shard would.
+    /// result of a query, and belongs to a different connection than the waiting packet. This director then handles the
+    /// packet in the same way as a director that stores the shard.
     fn learn_if_replicated(&self, ctx: &BatchContext<'_>, record: &SessionRecord) {
         let listener = ctx.tables.listener_by_id(record.listener);
         if !self.stores_shard_of(ctx, &record.key)
@@ -157,8 +157,8 @@ impl Core {
         old: Slot,
     ) -> Option<BackendId> {
         let session = self.table.session(old);
-        // If this director does not store the shard, infer from the session's age whether it is replicated. The record
-        // was then fetched from another director, and does not carry that information.
+        // If this director does not store the shard, its record came from a peer and does not show whether the session
+        // is replicated. Infer that from the session's age.
         let may_be_replicated = session.replicated()
             || !self.stores_shard_of(ctx, &session.key())
                 && is_replicated_at(listener, session.age_ms(ctx.now_ms));
@@ -234,7 +234,7 @@ impl Core {
         }
     }
 
-    /// Converts a query's result into the outcome for the packets that have waited for the choice of their backend.
+    /// Converts a query's result into an outcome for the packets that are waiting for a backend to be chosen.
     pub(in crate::core) fn backend_choice(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -35,16 +35,17 @@ use crate::wire::tcp_fields::{MAX_OPTIONS, SEQUENCE, WINDOW, overwrite};
 /// The shortest and the longest interval between two SYNs. In between, the interval equals the time waited so far.
 const SYN_INTERVAL_NS: (u64, u64) = (250_000_000, 2_000_000_000);
 
-/// The session's age after which no more SYNs are sent to the backend. The limit exists because another director may
-/// have completed the handshake and then failed. If that connection has since ended, a late SYN would open a second
+/// Once a session is this old, no more SYNs are sent to its backend. The limit exists because another director may have
+/// completed the handshake and then failed. If that connection has since ended, a late SYN would open a second
 /// connection and deliver the client's request again.
 const SYN_TIMEOUT_MS: u64 = 15_000;
 
-/// How long a director waits for a record with the backend's answer, if another director created the session. After
-/// this time, it resets the client. The session's creator uses `SYN_TIMEOUT_MS` instead.
+/// For a session that another director created, how long to wait for an updated record that shows the backend's
+/// SYN-ACK. The client is then reset. The session's creator uses `SYN_TIMEOUT_MS` instead.
 const TAKEOVER_TIMEOUT_MS: u64 = 40_000;
 
-/// While the waiting room is half full, segments wait only this long, so that a silent backend cannot fill the room.
+/// The time limit for held segments while the waiting room is at least half full. It keeps segments for an unresponsive
+/// backend from filling the room.
 const CROWDED_WAIT_NS: u64 = 100_000_000;
 
 /// The window that the SYN to the backend advertises. The backend learns the real window from the client's first
@@ -138,9 +139,9 @@ impl Core {
         if completes && let Some(verdict) = self.await_commit(ctx, frame, slot, segment.ack) {
             return Break(verdict);
         }
-        // Rewrite an empty ACK to carry the client's first sequence number. An ACK that replies to a probe has a higher
-        // number if the client has already sent data, which may have been lost. A backend that uses SYN cookies itself
-        // would answer that higher number with a reset.
+        // Rewrite an empty ACK to carry the client's first sequence number. If the client has already sent data, its
+        // reply to a probe has a higher number, even if that data was lost. A backend that uses SYN cookies itself
+        // would answer that number with a reset.
         if completes && is_exact && !is_lost && segment.len == 0 {
             seq = isn.wrapping_add(1);
             let bytes = segment_of(frame, meta);
@@ -253,7 +254,7 @@ impl Core {
 
     /// Holds a client's segment until the backend has answered. A new session sends its SYN at once. An existing
     /// session first queries whether another director has received the SYN-ACK. If the waiting room is too full, the
-    /// segment is replaced by the SYN.
+    /// director discards the segment and sends the backend a SYN instead.
     pub(in crate::core) fn await_backend(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -312,8 +313,8 @@ impl Core {
         let timeout_ms = match session.flags().awaits_backend() {
             true if session.incarnation().creator == self.table.me() => SYN_TIMEOUT_MS,
             true => TAKEOVER_TIMEOUT_MS,
-            // Use the shorter timeout while the pool of half-open sessions is crowded, because a cookie session that
-            // waits at a connection limit cannot be evicted to make room.
+            // A session opened by a cookie cannot be evicted while it waits at a connection limit. Time it out sooner
+            // if the pool of half-open sessions is crowded.
             false if self.table.is_pool_crowded() => SYN_TIMEOUT_MS,
             false => CONNECT_TIMEOUT_MS,
         };
@@ -327,7 +328,7 @@ impl Core {
         is_overdue
     }
 
-    /// Releases a flow's segments once its backend has answered, and sends the SYN until then.
+    /// Retransmits the SYN until the backend answers, and then releases the flow's held segments.
     pub(in crate::core) fn check_connecting(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -1,7 +1,7 @@
 //! Remembers the cookies that have no session yet, and probes their clients.
 //!
 //! A client that has received a cookie considers itself connected. If it waits for the server's greeting, it never
-//! retransmits anything. A probe makes it repeat its ACK, as a server's repeated SYN-ACK would.
+//! retransmits anything. A probe is a segment that makes the client repeat its ACK, as a retransmitted SYN-ACK would.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -46,8 +46,8 @@ struct Handshake {
     macs: [[u8; 6]; 2],
     since_ms: u64,
     due_ms: u64,
-    /// Whether the client was reset. The cookie remains valid after the reset, so this flag keeps the cookie from
-    /// replacing the session of a later connection from the same port.
+    /// Whether the client was reset. The cookie stays valid after the reset. Without this flag, it could open a session
+    /// that replaces a later connection from the same port.
     has_failed: bool,
 }
 
@@ -56,10 +56,9 @@ pub(in crate::core) struct PendingCookies {
     handshakes: HashMap<Id, Handshake, RandomState>,
     /// The handshakes' timers. Removing a handshake leaves its timer in the heap until the timer is due.
     timers: BinaryHeap<Reverse<(u64, Id)>>,
-    /// The unused share of each stage.
+    /// The number of free entries for each `Stage`.
     free: [usize; 3],
-    /// The threshold below which the stage `Issued` is short of free entries. Each handshake in that stage then gets
-    /// only one probe.
+    /// While stage `Issued` has fewer free entries than this, each of its handshakes gets only one probe.
     reserve: usize,
 }
 
@@ -98,12 +97,12 @@ impl PendingCookies {
         true
     }
 
-    /// If the cookie was granted and is unused, returns the sequence number of its client's first byte.
+    /// Returns the sequence number of the client's first byte, if the handshake is in `Stage::Granted`.
     pub(in crate::core) fn granted(&self, id: &Id) -> Option<u32> {
         self.handshakes.get(id).filter(|h| h.stage == Stage::Granted).map(|h| h.first)
     }
 
-    /// Ends the probes of a handshake whose client is reset.
+    /// Marks a handshake as failed when its client is reset. The client then receives no more probes.
     pub(super) fn fail(&mut self, id: &Id) {
         self.handshakes.get_mut(id).into_iter().for_each(|handshake| handshake.has_failed = true);
     }
@@ -168,8 +167,8 @@ impl Core {
         }
     }
 
-    /// Probes the clients whose SYN cookies have no session yet, and resets those that a listener has refused for too
-    /// long. Call this method once per worker iteration.
+    /// Probes the clients whose SYN cookies have no session yet. Resets a client whose handshake times out before the
+    /// listener admits it. Call this method once per worker iteration.
     pub fn probe_pending(
         &mut self,
         tables: &ForwardingTables,

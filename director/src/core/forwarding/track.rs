@@ -88,9 +88,9 @@ impl Core {
             && !is_bare_reset
             && !continues_stream(&session, segment)
         {
-            // The segment does not match the recorded sequence numbers, so it is either forged or follows a failover.
-            // Keep the recorded numbers if this director recently saw them itself. Never record a mismatched FIN,
-            // because a duplicate of that FIN would then match and close the session.
+            // The segment does not match the recorded sequence numbers: either it is forged, or there was a failover.
+            // Keep the recorded numbers if they come from a recent segment that this director saw. Never record a
+            // mismatched FIN, because a duplicate of that FIN would then match and close the session.
             if segment.flags.has(TcpFlags::FIN)
                 || !self.is_remotely_learned(ctx.now_ms, (slot, side))
             {
@@ -110,9 +110,9 @@ impl Core {
         // and after a failover most of the client's numbers are unknown too.
         if tcp && flags.established() && !direct && contradicts_record(&session, side, segment) {
             // The segment contradicts the recorded sequence numbers and may be forged, so it is normally not recorded.
-            // The exception is a backend's segment when the record was learned remotely: the backend may have sent a
-            // lot of data through another director. Recording its new numbers lets the next segments from both sides
-            // match the session again.
+            // Backend segments are an exception if this director learned the session from a peer, because the backend
+            // may have sent a lot of data through another director. Recording the new sequence numbers lets later
+            // segments from both sides match again.
             if side == Side::Client || !self.is_remotely_learned(ctx.now_ms, (slot, side)) {
                 // Drop the segment if it is from the client. The client may have reconnected through another director
                 // to another backend, and this session's backend would reset that new connection. When the client

@@ -27,13 +27,14 @@ impl ChangedSlots {
         chunk.is_some_and(|chunk| chunk.load(Ordering::SeqCst) >> (slot % CHUNK_SLOTS) & 1 != 0)
     }
 
-    /// The first slot of the set that is at least `from`, and in the same chunk.
+    /// Returns the set's first slot at or after `from`. Searches only the chunk that contains `from`.
     pub(in crate::session) fn next_in_chunk(&self, from: usize) -> Option<usize> {
         let later = self.0.get(from / CHUNK_SLOTS)?.load(Ordering::Relaxed) >> (from % CHUNK_SLOTS);
         (later != 0).then(|| from + later.trailing_zeros() as usize)
     }
 
-    /// Removes a chunk's slots in the bit mask `slots` from the set. Returns the mask of the slots that were present.
+    /// Removes from the set the slots of `chunk` that the bit mask `slots` selects. Returns the mask of the slots that
+    /// were present.
     pub(in crate::session) fn take(&self, chunk: usize, slots: u64) -> u64 {
         if self.0[chunk].load(Ordering::Relaxed) & slots == 0 {
             return 0;

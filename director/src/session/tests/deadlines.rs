@@ -88,7 +88,8 @@ fn random_event(table: &SessionTable, rng: &mut SmallRng, now_ms: u64) {
 /// The results of a step, and the state words and due times after it.
 type Outcome = (Vec<(ShardId, SessionChange)>, Vec<Probe>, PassCounts, Vec<[u64; 2]>);
 
-/// Runs a random history. Returns the outcome of each step, and the number of visits.
+/// Runs sweep steps with random events between them. Returns the outcome of each step, and the number of slots that the
+/// sweep visited.
 fn run(seed: u64, scans_all: bool) -> (Vec<Outcome>, usize) {
     let (mut bench, mut rng) = (Bench::new(), SmallRng::seed_from_u64(seed));
     let (mut now_ms, mut policy, mut visited) = (10_000, STEADY, 0);

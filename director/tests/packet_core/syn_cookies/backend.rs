@@ -58,7 +58,7 @@ fn request_waits_for_the_backend_and_numbers_are_translated() {
     }
 }
 
-/// Both ends send the window 5,000.
+/// In every case, the client and the backend both put 5,000 in the window field.
 #[test]
 fn windows_are_converted_to_the_scale_that_their_receiver_assumes() {
     for (client, backend, windows) in [

@@ -26,7 +26,7 @@ impl Election {
         spec["holderIdentity"] == *self.identity
     }
 
-    /// The class of the Lease's holder, if it differs from this instance's class.
+    /// Returns the load balancer class of the instance that holds the Lease, unless this instance has the same class.
     pub fn other_class<'s>(&self, spec: &'s Value) -> Option<&'s str> {
         let (_, class) = spec["holderIdentity"].as_str()?.rsplit_once('@')?;
         (self.identity.rsplit_once('@')?.1 != class).then_some(class)

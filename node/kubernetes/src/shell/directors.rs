@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const LISTING_PAUSE: Duration = Duration::from_millis(100);
 const MAX_TOKEN_BYTES: u64 = 64 << 10;
 
-/// The owner's grant and services, and the connection that has read them.
+/// The result of listing the owner's services. `writer` reuses the connection that fetched the list.
 #[derive(Clone)]
 pub struct Listing {
     pub owner: OwnerDocument,
@@ -78,7 +78,8 @@ impl Directors {
         Ok(())
     }
 
-    /// Publishes a listing at intervals and on request, or `None` after a failure.
+    /// Lists the owner's services periodically and on request. Sends each result to `listings`, or `None` if the
+    /// listing failed.
     pub async fn run(
         mut self,
         listings: watch::Sender<Option<Listing>>,

@@ -15,7 +15,7 @@ use crate::core::election::{AUTHORITY, Election, identity};
 /// The time between two attempts to acquire or renew the Lease.
 pub const INTERVAL: Duration = Duration::from_secs(2);
 
-/// This limit leaves time for a second attempt, on a new connection, before the leader's authority ends.
+/// The timeout of one attempt. It is short enough for a retry on a new connection before `AUTHORITY` runs out.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
 pub struct Lease {

@@ -29,7 +29,7 @@ pub(crate) struct Exchange {
     pub origin: Origin,
     /// The fields that an authentication server has supplied for the backend.
     pub(super) request_fields: RefCell<Fields>,
-    /// The fields that the client receives with any response.
+    /// Header fields to add to the response, whatever its status.
     pub(super) response_fields: RefCell<Fields>,
     pub(super) source: RefCell<Source>,
     report: Arc<Report>,

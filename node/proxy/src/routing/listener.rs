@@ -97,8 +97,9 @@ impl Listener {
     /// Finds the rule for a request or a connection.
     ///
     /// A path such as `/static/../account` has several interpretations, which can match different rules. Returns `None`
-    /// if those rules forward the request differently, because the request could then evade a rule. Otherwise the last
-    /// of those rules applies, so that this path does not receive the response headers of `/static`.
+    /// if those rules forward the request differently, because the request could then evade a rule. Otherwise returns
+    /// the matching rule that is listed last. This keeps the example path from receiving the response headers of an
+    /// earlier `/static` rule.
     pub fn find_rule(&self, subject: &Subject) -> Option<RuleIndex> {
         if self.rules.is_empty() {
             return Some(RuleIndex::DEFAULT);
@@ -107,7 +108,7 @@ impl Listener {
         self.find_rule_at(subject, path)
     }
 
-    /// Finds the rule that a request would have with this path.
+    /// Finds the rule that would match the request if its path were `path`.
     pub(super) fn find_rule_at(&self, subject: &Subject, path: &str) -> Option<RuleIndex> {
         let find = |path: &[u8]| RuleIndex(self.matcher.first(subject, path));
         let agreed = path::agreed(path.as_bytes(), find, |one, other| {
@@ -154,7 +155,7 @@ impl Listener {
 }
 
 impl Rule {
-    /// Whether both rules send the same request to the same groups.
+    /// Whether both rules have the same groups, request headers and restrictions, and neither has a rewrite.
     fn forwards_like(&self, other: &Rule) -> bool {
         self.has_access_of(other) && self.rewrite.is_none() && other.rewrite.is_none()
     }
@@ -169,7 +170,8 @@ impl Rule {
             && self.restrictions == other.restrictions
     }
 
-    /// The type and the content of the page for a status that the proxy generates.
+    /// Returns the media type and body of the error page for `status`. Applies to responses that the proxy itself
+    /// generates.
     pub fn error_page(&self, status: StatusCode) -> Option<(HeaderValue, Bytes)> {
         let mut pages =
             self.error_pages.iter().filter(|(statuses, ..)| statuses.contains(status.as_u16()));

@@ -35,7 +35,8 @@ pub(crate) struct Worker {
     pub index: usize,
     pub shared: Arc<Shared>,
     pub pool: Rc<Pool>,
-    /// Each response that is being compressed holds a clone of this `Rc`, so its reference count tracks their number.
+    /// The reference count of this `Rc` tracks how many responses are being compressed. Each such response holds a
+    /// clone.
     pub compressors: Rc<()>,
     connections: RefCell<BTreeMap<u64, Waker>>,
     next_connection: Cell<u64>,

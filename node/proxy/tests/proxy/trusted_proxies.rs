@@ -1,4 +1,4 @@
-//! Tests that only trusted proxies can name the client.
+//! Tests that a forwarded client address is accepted only from trusted proxies.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
 //! Implements the admin API. Any process that can open its Unix socket has full administrative access. Clients of
-//! `admin-address` need a token, and have the rights of its role.
+//! `admin-address` need a token, whose role determines their rights.
 
 mod audit;
 mod backup;

@@ -1,4 +1,4 @@
-//! Finds the reason why the clients of an owner's service fail.
+//! Finds out why an owner's service cannot serve its clients.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use holdfast_schema::session::ForwardingMode;
 use crate::api::features::Api;
 use crate::backends::health::target::Listeners;
 
-/// The number of each group's backends that a dry run checks.
+/// The number of backends per group that a dry run checks.
 const SAMPLE: usize = 3;
 
 /// For each listener of a service, returns its name, its group, and the backends that would serve if they were healthy.
@@ -73,7 +73,7 @@ fn effect(outage: &Outage, name: &ServiceName, service: &Service) -> Option<Serv
     Some(ServiceProblem { listener: None, message: cause.to_owned() })
 }
 
-/// The current problems of an owner's services, by their names.
+/// Returns the current problems of an owner's services, keyed by service name.
 pub(super) fn observed(
     api: &Api,
     cluster: &ClusterState,
@@ -100,7 +100,7 @@ pub(super) fn observed(
     cluster.services.of(owner).filter_map(problem).collect()
 }
 
-/// Checks some backends of a service that is not running yet.
+/// Predicts a service's problem before the service is applied, by running health checks on a sample of its backends.
 pub(super) async fn predicted(
     api: &Api,
     cluster: &ClusterState,

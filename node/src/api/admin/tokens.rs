@@ -1,4 +1,4 @@
-//! Handles the admin API requests that list, add and remove its tokens.
+//! Handles the requests that list, add and remove admin API tokens.
 
 use std::time::Duration;
 

@@ -12,28 +12,29 @@ use holdfast_schema::config::limits;
 
 use super::answer::{Answer, Entry, Family};
 
-/// The number of answers in a row that must lack an address before it is dropped.
+/// An address is dropped only if it is missing from at least this many consecutive answers.
 const MIN_MISSES: u32 = 3;
 
 /// An address is always dropped once this many answers in a row have lacked it.
 const MAX_MISSES: u32 = 100;
 
-/// If a source samples, a missing address is kept until the probability that it is missing by chance falls below this
-/// value.
+/// Applies to sources that return random subsets of their addresses. A missing address is dropped once the probability
+/// of its being omitted by chance falls below this value.
 const NEGLIGIBLE_CHANCE: f64 = 1e-6;
 
-/// The number of answers in a row that must show a sign of sampling. One sign is not enough, because it also appears
-/// when a name is changed back to an earlier address.
+/// The number of consecutive answers that must look like random subsets. One is not enough, because changing a name
+/// back to an earlier address looks the same.
 const MIN_SIGNS: u32 = 3;
 
-/// The number of answers for which a source still counts as sampling after its last sign of sampling.
+/// After an answer last looked like a random subset, the source is assumed to return subsets for this many more
+/// answers.
 const SAMPLING_ANSWERS: u32 = 30;
 
 struct Known {
     entry: Entry,
     /// The number of answers in a row that lacked the address.
     misses: u32,
-    /// The probability that random samples would have lacked the address that often.
+    /// The probability that `misses` random subsets in a row would all omit the address.
     chance: f64,
     /// Whether the address is still added to answers that lack it. Once the address is dropped, only an answer that
     /// contains it sets this flag again.
@@ -49,20 +50,21 @@ impl Known {
 /// The addresses in one source's recent answers.
 pub struct Recent {
     known: BTreeMap<SocketAddr, Known>,
-    /// The number of further answers for which the source counts as sampling.
+    /// Counts down with each answer. Until it reaches 0, the source is assumed to return random subsets of its
+    /// addresses.
     sampling: u32,
-    /// The number of answers in a row that showed a sign of sampling.
+    /// The number of consecutive answers that looked like random subsets.
     signs: u32,
 }
 
 impl Recent {
-    /// Begins with the entries that the source has in the cluster's state, so that a new leader keeps them.
+    /// Starts from `listed`, the source's entries in the cluster state, so that a change of leader does not drop them.
     pub fn new(listed: impl IntoIterator<Item = Entry>) -> Recent {
         Recent { known: listed.into_iter().map(Known::new).collect(), sampling: 0, signs: 0 }
     }
 
-    /// Adds the addresses that an answer may lack by chance. Returns whether the query should be repeated soon, to
-    /// confirm that an address is gone.
+    /// Adds recently seen addresses that the DNS server may have omitted at random. Returns whether the query should be
+    /// repeated soon, to confirm that an address is gone.
     pub fn complete(&mut self, answer: &mut Answer) -> bool {
         // Ignore an empty answer, because it does not change any backend.
         if answer.entries.is_empty() {
@@ -77,8 +79,8 @@ impl Recent {
             let lookup = (Family::of(address.ip()), address.port());
             !present.contains(address) && !answer.failed_lookups.contains(&lookup)
         };
-        // Treat an answer with one address per family as complete, and forget the missing addresses at once. This
-        // assumes that a server that returns only some of a name's addresses still returns at least two.
+        // Treat an answer with one address per family as complete, and forget the missing addresses at once. A server
+        // that returns random subsets is assumed to include at least two addresses.
         let families: HashSet<bool> = present.iter().map(SocketAddr::is_ipv4).collect();
         if families.len() == present.len() {
             self.known.retain(|address, _| !is_missing(address));

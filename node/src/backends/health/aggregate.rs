@@ -1,5 +1,5 @@
-//! Aggregates the directors' health reports into health versions by majority vote. The leader of the control group
-//! produces the versions. This module does no I/O.
+//! Decides each backend's health by a majority vote of the directors' reports. The leader of the control group
+//! publishes the results as successive versions. This module does no I/O.
 //!
 //! A backend *flaps* each time it changes from healthy to unhealthy. A backend that flaps repeatedly is *held*
 //! unhealthy for a while, even if the reports say that it has recovered.

@@ -1,4 +1,5 @@
-//! Claims the selected backends, turns grants into leases, and gives leases up. This module does no I/O.
+//! Claims the selected backend of each `single-active` group. A claim becomes a lease once a majority of directors has
+//! granted it. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,19 +9,19 @@ use holdfast_schema::cluster::{BackendId, DirectorId, GroupId};
 
 use super::{Claims, LEASE_MS, View};
 
-/// The time in which packets that were already forwarded reach the former backend.
+/// The time allowed for packets in flight to reach the previously active backend.
 const TRANSIT_MS: u64 = 100;
 
 enum Stage {
     /// Too few directors have granted the claim.
     Waiting,
     Held(Arc<Lease>),
-    /// Workers have stopped forwarding. The fast lane stops once the tables for this version of the leases are
-    /// installed.
+    /// Workers have stopped forwarding. The fast lane stops once forwarding tables built from lease version `version`
+    /// are installed.
     Revoked {
         version: u64,
     },
-    /// Nothing is forwarded, and the claim is released at this time.
+    /// All forwarding to the backend has stopped. The claim will be released at `release_ms`.
     Stopped {
         release_ms: u64,
     },
@@ -31,9 +32,9 @@ struct LeaseClaim {
     /// The serial of the last request before this claim. Responses to that request and to earlier ones concern grants
     /// that have since been released.
     after: (u64, u64),
-    /// The end of each director's grant.
+    /// The expiry time of each director's grant.
     grants: BTreeMap<DirectorId, u64>,
-    /// The time until which a majority of the directors has granted the claim.
+    /// The time at which the claim no longer has valid grants from a majority of the directors.
     until_ms: u64,
     stage: Stage,
 }
@@ -42,19 +43,19 @@ struct LeaseClaim {
 pub(super) struct Lessee {
     claims: BTreeMap<GroupId, LeaseClaim>,
     serial: (u64, u64),
-    /// The serial of the last request for grants with a time limit.
+    /// The serial number of the last request that asked for time-limited grants.
     last_limited: (u64, u64),
     /// Increases with each change of [`Lessee::leases`].
     pub version: u64,
-    /// The version from which the current forwarding tables were built.
+    /// The value that `version` had when the current forwarding tables were built.
     pub installed: u64,
 }
 
 impl Lessee {
     /// Advances the claims after any change, or after time has passed.
     pub fn step(&mut self, view: &View, now_ms: u64) {
-        // Grants may be unlimited only while a majority requires every director. Otherwise cap them at `LEASE_MS` from
-        // now, so that an unlimited lease gets a time limit when a third director joins.
+        // A grant may last indefinitely only if a majority consists of all directors, as in a pair. Otherwise cap it at
+        // `LEASE_MS` from now, so that an existing lease gets a time limit when a third director joins.
         let latest_ms = if view.is_unanimous() { u64::MAX } else { now_ms + LEASE_MS };
         self.claims.retain(|group, claim| {
             claim.grants.retain(|director, _| view.members.contains(director));

@@ -25,11 +25,11 @@ pub use tie_breaker::TieBreakerGrants;
 /// The duration of a limited lease, in milliseconds.
 const LEASE_MS: u64 = 3_000;
 
-/// All claims of a director. Sending them asserts that the director has stopped forwarding to every other backend of
-/// the `single-active` groups.
+/// The backend that a director claims as active in each `single-active` group. By sending this message, the director
+/// confirms that it no longer forwards to any other backend of these groups.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Claims {
-    /// The sender's boot count and a counter, which order its requests.
+    /// The sender's boot count and a request counter. Together they order the sender's requests.
     serial: (u64, u64),
     backends: BTreeMap<GroupId, BackendId>,
     /// Whether the grants last until they are released.
@@ -44,8 +44,8 @@ struct View {
 }
 
 impl View {
-    /// Whether a majority needs every director. No other backend can then be leased without the current lessee's grant,
-    /// so leases need not expire.
+    /// Whether a majority consists of all directors. Leases then need not expire, because leasing another backend
+    /// requires a grant from the current lease's holder.
     fn is_unanimous(&self) -> bool {
         self.members.len() <= 2
     }

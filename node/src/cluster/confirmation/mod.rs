@@ -1,7 +1,7 @@
 //! Rolls back a change of the configuration that was not confirmed in time.
 //!
-//! Every director measures the remaining time, so that any of them can take over. Only the leader of the control group
-//! acts on it.
+//! Only the control group's leader performs the rollback. Every director tracks the remaining time, in case it becomes
+//! the leader.
 
 pub mod timer;
 

@@ -1,4 +1,4 @@
-//! Tests the counts of six directors, each of which stores one of two shards.
+//! Tests connection counts in a cluster of six directors and two shards. Each director stores one shard.
 
 use std::sync::Arc;
 
@@ -83,8 +83,8 @@ impl Lab {
         serving.map(|director| director.table.load().backend_sessions(self.backend, Counted::Open))
     }
 
-    /// Runs some turns, after which all counts must be exact. Returns the lowest count seen during those turns, and the
-    /// number of reports.
+    /// Runs `turns` rounds of reports, then asserts that every director's connection count is exact. Returns the lowest
+    /// count seen and the number of reports sent.
     #[track_caller]
     fn run(&mut self, turns: usize) -> (u32, usize) {
         let (mut lowest, mut reports) = (u32::MAX, 0);

@@ -26,7 +26,7 @@ impl Selection {
             && self.backend.is_none_or(|selected| selected == backend)
     }
 
-    /// Removes the selected bindings, and returns their number. Blocks.
+    /// Removes the selected bindings, and returns their number. This call may block.
     pub fn clear(&self, table: &Bindings, now_ms: u64) -> u64 {
         // Each new connection queues a notice that it has used its binding. Discard the queued notices for the selected
         // bindings, because processing them would re-create those bindings.

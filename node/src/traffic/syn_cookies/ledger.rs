@@ -1,8 +1,8 @@
 //! Records the claims of SYN cookies, so that a cookie opens only one session in the cluster. This module does no I/O.
 //!
-//! A ledger is *complete* if it holds every unexpired claim on which its director may have voted. A restarted director
-//! has an empty ledger, and *recovers* by copying the ledgers of all other members. If one of those members has lost
-//! claims too, the director makes all cookies expire instead.
+//! A ledger is *complete* if it is certain to hold every unexpired claim that its director has voted on. A restarted
+//! director has an empty ledger, and *recovers* by copying the ledgers of all other members. If one of those members
+//! has lost claims too, the director makes all cookies expire instead.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const RETENTION_MS: u64 = 2 * EPOCH_MS;
 /// the oldest claims are forgotten early.
 const GENERATION_CAPACITY: usize = 1_800_000;
 
-/// The most claims in a copy, which must fit into one message.
+/// The maximum number of claims in a `LedgerCopy`. The copy must fit into one message.
 const COPY_CAPACITY: usize = 500_000;
 
 /// The age after which a claim can be assumed to be decided, even with the longest supported round-trip time.
@@ -38,16 +38,16 @@ const CLAIM_MS: u64 = CLAIM_NS / 1_000_000;
 pub enum LedgerCopy {
     /// The fingerprints of the claimed cookies.
     Claims(Vec<u64>),
-    /// The ledger has lost claims itself.
+    /// The replying director's own ledger has lost claims.
     Incomplete,
     /// The claims do not fit into a message.
     TooLarge,
 }
 
-/// The progress of an incomplete ledger.
+/// The state of an incomplete ledger while it copies claims from the other directors.
 #[derive(Default)]
 struct Recovery {
-    /// The time by which the cookies of all missing claims will have expired.
+    /// After this time, missing claims no longer matter, because their cookies have expired.
     until_ms: Option<u64>,
     /// Whether this director may have lost claims that it once recorded. This is false at its first start, although its
     /// ledger then lacks the cluster's earlier claims.
@@ -58,7 +58,7 @@ struct Recovery {
     /// Whether the cluster's format was below 10 at the last `review`. Directors can copy ledgers only from format 10
     /// on.
     is_before_copies: bool,
-    /// The time to which this director has advanced the cookies' clock.
+    /// The time to which this director advanced the cookie clock, if it had to make all cookies expire.
     skipped_to_ms: Option<u64>,
 }
 
@@ -67,10 +67,10 @@ struct Recovery {
 enum Use {
     Reserved(Claimant),
     Committed(Claimant),
-    /// The cookie was spent without a reservation. The claimant is `None` for the request of an older release, whose
-    /// claim therefore cannot be repeated or withdrawn.
+    /// The cookie was spent without a reservation. The claimant is `None` if the request came from an older release.
+    /// Such a claim cannot be repeated or withdrawn.
     Spent(Option<Claimant>),
-    /// Another ledger has the cookie as spent or committed.
+    /// Copied from another director's ledger, in which the cookie is spent or committed.
     Copied,
 }
 
@@ -120,9 +120,9 @@ impl Ledger {
             _ => Use::Spent(by.map(|(by, _)| by)),
         };
         let mut entry = self.current.get_mut(&cookie).or_else(|| self.previous.get_mut(&cookie));
-        // If the new claim has no claimant, overwrite the existing entry. Such a claim follows the rules from before
-        // format 10, so it can be granted on a tied vote. If the entry still named the earlier claimant, that
-        // claimant's withdrawal would erase the only record of the granted cookie.
+        // A claim without a claimant follows the rules from before format 10, so it may be granted even if the vote is
+        // tied. Overwrite the existing entry. Otherwise the earlier claimant could withdraw it, which would erase the
+        // only record that the cookie was used.
         if let (Some((_, old @ (Use::Spent(_) | Use::Reserved(_)))), None) = (&mut entry, by) {
             *old = new;
         }
@@ -222,9 +222,9 @@ impl Ledger {
     ) -> Option<DirectorId> {
         self.expire(now_ms);
         self.me = me;
-        // In a pair, restart the recovery if this director is declared down, because the other director then grants
-        // claims alone. Also restart it after a gap in the observed membership epochs, during which this director may
-        // have been declared down.
+        // In a pair, the other director grants claims alone while this one is declared down, so this ledger must be
+        // recovered again. The same applies if this director missed a membership epoch, because it may have been
+        // declared down in that epoch.
         let (generation, epoch) = (cluster.control.generation, cluster.membership_epoch);
         let is_down = cluster.members.get(&me).is_none_or(|member| member.down);
         let has_gap = (self.reviewed.replace((generation, epoch)))
@@ -264,7 +264,7 @@ mod tests {
     use Purpose::{Commit, Reserve, Spend, TakeOver};
     use Vote::{Contested, First, FirstSinceStart, Reserved, Spent};
 
-    /// Director 1, whose peers report `peer_clock_ms`.
+    /// A test fixture for director 1. Its peers report `peer_clock_ms` as their time.
     struct Rig {
         ledger: Ledger,
         cluster: ClusterState,
@@ -285,7 +285,7 @@ mod tests {
             self.ledger.review(now_ms, (&self.cluster, DirectorId(1)), &mut self.rotation, summary)
         }
 
-        /// Gives the same reply to all requests, and returns their recipients.
+        /// Answers every request for a ledger with `copy`. Returns the directors that were asked.
         fn recover(&mut self, copy: &LedgerCopy) -> Vec<u32> {
             let mut sources = Vec::new();
             while let Some(source) = self.review(0) {

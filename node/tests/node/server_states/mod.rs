@@ -34,7 +34,7 @@ const PASSWORD: &str = "hunter 2é";
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The keys of a check that is expected to time out.
+/// The settings for a check that is expected to time out.
 const HASTY: &str = "timeout = '100ms'";
 
 /// A folder with password files and a certificate, in which the servers run.

@@ -15,7 +15,7 @@ use crate::config::SessionCopies;
 pub struct Placement {
     /// A counter that increases with every change.
     pub version: u64,
-    /// The directors of each shard. Empty if every director stores every shard.
+    /// For each shard, the directors that store it. Empty if every director stores every shard.
     pub replicas: Vec<Vec<DirectorId>>,
     /// The failure domain of each director whose node file sets one.
     pub domains: BTreeMap<DirectorId, String>,
@@ -28,7 +28,7 @@ pub enum PlacementCommand {
     Assign {
         /// The version from which the new lists were derived.
         expected: u64,
-        /// The new lists.
+        /// For each shard, the directors that are to store it.
         replicas: Vec<Vec<DirectorId>>,
     },
     /// Records a director's failure domain.

@@ -162,7 +162,8 @@ fn resolver_address(text: &str) -> Option<SocketAddr> {
 }
 
 impl DiscoverySpec {
-    /// If `drained` lists the address, returns its optional deadline in milliseconds.
+    /// Returns the address's drain deadline in milliseconds: `Some(None)` if the drain has no deadline, and `None` if
+    /// `drained` does not list the address.
     pub fn drain_of(&self, address: SocketAddr) -> Option<Option<u32>> {
         let mut items = self.drained.iter().filter_map(|text| parse_drained(text));
         items.find(|(listed, _)| *listed == address).map(|(_, deadline_ms)| deadline_ms)

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::keys::PEER;
 use super::read::{Table, read_inline};
 
-/// The maximum number of a director's peers.
+/// The maximum number of BGP peers per director.
 const MAX_PEERS: usize = 16;
 
 const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -64,7 +64,7 @@ impl PeerSpec {
         all.into_iter().filter_map(|(key, value)| Some((key, value?)))
     }
 
-    /// The peer's table in a node file.
+    /// Formats the peer as a TOML table for the node file.
     pub fn table(&self) -> String {
         let lines: String = self.keys().map(|(key, value)| toml_pair(key, &value) + "\n").collect();
         format!("{}\n{lines}", PEER.title)

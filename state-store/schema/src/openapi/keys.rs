@@ -21,7 +21,7 @@ use crate::config::{
 };
 use crate::prefix::Prefix;
 
-/// Defines the schema, with a name and a description, of each type that holds all keys of a section.
+/// Defines a named JSON schema for each listed type. Each type holds the keys of one configuration section.
 macro_rules! objects {
     ($($type:ty: $name:literal $description:literal;)*) => {
         $(named_schema!($type, $name, |generator| {

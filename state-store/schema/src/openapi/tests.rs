@@ -80,8 +80,8 @@ fn descriptions_mention_no_rust_items() {
     });
 }
 
-/// Values that a schema permits: every alternative and keyword, and the limits of a range. An object has only its
-/// required fields.
+/// Returns sample values that `schema` permits: every alternative, every keyword and both ends of each range. Sample
+/// objects contain only required fields.
 fn samples(schema: &Value, description: &Value) -> Vec<Value> {
     let of = |schema: &Value| samples(schema, description);
     if let Some(target) = schema["$ref"].as_str() {
@@ -148,7 +148,7 @@ fn check_object<T: Default + Serialize + DeserializeOwned>(name: &str, descripti
             let read: T = serde_json::from_value(object)
                 .unwrap_or_else(|error| panic!("{name}.{field} = {sample}: {error}"));
             let written = &json!(read)[field];
-            // Do not compare a nested object with its sample, because it is written with its defaults added.
+            // Skip the comparison for nested objects, because serialization adds default values that the sample lacks.
             let is_nested = sample.is_object() || sample[0].is_object();
             assert!(
                 written.is_null() || is_nested || *written == sample,

@@ -32,7 +32,7 @@ fn nginx_import_is_never_more_open() -> Result<()> {
     compare(&NGINX)
 }
 
-/// The last pool holds the backups and the servers that are down.
+/// The index of the last pool, which supplies the servers marked `backup` or `down`.
 const SPARE: usize = POOLS - 1;
 
 const HARMLESS: [&str; 8] = [

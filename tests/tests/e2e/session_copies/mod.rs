@@ -14,7 +14,7 @@ use holdfast_tests::prelude::*;
 const SERVICE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 100)), 9000);
 const BACKENDS: u8 = 2;
 
-/// Adds a listener and a group, whose names end in their protocol.
+/// Adds a listener and a group, both named `copies-PROTOCOL`.
 fn listen(lab: &Lab, cluster: &Cluster, protocol: &str, options: &str) -> Result<()> {
     let name = format!("copies-{protocol}");
     lab.add_group(&name, "--health none", &[0, 1].map(|index| lab.server(index, SERVICE.port())))?;
@@ -34,8 +34,8 @@ fn set_copies(cluster: &Cluster, value: &str) -> Result<()> {
     })
 }
 
-/// Waits until every shard has `copies` replicas, and the percentage of the `sessions` in each director's table is in
-/// the range `percent`.
+/// Waits until every shard has `copies` replicas and every director holds its share of `sessions`. `percent` is the
+/// permitted range of that share.
 fn wait_for_shares(
     cluster: &Cluster,
     copies: usize,

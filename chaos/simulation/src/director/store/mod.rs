@@ -282,7 +282,8 @@ impl SimStore {
         }
     }
 
-    /// Reports to the drivers whether the cluster is steady.
+    /// Reports to the Raft drivers whether the cluster is *steady*: no member is down, and every member has recent
+    /// heartbeats from all others.
     pub fn set_steady(&mut self, now_us: u64, steady: bool) {
         let sessions = self.sessions.as_ref().is_some_and(Driver::is_quiescent);
         self.quiescent_wakes += u64::from(!steady && (sessions || self.control.is_quiescent()));

@@ -8,8 +8,7 @@ use tokio::sync::oneshot;
 use super::{DriverKind, SimStore};
 
 impl SimStore {
-    /// The leader named in a follower's `NotLeader` reply. Returns it only if it joined too recently to be in this
-    /// director's cluster state.
+    /// Returns the leader that a `NotLeader` reply named, if that leader is not yet in this director's cluster state.
     pub fn newcomer(&self) -> Option<DirectorId> {
         self.commands.hint.map(|(id, _)| id).filter(|id| id.0 >= self.cluster.next.director)
     }
@@ -27,8 +26,8 @@ impl SimStore {
         self.recreate_control_group(now_us, replacing_reverted(self.me, incarnation))
     }
 
-    /// Asks the cluster to record the ID of a re-created control replica. Also forces a restart if the cluster has
-    /// recorded a higher boot count than this director's disk.
+    /// Asks the cluster to record the ID of a re-created control replica. Also forces a restart if this director's boot
+    /// count is higher in the cluster state than on its own disk.
     pub(super) fn repair_revert(&mut self, now_us: u64) {
         let (director, replica) = (self.me, self.states[0].replica());
         if self.cluster.control.replica(director) != replica && self.commands.is_empty() {

@@ -112,7 +112,8 @@ impl World {
         self.folder.path().join("backend.toml")
     }
 
-    /// Writes the default facts. All listeners use the forwarding mode `mode`.
+    /// Writes the default facts, which describe the cluster's VIPs and LIPs to the agent. All listeners use the
+    /// forwarding mode `mode`.
     pub fn write_facts(&self, mode: &str) {
         let vip = |address: &str, protocol: &str| json!({ "address": address, "protocol": protocol, "port": 80, "mode": mode });
         self.write_facts_json(&json!({

@@ -1,4 +1,4 @@
-//! Explains why a Service is not served, and builds its condition.
+//! Explains why a Service is not served, and builds the Kubernetes status condition that reports the reason.
 
 use holdfast_schema::admin::ServiceProblem;
 use serde_json::{Value, json};
@@ -60,8 +60,8 @@ pub fn obstacle(inputs: &Inputs<'_>, search: &Search, warnings: &[Notice]) -> Op
     Some(Notice::new(reason, &text))
 }
 
-/// Builds a Service's status condition from its obstacle or warning. The code that sends the condition adds
-/// `lastTransitionTime`.
+/// Builds a Service's status condition. `obstacle` is the reason why the Service is not served, and takes precedence
+/// over `warning`. The code that sends the condition adds `lastTransitionTime`.
 pub fn build(
     service: &Service,
     kind: &str,
@@ -75,8 +75,8 @@ pub fn build(
         });
     let status = match obstacle.map(|notice| notice.reason) {
         None => "True",
-        // Do not report "False" for a Service that has an address, because directors that the controller cannot reach
-        // may still be forwarding.
+        // Do not report "False" for a Service that has an address. The directors may still be forwarding even though
+        // the controller cannot reach them.
         Some(Reason::DirectorsUnavailable) if !service.ingress().is_empty() => "Unknown",
         Some(_) => "False",
     };
@@ -87,8 +87,8 @@ pub fn build(
     json!({ "type": kind, "status": status, "reason": reason, "message": message, "lastTransitionTime": since })
 }
 
-/// Returns the write that sets the addresses and replaces or removes the condition, or `None` if it would change
-/// nothing.
+/// Builds a status update that sets a Service's addresses, and replaces or removes its condition of type `kind`.
+/// Returns `None` if nothing would change.
 pub fn write(
     service: &Service,
     ingress: Option<Vec<Ingress>>,

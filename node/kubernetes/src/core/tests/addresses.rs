@@ -35,7 +35,7 @@ fn service(words: &str) -> Value {
     patch
 }
 
-/// The last number of a Service's address.
+/// The last octet of a Service's IPv4 address.
 fn address(world: &World, name: &str) -> Option<u8> {
     world.status(name).split(['.', ' ']).nth(3)?.parse().ok()
 }

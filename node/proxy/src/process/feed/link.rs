@@ -121,7 +121,8 @@ impl Link {
             DirectorMessage::Explain { id, revision, front, query } => {
                 let Ok(slot) = answers.clone().try_reserve_owned() else { return };
                 let (server, mut outgoing) = (self.server.clone(), self.outgoing.clone());
-                // Wait for the query's revision, because the query can arrive before a newly applied configuration.
+                // Wait until the proxy has applied `revision`, because the query can overtake the configuration that it
+                // refers to.
                 tokio::spawn(timeout(SILENCE_LIMIT, async move {
                     if outgoing.wait_for(|state| state.report.revision >= revision).await.is_ok() {
                         slot.send(ProxyMessage::Explained {

@@ -1,4 +1,4 @@
-//! Runs the script of one row along one route, and reports what the client and the backend have received.
+//! Runs one test case (a row) with one pair of client and backend protocols (a route). Reports what each side received.
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
@@ -71,8 +71,8 @@ impl<'a> Cell<'a> {
         for &step in &self.row.steps {
             self.step(step, proxy).await?;
         }
-        // Wait until the exchanges have ended for the sides that still read. Then resume any side that has stopped
-        // reading, so that it sees its outcome too.
+        // First wait until each side that is still reading has seen its exchanges end. Then resume the paused sides, so
+        // that they see their outcomes too.
         self.wait(Cell::is_settled).await?;
         for connection in self.connections.iter_mut().flatten() {
             connection.is_stalled = false;
@@ -165,7 +165,7 @@ impl<'a> Cell<'a> {
         Connection::open(Side::Client, self.route.client, transport, socket).await
     }
 
-    /// The connection and the index of the latest stream of an exchange.
+    /// Finds an exchange's latest stream, and returns its connection index and stream index.
     fn locate(&self, side: Side, exchange: usize) -> Option<(usize, usize)> {
         self.connections[side as usize].iter().enumerate().rev().find_map(|(number, connection)| {
             Some((
@@ -209,8 +209,8 @@ impl<'a> Cell<'a> {
         endpoint::drop_packets(&SockRef::from(self.listener.as_ref().unwrap()));
     }
 
-    /// Whether a side has received the message up to `stage`. An aborted attempt does not count for the backend: the
-    /// result stays false until a retry reaches `stage` or the client's exchange ends.
+    /// Whether a side has received the message up to `stage`. On the backend side, aborted attempts are ignored. The
+    /// result then stays false until a retry reaches `stage` or the client's exchange ends.
     fn has_reached(&self, side: Side, stage: Stage) -> bool {
         let has_ended =
             |side| self.stream(side, self.selected).is_some_and(|stream| stream.ending.is_some());
@@ -229,7 +229,7 @@ impl<'a> Cell<'a> {
             }
     }
 
-    /// Whether every exchange has ended for each side that reads.
+    /// Whether each side has seen all its exchanges end. Stalled connections and paused streams are ignored.
     fn is_settled(&self) -> bool {
         let all = |side: Side, has_ended: fn(&Stream) -> bool| {
             let reading =

@@ -18,7 +18,7 @@ pub struct Entry {
     pub outcome: Outcome,
 }
 
-/// The entries of each row, by its name.
+/// The entries of each row, keyed by row name.
 #[derive(Default)]
 pub struct Record(BTreeMap<String, BTreeSet<Entry>>);
 
@@ -110,7 +110,7 @@ fn names(list: &str, protocol: Protocol) -> bool {
         .any(|item| item.strip_suffix('*').map_or(item == name, |prefix| name.starts_with(prefix)))
 }
 
-/// Formats a set of protocols. It uses a wildcard if that wildcard matches no other protocol in the row's routes.
+/// Formats a set of protocols. A wildcard is used only if it matches none of the row's protocols outside the set.
 fn list(row: &Row, side: Side, protocols: &BTreeSet<Protocol>) -> String {
     let mut items: Vec<String> = Vec::new();
     for &protocol in protocols {

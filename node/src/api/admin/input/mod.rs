@@ -1,8 +1,8 @@
 //! Checks the names in a request's query and body before its handler runs, so that no input is dropped unnoticed. This
 //! module does no I/O.
 //!
-//! Every route has the switches `dry_run` and `strict`, in the query or at the top of the body, and a change also has
-//! `keep_serving`. They are removed here, and omitted fields get their defaults.
+//! Every route accepts the switches `dry_run` and `strict`, in the query or at the top level of the body. Routes that
+//! make changes also accept `keep_serving`. This module removes the switches and fills in defaults for omitted fields.
 
 mod shapes;
 #[cfg(test)]
@@ -23,8 +23,8 @@ use shapes::Shape;
 /// The maximum number of different unknown fields in a request. It bounds the search for similar names.
 const MAX_UNKNOWN: usize = 100;
 
-/// Each pair is a switch and a word. If an unknown name resembles the word, that switch is suggested to the client. The
-/// last two words are what other products' APIs call a dry run.
+/// Pairs of a switch's name and a word that a client may use for it. If an unknown name resembles the word, the switch
+/// is suggested. The last two words are what other products' APIs call a dry run.
 const SWITCHES: [(&str, &str); 5] = [
     ("strict", "strict"),
     ("keep_serving", "keepserving"),
@@ -44,7 +44,8 @@ pub struct Input {
     pub dry_run: bool,
     /// Whether the request has the switch `keep_serving`.
     pub keep_serving: bool,
-    /// Describes each field or parameter that is ignored. A field that several items of one type have appears once.
+    /// Describes each field or parameter that is ignored. If several items of one type have the same ignored field, it
+    /// is reported once.
     pub warnings: Vec<String>,
 }
 
@@ -141,8 +142,8 @@ fn take_switch(
     }
 }
 
-/// The position of a value in a request. `Query` and `Body` each hold the shape of the other part of the request. This
-/// lets the check recognise a body field that was sent in the query, and vice versa.
+/// The position of a value in a request. `Query` holds the expected shape of the body, and `Body` holds that of the
+/// query. This lets the check recognise a body field that was sent in the query, and vice versa.
 #[derive(Clone, Copy)]
 enum Place<'p> {
     Query(&'p Shape),

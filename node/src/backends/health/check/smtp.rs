@@ -24,8 +24,8 @@ pub(super) async fn check(connection: &mut Connection, target: &Target) -> Resul
     Ok(())
 }
 
-/// Sends `EHLO`, because a server that demands STARTTLS may refuse `HELO`. A server without extensions refuses `EHLO`
-/// permanently, and then receives `HELO` (RFC 5321, section 3.2).
+/// Sends `EHLO`, because a server that demands STARTTLS may refuse `HELO`. Falls back to `HELO` after a 5xx reply,
+/// which a server without extensions sends (RFC 5321, section 3.2).
 async fn introduce(connection: &mut Connection) -> Result<(), Failure> {
     let mut subject = "the reply to EHLO";
     connection.send(b"EHLO localhost\r\n").await?;

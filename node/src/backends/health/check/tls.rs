@@ -1,5 +1,5 @@
-//! Performs the TLS handshake of a health check. The backend is authenticated only if the check has a `ca`, because
-//! backends commonly have certificates of a private CA or for the service's public name.
+//! Performs the TLS handshake of a health check. The backend's certificate is verified only if the check has a `ca`.
+//! Such certificates often come from a private CA, or name the public service instead of the backend.
 
 use std::sync::{Arc, LazyLock};
 

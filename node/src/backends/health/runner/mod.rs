@@ -87,8 +87,8 @@ pub struct Runner {
     generation: AtomicU64,
     /// A value of `generation`, and the report at that generation.
     report: Mutex<(u64, Arc<HealthReport>)>,
-    /// A value of `generation`, and the counts at that generation. They are cached because the readiness check reads
-    /// them at each step of the announcer.
+    /// The cached counts, and the `generation` at which they were computed. The readiness check reads them at every
+    /// step of the announcer.
     counts: Mutex<(u64, Counts)>,
     warned_ms: AtomicU64,
     /// The sender of the reachability checks.
@@ -169,8 +169,8 @@ impl Runner {
         }
     }
 
-    /// Returns each backend's target and its group's limits, and updates those limits. Adds the backends that share a
-    /// check to `tracking`.
+    /// Updates each group's limits on checks (`GroupPace`). Returns each backend's check target together with those
+    /// limits. Adds the backends that share a check to `tracking`.
     fn plan(
         &self,
         cluster: &ClusterState,
@@ -226,11 +226,11 @@ impl Runner {
             if is_program { &self.unhealthy_program_permits } else { &pace.unhealthy };
         let permits = if is_program { &self.program_permits } else { &self.permits };
         let mut next = Instant::now() + first;
-        // Repeat failed checks of an owner's new backend more often at first, because an owner adds a backend while
-        // that backend is still being configured.
+        // An owner may add a backend that is still being configured. For `STARTING_TIME`, failed checks of an owner's
+        // backend are therefore repeated more often.
         let starting_until = Some(next + STARTING_TIME).filter(|_| is_owned(&target.group));
         let mut failed = true;
-        // The permit for the descriptor is kept for as long as the connection of a check is open.
+        // A check holds its file descriptor permit until its connection is closed.
         let mut permit = None;
         loop {
             let _ = tokio::time::timeout_at(next, checker.finish()).await;

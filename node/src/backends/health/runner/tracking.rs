@@ -1,5 +1,5 @@
-//! Finds the backends that follow another backend's check because of the key `track`, or because an owner's services
-//! have identical checks. This module does no I/O.
+//! Finds the backends that reuse another backend's check result. A backend does so if it sets `track`, or if it belongs
+//! to an owner and an identical check already exists. This module does no I/O.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -14,12 +14,13 @@ use crate::backends::health::target::Target;
 #[derive(PartialEq)]
 pub(crate) struct Tracked {
     pub(crate) id: BackendId,
-    /// The name in the form `GROUP/BACKEND`, if the backend is at the end of a chain of `track` keys.
+    /// The tracked backend's name, as `GROUP/BACKEND`. `None` if the check is shared automatically rather than through
+    /// `track`.
     name: Option<String>,
 }
 
 impl Tracked {
-    /// Converts this backend's result to that of a backend that tracks it.
+    /// Derives a tracking backend's health from `own`, the result of the tracked backend.
     pub(super) fn inherit(&self, own: LocalHealth) -> LocalHealth {
         let Some(name) = &self.name else { return own };
         let reason = own.reason.map(|reason| format!("tracks {name}: {reason}"));
@@ -48,8 +49,8 @@ fn follow<'c>(cluster: &'c ClusterState, mut name: &'c str) -> Option<Tracked> {
     None
 }
 
-/// The distinct checks of the owners' backends. Identical checks are shared, because hundreds of Kubernetes Services
-/// can have the same check of each node.
+/// Deduplicates the health checks of owners' backends. Hundreds of Kubernetes Services may request an identical check
+/// on the same node.
 #[derive(Default)]
 pub(super) struct SharedChecks(HashMap<SocketAddr, Vec<(BackendId, Target)>>);
 
@@ -72,7 +73,7 @@ impl SharedChecks {
     }
 }
 
-/// Carries the results of a shared check over when a different backend takes over running that check.
+/// Preserves a shared check's results when the check is reassigned to another backend.
 pub(super) fn hand_over(
     states: &mut BTreeMap<BackendId, BackendState>,
     old: &BTreeMap<BackendId, Tracked>,

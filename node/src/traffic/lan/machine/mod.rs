@@ -48,8 +48,8 @@ const UNLINKED_MS: u64 = 8_000;
 const WATCH_MS: u64 = 5_000;
 
 /// The interval at which a director announces one of its own LIPs while another director is silent. The silent director
-/// may still be running and hold the LIP too. It would then receive replies for this director's new sessions, which it
-/// cannot forward. The announcements win the LIP back.
+/// may still be running and hold the LIP too. It would then receive the replies for this director's new sessions, and
+/// could not forward them. The announcements make hosts send to this director again.
 const OWN_LIP_MS: u64 = 500;
 
 /// While another director is silent, this director re-announces its own LIPs this long after announcing any other
@@ -61,16 +61,15 @@ const OWN_LIP_DELAY_MS: u64 = HEARTBEAT_MS + 20;
 const BURST: usize = 128;
 
 /// The maximum number of ARP frames in one second for announcements and probes. Switches with ARP inspection disable a
-/// port that sends more than 15. The rest of those 15 frames is reserved for link checks and the first frames of a
-/// failover.
+/// port that sends more than 15. The remaining frames are reserved for link checks and for the start of a failover.
 const ARP_RATE: usize = 8;
 
 /// `ARP_RATE` applies only up to this number of IPv4 addresses. With more addresses, a failover alone can exceed the
 /// switches' limit of 15 frames.
 const MAX_LIMITED_ADDRESSES: usize = 6;
 
-/// The penalty that a director adds to the metrics of its offers while no host replies on its second data interface.
-/// The director then ranks even below a draining director.
+/// The penalty added to a director's metrics while its second data interface gets no replies. As a candidate to hold an
+/// address, the director then ranks below even a draining director.
 const METRIC_SILENT: u16 = 1_000;
 
 /// The inputs that change rarely.
@@ -100,16 +99,16 @@ pub struct Config {
     pub carrier: bool,
     /// Whether the LAN has a gateway or a backend. Only then does silence show that this director has lost the LAN.
     pub has_neighbours: bool,
-    /// Whether there is a second data interface with hosts that link checks can use.
+    /// Whether a second data interface exists and has known hosts to send link checks to.
     pub checks_second_link: bool,
 }
 
 /// The interface on which a frame has arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Arrival {
-    /// The interface of the heartbeats.
+    /// The interface that carries the heartbeats.
     First,
-    /// The interface of the last [`Output::CheckSecondLink`].
+    /// The interface named in the most recent [`Output::CheckSecondLink`].
     Second,
     /// Any other data interface.
     Other,
@@ -129,7 +128,7 @@ pub enum Output {
         /// Whether a failover or a release depends on the reply.
         urgent: bool,
     },
-    /// Send a request on the second data interface, and to further hosts if `urgent` is set.
+    /// Send a link check on the second data interface. If `urgent` is set, send it to additional hosts.
     CheckSecondLink {
         /// Whether the previous request went unanswered.
         urgent: bool,
@@ -164,7 +163,7 @@ pub struct Machine {
     addresses_due_ms: u64,
     second_link: SecondLink,
     second_link_silent: bool,
-    /// The times of the last second's ARP frames.
+    /// The send times of the ARP frames sent within the last second.
     arp_frames: VecDeque<u64>,
 }
 
@@ -199,7 +198,8 @@ impl Machine {
         Heartbeat::farewell(self.config.me, self.config.incarnation, self.term, self.macs())
     }
 
-    /// The two MAC addresses that fit into a heartbeat: the first interface's, and one of the others in rotation.
+    /// Returns the two MAC addresses for a heartbeat. The first is always that of the first interface; the second
+    /// rotates through the other interfaces.
     fn macs(&self) -> [Mac; 2] {
         let Some((first, others)) = self.config.macs.split_first() else {
             return Default::default();
@@ -287,8 +287,9 @@ impl Machine {
         // Announcements go first, so that the hosts have switched before the old holder releases an address.
         let mut out = Vec::new();
         if self.attachment == Attachment::Attached && now_ms >= self.addresses_due_ms {
-            // Postpone announcements while a heartbeat is late and the LAN is silent. This director may have lost the
-            // LAN, and an announcement would then draw the hosts away from the new holder.
+            // Postpone announcements if a peer's heartbeat is overdue and nothing else has arrived from the LAN since.
+            // This director may have lost the LAN, and an announcement would then draw the hosts away from the new
+            // holder.
             match self.peers.any_unexplained(now_ms, self.lan_ms.unwrap_or(0)) {
                 true => self.addresses_due_ms = now_ms + 10,
                 false => self.poll_addresses(now_ms, &mut out),
@@ -501,8 +502,8 @@ impl Machine {
                 if out.len() >= BURST || !(probes || repeats || address.is_urgent()) {
                     continue;
                 }
-                // Reserve part of the ARP rate limit for this director's own LIPs. While a director is silent, they are
-                // re-announced shortly after any other address.
+                // Reserve part of the ARP rate limit for this director's own LIPs. While a peer is silent, each
+                // announcement of another address is soon followed by announcements of these LIPs.
                 let needed = if repeats && !is_defended(ip) { reserved } else { 0 };
                 if (probes || repeats) && counts && frames.len() + needed >= ARP_RATE {
                     postponed = true;

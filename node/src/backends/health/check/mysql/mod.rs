@@ -26,7 +26,7 @@ const MALFORMED: [u16; 2] = [1043, 1156];
 /// not ready, is shutting down or is offline.
 const FAULTS: [u16; 7] = [1037, 1040, 1041, 1047, 1053, 1135, 3032];
 
-/// The errors for a wrong password, and for an account that wrong passwords have locked.
+/// The error codes for a wrong password, and for an account that is locked after failed logins.
 const DENIED: [u16; 4] = [1045, 1698, 3955, 4150];
 
 /// Returns a row if transactions are read-only by default. The variable's name depends on the server's version.
@@ -72,16 +72,16 @@ pub(super) async fn check(
     }
     let mut reason = packet::describe(connection, &reply.payload);
     reason.extend(reply.obstacle.map(|obstacle| format!("; {obstacle}")));
-    // Pause logins after a denial, so that the server does not lock the account. A login to MariaDB without a password
-    // needs no pause, because MariaDB does not count it against the account.
+    // Pause logins after the server denies access, so that it does not lock the account. A login to MariaDB without a
+    // password needs no pause, because MariaDB does not count it against the account.
     if DENIED.contains(&code) && (reply.has_password || !greeting.is_mariadb) {
         return Err(connection.reject(reason));
     }
     Err(Failure::Backend(reason))
 }
 
-/// Whether an error reply may be caused by a PROXY header. The text is searched too, because MariaDB has no specific
-/// error code for a refused header.
+/// Whether an error reply may be caused by a PROXY header. Checks the error text as well as the code, because MariaDB
+/// has no specific code for a refused header.
 fn refuses_form(reply: &[u8]) -> bool {
     error_code(reply)
         .is_some_and(|code| MALFORMED.contains(&code) || contains(reply, b"Proxy header"))
