@@ -15,11 +15,13 @@ use crate::clock::now_ms;
 
 /// The interval at which the threads wake, and the shortest delay that is recorded.
 const INTERVAL_MS: u64 = 10;
-/// The shortest pause that can explain a failure. It makes BFD and the LAN miss a heartbeat.
+/// The shortest pause that can explain a failure. A pause of this length makes BFD or LAN mode miss a heartbeat.
 const DISRUPTIVE_MS: u64 = 100;
-/// The time for which a pause still has effects: queues drain, and TCP's estimate of the round trip is inflated.
+/// How long the effects of a pause last after it ends. During this time, queues drain and TCP overestimates the
+/// round-trip time.
 pub const AFTERMATH_MS: u64 = 1_000;
-/// A real-time priority above those of all lab programs, so that a busy program causes no pause.
+/// The real-time priority of the measuring threads. It is above that of every lab program, so that a busy program is
+/// not mistaken for a pause.
 const PRIORITY: &str = "90";
 
 static MEASURED: Mutex<Vec<Range<u64>>> = Mutex::new(Vec::new());
@@ -55,7 +57,7 @@ impl Pauses {
         self.0.iter().map(|pause| shift(pause.start)..shift(pause.end)).collect()
     }
 
-    /// The paused time within a period.
+    /// Returns the total length of the pauses between `start` and `end`.
     pub fn within(&self, Range { start, end }: Range<u64>) -> u64 {
         self.0.iter().map(|pause| pause.end.min(end).saturating_sub(pause.start.max(start))).sum()
     }

@@ -214,7 +214,7 @@ pub async fn create(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     cluster::settle(plan, progress).await
 }
 
-/// Like [`create`], but does not wait for the end of the directors' joins.
+/// Like [`create`], but does not wait for the directors to finish joining.
 pub async fn create_serving(plan: &Plan, progress: &dyn Fn(&str)) -> Result<()> {
     create_infrastructure(plan, progress).await?;
     cluster::form_serving(plan, progress).await?;

@@ -29,9 +29,9 @@ use crate::command::ip_batch;
 use crate::lab::families::SPARE_VIPS6;
 use crate::lab::plan::{Plan, SPARE_VIPS, client};
 
-/// The highest permitted rate, in packets per second. It is more than one sender can achieve.
+/// The highest permitted rate, in packets per second. A single sender cannot reach this rate.
 const MAX_RATE: u32 = 2_000_000;
-/// The longest duration.
+/// The maximum duration of a flood.
 pub const MAX_SECONDS: u32 = 120;
 
 /// The forged sources are in this /15 (RFC 2544) and this /48 (RFC 5180).
@@ -41,7 +41,7 @@ const SOURCES: (Ipv4Addr, Ipv6Addr) =
 /// An MSS of 1440, SACK and a window scale of 7. The benchmark recognizes forged SYNs by this MSS.
 const SYN_OPTIONS: [u8; 12] = [2, 4, 0x05, 0xa0, 1, 1, 4, 2, 1, 3, 3, 7];
 
-/// The number of packets between two pauses.
+/// The number of packets that are sent without pausing.
 const BATCH_PACKETS: u32 = 16;
 /// How far a sender may lag behind its schedule. Packets that were due earlier are skipped, so that catching up causes
 /// no large burst.

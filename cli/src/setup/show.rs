@@ -80,7 +80,7 @@ fn without_passwords(text: &str) -> String {
         .collect()
 }
 
-/// Lists the changes. Shows the contents of every file if `in_full`, and otherwise only of machine-specific files.
+/// Lists the changes. Shows the contents of machine-specific files, or of all files if `in_full` is set.
 pub fn plan(plan: &Plan, host: &Host, in_full: bool) -> String {
     let mut out = "changes:\n".to_owned();
     for step in &plan.steps {

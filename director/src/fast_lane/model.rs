@@ -22,8 +22,8 @@ pub enum XdpOutcome {
 }
 
 impl FastLane {
-    /// Processes a frame for this director that arrived on `queue`, exactly as the XDP program would. If `queue` is a
-    /// bucket, the frame has arrived at the first interface's tc hook.
+    /// Processes a frame that arrived on `queue`, exactly as the XDP program would. If `queue` is a hash bucket rather
+    /// than a receive queue, the frame counts as arriving at the first interface's tc hook.
     pub fn run_model(&self, queue: u32, frame: &mut Vec<u8>, now_ms: u64) -> XdpOutcome {
         let len = frame.len();
         frame.splice(..0, [0; HEADROOM]);

@@ -8,10 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use super::FastLane;
 use super::layout::CPU_STATS_WORDS;
 
-/// The number of notes for each group of flow entries. Must match `bpf/syn_defence.h`.
+/// The size of the table of SYN notes, in notes per group of flow entries. Must match `bpf/syn_defence.h`.
 pub(crate) const NOTES_PER_GROUP: usize = 4;
 
-/// The index of the per-CPU counter of SYNs that were answered with a cookie. The counter of their bytes follows.
+/// The index of the per-CPU counter of SYNs that were answered with a cookie. The next counter holds the bytes of those
+/// SYNs.
 const COOKIES: usize = 6;
 
 impl FastLane {
@@ -31,7 +32,7 @@ impl FastLane {
         (word != 0 && (word >> 32) as u32 == fingerprint as u32).then_some(word as u32)
     }
 
-    /// Stores or removes a note.
+    /// Stores `value` under a SYN's fingerprint. `None` clears the entry.
     pub(crate) fn set_note(&self, fingerprint: u64, value: Option<u32>) {
         if let Some(cell) = self.note_cell(fingerprint) {
             cell.store(value.map_or(0, |value| fingerprint << 32 | u64::from(value)), Relaxed);

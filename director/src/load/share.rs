@@ -22,10 +22,10 @@ const MAX_OWNERS: usize = 256;
 const CLIENT_CODES: Range<u64> =
     Subject::ClientCell(0).encode()..Subject::ClientCell(u32::MAX).encode();
 
-/// A cell's identity, and the numbers of sessions that are open and that are connected.
+/// One entry of a report: the encoded `Subject`, and its counts of open sessions and of connected sessions.
 pub type ShareLine = (u64, [u32; 2]);
 
-/// Defines a director's share. The default is an empty share.
+/// Defines a director's *share*: the sessions that it counts and reports. The default share is empty.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ShareRule {
     /// The directors that count their own sessions, sorted by ID.
@@ -82,8 +82,8 @@ impl Load {
         (subject.encode(), counts.unwrap_or_default())
     }
 
-    /// The report lines for this director's share: one for each listener or backend that needs a count and has sessions
-    /// in the share.
+    /// Returns the session counts that this director reports for listeners and backends. Omits counts that are zero or
+    /// that the tables do not need.
     pub fn share_lines(&self, tables: &ForwardingTables) -> Vec<ShareLine> {
         let (listeners, backends) = tables.counted();
         let subjects = listeners.iter().map(|id| Subject::Listener(*id));
@@ -103,7 +103,8 @@ pub struct SentClients {
 }
 
 impl SentClients {
-    /// Adds the lines of changed cells. Returns false if some of them have to wait for the next report.
+    /// Appends a report line for each client cell whose counts have changed. Returns false if some changes did not fit
+    /// into this report.
     pub fn add_changes(&mut self, load: &Load, lines: &mut Vec<ShareLine>) -> bool {
         let Some(clients) = load.clients.get() else { return true };
         let limit = lines.len() + MAX_CLIENT_CELLS;
@@ -126,7 +127,7 @@ impl SentClients {
         true
     }
 
-    /// Adds the lines of the next range of cells, and returns that range.
+    /// Appends the counts of the next range of client cells, whether or not they have changed. Returns that range.
     pub fn repeat(&mut self, lines: &mut Vec<ShareLine>) -> Range<u64> {
         let start = self.next_repeated.max(CLIENT_CODES.start);
         let mut rest = self.counts.range(start..).map(|(code, counts)| (*code, *counts));
@@ -136,24 +137,23 @@ impl SentClients {
         start..next.unwrap_or(CLIENT_CODES.end)
     }
 
-    /// The number of calls of [`SentClients::repeat`] that covers all cells.
+    /// How many calls of [`SentClients::repeat`] it takes to cover all client cells.
     pub fn ranges(&self) -> usize {
         self.counts.len().div_ceil(MAX_CLIENT_CELLS) + 1
     }
 }
 
-/// Stores a line, and returns the previous counts.
+/// Stores the counts for `code`, and returns the previous counts.
 fn replace(all: &mut BTreeMap<u64, [u32; 2]>, (code, counts): ShareLine) -> [u32; 2] {
     let before = if counts == [0, 0] { all.remove(&code) } else { all.insert(code, counts) };
     before.unwrap_or_default()
 }
 
-/// The counts of another director's share.
+/// The session counts that another director has reported.
 #[derive(Default)]
 pub struct ReceivedShare {
     counts: BTreeMap<u64, [u32; 2]>,
-    /// The counts of all client cells below this code are known, because the reports' repeated ranges have covered
-    /// them.
+    /// The reports so far have covered every client cell whose code is below this value.
     known_until: u64,
 }
 
@@ -163,8 +163,8 @@ impl ReceivedShare {
         self.known_until >= CLIENT_CODES.end
     }
 
-    /// Applies a report. The report covers all listeners, all backends, and the client cells in the range `repeated`.
-    /// Any of these that has no line in the report has no sessions.
+    /// Applies a report of the other director's session counts. The report is complete for listeners, backends, and the
+    /// client cells in the range `repeated`: if it omits such a count, that count becomes zero.
     pub fn apply(&mut self, load: &Load, lines: &[ShareLine], repeated: &Range<u64>) {
         if repeated.start <= self.known_until.max(CLIENT_CODES.start) {
             self.known_until = self.known_until.max(repeated.end);
@@ -186,7 +186,7 @@ impl ReceivedShare {
         }
     }
 
-    /// Removes the share from the counts.
+    /// Subtracts the other director's reported sessions from the counts in `load`.
     pub fn clear(&mut self, load: &Load) {
         self.apply(load, &[], &CLIENT_CODES);
     }

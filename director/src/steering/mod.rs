@@ -76,7 +76,7 @@ pub struct SteerCounters {
     /// Frames that a BPF program could not send. Also includes the frames that the driver did not send, if the driver
     /// counts those.
     pub unsent: u64,
-    /// Frames that the private pair has dropped.
+    /// Frames that the director's private veth pair has dropped.
     pub dropped_in_pair: u64,
 }
 
@@ -85,7 +85,7 @@ pub struct SteerCounters {
 pub struct Wiring {
     /// The number of data interfaces.
     pub interfaces: u32,
-    /// The index of the kernel's end of the private pair.
+    /// The interface index of the private veth pair's kernel-side end.
     pub pair: u32,
     /// The number of workers.
     pub workers: u32,
@@ -241,7 +241,7 @@ impl Steering {
         &self.access
     }
 
-    /// The maps for SYNs that get no session.
+    /// The BPF maps that are used to handle SYNs without opening a session.
     pub(crate) fn syns(&self) -> &Arc<Mutex<SynMaps>> {
         &self.syns
     }

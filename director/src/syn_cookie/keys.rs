@@ -2,7 +2,7 @@
 //!
 //! A cookie is the sequence number of the SYN-ACK. Its low seven bits hold the client's options, and bit 7 selects one of
 //! two keys. The high 24 bits are a SipHash-2-4 of the addresses, the ports, the client's initial sequence number and
-//! the low byte.
+//! the cookie's low byte.
 
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -52,7 +52,7 @@ impl CookieKeys {
 #[derive(Default)]
 struct KeyPair {
     keys: [[AtomicU64; 2]; 2],
-    /// The index of the issuing key plus one, or 0 while there are no keys.
+    /// The 1-based index of the key that new cookies use, or 0 while there are no keys.
     issuing: AtomicUsize,
 }
 
@@ -73,8 +73,8 @@ impl KeyPair {
     }
 }
 
-/// The cluster's keys, and the keys that only this process has. The process issues cookies with its own keys while it
-/// cannot claim cookies from the other directors.
+/// The SYN cookie keys: a pair that the cluster shares, and a pair that is private to this process. The private pair is
+/// used while this director cannot claim cookies from the other directors.
 #[derive(Default)]
 pub struct KeyRing {
     shared: KeyPair,
@@ -93,13 +93,13 @@ impl KeyRing {
         self.shared.get()
     }
 
-    /// Replaces this process's keys, and sets whether they issue the cookies.
+    /// Replaces this process's private keys. If `issues` is true, new cookies use these keys.
     pub fn set_own(&self, keys: Option<&CookieKeys>, issues: bool) {
         self.own.set(keys);
         self.issues_own.store(issues && keys.is_some(), Ordering::Release);
     }
 
-    /// This process's keys, while any of their cookies can be valid.
+    /// Returns this process's private keys, or `None` if no cookie issued with them can still be valid.
     pub fn own(&self) -> Option<CookieKeys> {
         self.own.get()
     }

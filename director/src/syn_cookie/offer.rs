@@ -1,4 +1,4 @@
-//! Learns from a listener's backends which MSS and window its cookies may announce.
+//! Learns the MSS and window of a listener's backends, which limit the values advertised with SYN cookies.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64};
@@ -8,18 +8,18 @@ use holdfast_schema::cluster::BackendId;
 /// The MSS that every host accepts (RFC 9293 section 3.7.1).
 const MIN_MSS: u16 = 536;
 
-/// The window that is announced until every backend's window is known. A sender sizes its segments by the largest
-/// window that it has seen (RFC 9293 section 3.8.6.2.1), so a window above the backend's would slow the whole
+/// The TCP window that is advertised until the windows of all backends are known. A sender sizes its segments by the
+/// largest window that it has seen (RFC 9293 section 3.8.6.2.1), so a window above the backend's would slow the whole
 /// connection.
 const MIN_WINDOW: u16 = 1_024;
 
-/// The largest window that a cookie announces. It limits the data that the director must hold until the backend has
-/// answered.
+/// The largest TCP window that is advertised with a SYN cookie. It limits the data that the director must hold until
+/// the backend has answered.
 const MAX_WINDOW: u16 = 14_600;
 
 const WORDS: usize = 64;
 
-/// The smallest values in the SYN-ACKs of a listener's backends.
+/// The smallest MSS and window that a listener's backends have advertised in their SYN-ACKs.
 #[derive(Debug)]
 pub(crate) struct Offer {
     mss: AtomicU16,

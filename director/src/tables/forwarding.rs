@@ -1,4 +1,5 @@
-//! Defines the forwarding tables, which hold the listeners, backends, addresses and next hops, and their lookups.
+//! Defines the forwarding tables and their lookup functions. The tables hold the listeners, backends, addresses and
+//! next hops.
 //!
 //! The health version is the version number of the backends' health states.
 
@@ -159,7 +160,7 @@ pub struct PortsFree {
 pub struct ForwardingTables {
     /// The configuration revision that the tables were built from.
     pub revision: u64,
-    /// A counter that increases with the revision, and with each change of an owner's service.
+    /// A counter that increases whenever the configuration or an owner's service changes.
     pub(crate) settings_version: u64,
     /// The health version that the tables were built from ([`with_health_version`](Self::with_health_version)).
     pub health_version: u64,
@@ -191,9 +192,9 @@ pub struct ForwardingTables {
     pub(super) fences: Fences,
     /// The time at which each dead backend became dead, in milliseconds of `CLOCK_MONOTONIC`.
     pub(super) dead_since: HashMap<BackendId, u64, RandomState>,
-    /// The time at which each vanished backend vanished, on the same clock.
+    /// The time at which each backend vanished from its discovery source, in milliseconds of `CLOCK_MONOTONIC`.
     pub(super) vanished_since: HashMap<BackendId, u64, RandomState>,
-    /// The time at which each draining backend began to drain. Vanished backends are among them.
+    /// The time at which each draining backend began to drain. Includes the backends that have vanished from discovery.
     pub(super) draining_since: HashMap<BackendId, u64, RandomState>,
     pub(super) schedules: HashMap<GroupId, Arc<Schedule>, RandomState>,
     /// The listeners and backends whose sessions a limit or a scheduler counts.
@@ -219,8 +220,9 @@ impl ForwardingTables {
         self
     }
 
-    /// Records when each backend became dead, vanished or began to drain: at `now_ms` (CLOCK_MONOTONIC), unless `previous` has an
-    /// earlier time. A backend without a health check result does not count as dead. Also starts new drain deadlines.
+    /// Records when each backend became dead, vanished or began to drain. The time is copied from `previous` if it is
+    /// known there, and is otherwise `now_ms` (CLOCK_MONOTONIC). A backend without a health check result does not count
+    /// as dead. Also starts new drain deadlines.
     #[must_use]
     pub fn with_dead_since(
         mut self,
@@ -479,7 +481,7 @@ impl ForwardingTables {
         &self.ports
     }
 
-    /// Adds LIPs without an owner.
+    /// Adds LIPs that have no owner.
     pub fn with_lips(mut self, lips: impl IntoIterator<Item = Addr>) -> ForwardingTables {
         self.lips.extend(lips);
         self
@@ -497,9 +499,8 @@ impl ForwardingTables {
         hop_of_flow(self.next_hops(&key.src), key)
     }
 
-    /// The next hops towards an address, unless they are provisional, which means that the neighbour's MAC
-    /// address is still unconfirmed. The fast lane must not use a provisional next hop, because it would keep that next
-    /// hop after the neighbour has been resolved.
+    /// Returns the next hops towards `dst`, provided that their MAC addresses are confirmed. The fast lane must not use
+    /// an unconfirmed next hop, because it would keep using it after the neighbour has been resolved.
     pub(crate) fn resolved_hops(&self, dst: &Addr) -> &[NextHop] {
         self.next_hops.resolved(dst)
     }

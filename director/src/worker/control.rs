@@ -22,14 +22,15 @@ pub(super) struct Control {
     pub(super) stop: AtomicBool,
     /// Makes the worker discard the frames in its receive rings.
     pub(super) discard: AtomicBool,
-    /// Whether another thread calls [`Pool::supervise`](super::Pool::supervise), which permits long sleeps.
+    /// Whether another thread calls [`Pool::supervise`](super::Pool::supervise). If so, the worker may sleep for long
+    /// periods.
     pub(super) supervised: AtomicBool,
     /// Whether the worker is in a long sleep.
     pub(super) asleep: AtomicBool,
     /// The error that ended the worker.
     pub(super) failure: OnceLock<String>,
     on_failure: Arc<Hook>,
-    /// The worker's sockets. The first is on the private pair.
+    /// The worker's sockets. The first socket is on the private veth pair, which carries the packets from tc.
     pub(super) endpoints: ArcSwap<Vec<Arc<Endpoint>>>,
     /// The channels that the worker has yet to take.
     new_channels: Mutex<Vec<Channel>>,
@@ -74,8 +75,8 @@ impl Control {
         self.request(&self.channels_changed);
     }
 
-    /// Applies `add` and `retire` to the worker's list. No change is lost if `try_lock` fails, because the thread that
-    /// holds the lock sets `channels_changed` again afterwards.
+    /// Adds the new channels to the worker's list, and removes the retired ones. No change is lost if `try_lock` fails,
+    /// because the thread that holds the lock sets `channels_changed` again afterwards.
     #[inline]
     pub(super) fn update(&self, channels: &mut Vec<Channel>) {
         if self.channels_changed.load(Ordering::Relaxed)
@@ -94,7 +95,7 @@ impl Control {
         self.endpoints.store(Arc::default());
     }
 
-    /// The kernel's counters of all sockets that the worker has had.
+    /// Sums the kernel's counters over the worker's current and former sockets.
     pub(super) fn statistics(&self) -> io::Result<KernelStatistics> {
         let closed = self.closed_statistics.lock();
         let mut sum = *closed;

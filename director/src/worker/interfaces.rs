@@ -1,4 +1,5 @@
-//! Keeps each data interface attached to its hook, and gives the workers a socket for each queue of a native card.
+//! Keeps the BPF program attached to each data interface. With native XDP, also gives the workers a socket for each
+//! queue.
 //!
 //! The same steps run at the start and after every change, so an interface can appear, disappear or change at any time.
 
@@ -21,7 +22,7 @@ use crate::xdp::{
     RedirectPath, SocketConfig, XdpError,
 };
 
-/// The least packet memory of a socket whose worker serves several queues of a card.
+/// The minimum number of UMEM chunks per socket when a worker serves several queues of a card.
 const MIN_CHUNKS: u32 = 1_024;
 
 /// The state of a data interface.
@@ -38,11 +39,11 @@ pub struct InterfaceState {
 struct Attachment {
     interface: Interface,
     mode: AttachedMode,
-    /// `None` for a classic filter.
+    /// The BPF link, or `None` if the program is attached as a classic tc filter.
     link: Option<OwnedFd>,
 }
 
-/// A data interface, which need not exist.
+/// A configured data interface. The network device may currently be absent.
 #[derive(Default)]
 pub(super) struct Port {
     number: u8,
@@ -51,7 +52,7 @@ pub(super) struct Port {
     /// With native XDP, the socket of each receive queue.
     sockets: Vec<Arc<Endpoint>>,
     pub(super) unsent: UnsentTracker,
-    /// The number of `XDP_TX` frames at the last reading of the driver's counters.
+    /// The count of `XDP_TX` frames when the driver's counters were last read.
     checked_frames: Option<u64>,
     pub(super) fault: Option<XdpError>,
 }
@@ -86,8 +87,8 @@ pub(super) struct Interfaces {
     pub(super) keeper: Keeper,
     /// The BPF links inherited from the previous process. They are held until this process has attached its programs.
     pub(super) previous: Vec<OwnedFd>,
-    /// Retired sockets that a worker may still use. They are kept here so that a worker never drops the last reference,
-    /// because closing a socket takes milliseconds.
+    /// Retired sockets that a worker may still use. Closing a socket takes milliseconds, so this list keeps workers
+    /// from dropping the last reference.
     pub(super) retired: Vec<Arc<Endpoint>>,
     pub(super) disabled: Vec<DisabledFeatures>,
 }
@@ -112,10 +113,10 @@ impl Interfaces {
         self.pair.configure()
     }
 
-    /// Detaches from all interfaces, even if another process holds the links.
+    /// Detaches the programs from all interfaces, even if another process holds the BPF links.
     pub(super) fn detach_all(&mut self, ports: &mut [Port]) {
-        // If clearing the keeper fails, the programs stay attached until the last process that holds the links has
-        // exited.
+        // Release the stored BPF links. If that fails, the programs stay attached until the last process that holds the
+        // links has exited.
         let _ = self.keeper.set(std::iter::empty());
         ports.iter_mut().for_each(|port| self.detach(port));
         self.disabled.iter_mut().rev().for_each(DisabledFeatures::restore);

@@ -45,7 +45,7 @@ pub(super) fn features(index: u32) -> io::Result<u64> {
         .map(u64::from_ne_bytes)
 }
 
-/// How frames would be redirected to an interface from a card with native XDP.
+/// The conditions that decide whether a card with native XDP can redirect frames to an interface.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RedirectPath {
     /// Whether the program runs in native mode on this interface.

@@ -15,7 +15,7 @@ const ETHTOOL_GSSET_INFO: u32 = 0x37;
 
 /// The set of strings that names a driver's counters.
 const ETH_SS_STATS: u32 = 1;
-/// The length of a string, in bytes.
+/// The length of each entry in an ethtool string set, in bytes.
 const NAME_BYTES: usize = 32;
 /// An upper limit on the number of strings in a set. No driver has this many counters.
 const MAX_NAMES: u32 = 1 << 16;
@@ -33,7 +33,7 @@ pub struct UnsentFrames {
 }
 
 impl UnsentFrames {
-    /// Selects the counters from a driver's statistics.
+    /// Extracts the counts of unsent frames from a driver's statistics.
     fn of(counters: &[(String, u64)]) -> UnsentFrames {
         let sum = |part: &str| {
             let named = counters.iter().filter(|(name, _)| name.contains(part));
@@ -65,7 +65,7 @@ pub(super) fn request(
     Ok((words.collect(), rest[..body].to_vec()))
 }
 
-/// Reads a set of strings. The result is empty if the driver has no such set or was reconfigured between the requests.
+/// Reads an ethtool string set. The result is empty if the driver has no such set, or is reconfigured during this call.
 pub(super) fn names(ethtool: &mut Ethtool<'_>, set: u32) -> io::Result<Vec<String>> {
     // The request's words are the command, a reserved word, the mask of string sets (two words), and the size of the
     // set. The kernel leaves the size at 0 if the driver has no such set.
@@ -81,8 +81,8 @@ pub(super) fn names(ethtool: &mut Ethtool<'_>, set: u32) -> io::Result<Vec<Strin
     Ok(if header[2] == count { names.chunks(NAME_BYTES).map(name).collect() } else { Vec::new() })
 }
 
-/// Reads the driver's counters of unsent `XDP_TX` frames. They are unknown if the driver was reconfigured between the
-/// requests.
+/// Reads the driver's counters of unsent `XDP_TX` frames. This takes several ethtool requests. If the driver is
+/// reconfigured between them, the counters are unknown.
 pub(super) fn unsent_frames(ethtool: &mut Ethtool<'_>) -> io::Result<UnsentFrames> {
     let names = names(ethtool, ETH_SS_STATS)?;
     if names.is_empty() {

@@ -12,7 +12,7 @@ use super::misses::{RemoteSession, found, remote_session};
 use super::support::packet::*;
 use super::support::*;
 
-/// A director with the default limits that stores no shard, long after the last change in the cluster.
+/// Returns a director that stores no shard and has the default limits. Its cluster has not changed for a long time.
 fn outsider() -> Lab {
     let config = CoreConfig { unix_ms_at_zero: 1_000, ..CoreConfig::for_workers(40_000, 1) };
     let (mut lab, mut cluster) = (Lab::with_config(40_000, config), cluster());
@@ -70,8 +70,8 @@ fn only_queries_for_other_shards_are_fetches() {
 fn successful_fetches_use_no_budget() {
     for udp in [false, true] {
         let (mut lab, mut record) = (outsider(), replicated(udp).record);
-        // All flows come from one address and the clock stands still, so the budget would run out if the fetches were
-        // charged to it.
+        // If fetches counted against the query budget, this loop would exhaust it, because all flows come from one
+        // address and no time passes.
         for first in (2_000..12_000).step_by(2_000) {
             let ports = first..first + 2_000;
             lab.batch(&ports.map(|port| request(at(CLIENT, port), udp)).collect::<Vec<_>>());
@@ -236,8 +236,8 @@ fn spent_budget_drops_a_moved_flow_but_not_a_new_one() {
     }
 }
 
-/// Returns an `outsider` director that has forwarded a SYN with the addresses and ports of the replicated connection
-/// `real`. Also returns the source and destination of the forwarded SYN.
+/// Returns a director from `outsider()` after it has forwarded a forged SYN. That SYN has the same addresses and ports
+/// as the replicated connection `real`. Also returns the source and destination of the forwarded SYN.
 fn with_syn_over(real: &RemoteSession) -> (Lab, (SocketAddrV4, SocketAddrV4)) {
     let mut lab = outsider();
     let syn = lab.sent(&Packet::tcp(real.client, real.vip, SYN, 1 << 30, 0).bytes());

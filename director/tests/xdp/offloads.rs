@@ -16,8 +16,8 @@ use nix::sys::socket::{setsockopt, sockopt};
 use crate::cluster::ME;
 use crate::director::{PEER, VIP, link, ready_tables, start};
 
-/// Starts a director at tc. The director's end of the link computes checksums in full, so that the receivers verify
-/// them.
+/// Starts a director on the tc hook. Checksum offload is disabled on the director's interface, so that the receivers
+/// verify the checksums.
 fn start_at_tc(link: &Link, tables: Arc<ForwardingTables>) -> Director {
     link.peer.ethtool("p0", ETHTOOL_STXCSUM, 1);
     link.peer.ethtool("p0", ETHTOOL_SGRO, 0);

@@ -171,8 +171,8 @@ impl Agent {
     }
 
     fn warn_about_order(&mut self, findings: &[Finding]) {
-        // Do not warn before this process has attached its programs, because the findings still describe the order of
-        // the previous process's programs.
+        // Do not warn until this process has attached its BPF programs. Until then, the findings describe the programs
+        // that the previous process attached.
         if self.attached.is_empty() {
             return;
         }

@@ -1,4 +1,4 @@
-//! Ends planned changes that the initiating director can no longer end. Only the control leader ends such changes.
+//! Lets the control leader end a planned change if the director that started it can no longer do so.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -87,7 +87,7 @@ pub(super) fn check_addresses(
     }
 }
 
-/// Refuses the keys that have no effect with BGP.
+/// Refuses the keys that apply only to LAN mode and have no effect with BGP.
 pub(super) fn refuse_keys(spec: &ClusterSpec, invalid: &mut Vec<String>) {
     for ListenerSpec { name, options, .. } in &spec.listeners {
         let keys = [

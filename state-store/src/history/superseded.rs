@@ -1,5 +1,5 @@
-//! Preserves the changes that a [take-over](crate::control::take_over) would otherwise lose, because they exist only on
-//! the director with the lower generation.
+//! Preserves changes that would otherwise be lost after a [take-over](crate::control::take_over). These changes exist
+//! only on the director whose state has the lower generation.
 
 use holdfast_schema::cluster::{Cause, ClusterState, RevisionInfo};
 use holdfast_schema::config::ClusterSpec;
@@ -17,7 +17,7 @@ pub const MERGE_STEP: u32 = 2;
 pub enum Superseded {
     /// A revision of the configuration.
     Revision(Box<Revision>),
-    /// Any other change, from format 10.
+    /// Any other kind of change. Requires format 10 or later.
     Item(Box<Change>),
 }
 
@@ -30,8 +30,8 @@ pub struct Revision {
     pub spec: ClusterSpec,
 }
 
-/// Whether two descriptions belong to the same revision. The confirmation is not compared, because one director may
-/// have missed it.
+/// Whether two descriptions belong to the same revision. Ignores whether the revision was confirmed, because one
+/// director may have missed the confirmation.
 fn is_same(a: &RevisionInfo, b: &RevisionInfo) -> bool {
     (a.revision, &a.author, &a.message) == (b.revision, &b.author, &b.message)
 }
@@ -39,8 +39,8 @@ fn is_same(a: &RevisionInfo, b: &RevisionInfo) -> bool {
 /// The revisions in `old` that are missing from `new`, oldest first. `new` is the history of a later generation.
 pub fn superseded(old: &History, new: &History) -> Vec<Superseded> {
     let is_lost = |info: &&RevisionInfo| {
-        // A revision older than the whole new history does not count as lost, because that history may have discarded
-        // it.
+        // Ignore a revision that predates the oldest revision in `new`, because `new` may have discarded it for its
+        // age.
         new.infos().next_back().is_some_and(|oldest| info.revision >= oldest.revision)
             && !new.infos().any(|kept| is_same(kept, info))
     };
@@ -67,9 +67,9 @@ pub fn archive(cluster: &mut ClusterState, history: &mut History, lost: &[Supers
     merge::merge(cluster, &items, |cluster| append(cluster, history, revisions));
 }
 
-/// Appends the other director's revisions to the history. They take effect if this director has created no revision
-/// since the separation. Otherwise they are followed by a rollback to the current configuration. Revisions that the
-/// history already has are skipped.
+/// Appends the revisions that the pair's other director created while the two were separated. They take effect only if
+/// this director created no revision in that time. Otherwise a rollback to the current configuration is appended after
+/// them. Revisions that the history already has are skipped.
 fn append(cluster: &mut ClusterState, history: &mut History, mut lost: Vec<&Revision>) {
     let origin =
         |info: &RevisionInfo| format!("(was revision {}): {}", info.revision, info.message);
@@ -114,8 +114,8 @@ fn append(cluster: &mut ClusterState, history: &mut History, mut lost: Vec<&Revi
     }
 }
 
-/// The other director's revisions that the last merge added to the history and then rolled back. Returns `None` once
-/// the configuration has changed again.
+/// Returns the revisions that the last merge took from the pair's other director and then rolled back. Returns `None`
+/// once the configuration has changed again.
 pub fn last_archived(history: &History) -> Option<std::ops::RangeInclusive<u64>> {
     match history.infos().next()? {
         RevisionInfo { revision, cause: Cause::Rollback { to }, author: None, .. } => {

@@ -241,7 +241,8 @@ pub trait Inbound: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<(), String>>;
     /// Handles a join request from a peer without a certificate, and returns the response.
     fn join(&self, from: SocketAddr, request: Bytes) -> BoxFuture<'static, Bytes>;
-    /// Receives [`crate::liveness::Liveness::is_steady`] with every heartbeat, on the thread `hf-peers`.
+    /// Called at every heartbeat, on the thread `hf-peers`. The cluster is *steady* if no member is down and every
+    /// member has recent heartbeats from all others.
     fn steady(&self, _steady: bool) {}
     /// Called on the thread `hf-peers` before the first message of each persistent connection.
     fn connected(&self) {}

@@ -166,7 +166,7 @@ pub struct Group<M> {
     /// The index and proposal time of each entry that this replica proposed, for measuring commit latency.
     pub(super) proposed: VecDeque<(u64, Duration)>,
     pub(super) transfers: BTreeMap<u64, SnapshotTransfer>,
-    /// The large image that is being built, and the replica that needs it.
+    /// The ID of a replica that needs a large snapshot, and the task that is building that snapshot.
     pub(super) building: Option<(u64, Task<PreparedSnapshot>)>,
     /// The task that loads the pending snapshot.
     pub(super) loading: Option<Task<Loaded<M>>>,
@@ -179,11 +179,12 @@ pub struct Group<M> {
     pub(super) leader: u64,
     pub(super) joint_since: Option<Duration>,
     pub(super) spread: Spread,
-    /// Set while this director follows the group without a log.
+    /// Set while this director subscribes to the shard instead of storing its Raft log.
     pub(super) subscription: Option<Subscription>,
-    /// The nonce of the next poll.
+    /// The nonce for the subscription's next poll. It matches the reply to the poll.
     pub(super) nonce: Wrapping<u32>,
-    /// On a leader, the followers that have agreed to quiescence. On a follower that has agreed, its leader.
+    /// On the leader, this holds the followers that have agreed to become quiescent. On a follower, it holds the leader
+    /// once this follower has agreed.
     pub(super) quiescent_with: BTreeSet<u64>,
     /// Whether the log still has to be checked for entries that were lost across a restart. The check needs a leader's
     /// heartbeat, which shows how much of the log this replica had acknowledged.

@@ -80,7 +80,7 @@ impl GroupState {
         }
     }
 
-    /// Whether this director has no replica of the group. The rest of the state is then as the leader reports it.
+    /// Whether this director has no replica of the group. If so, the other values come from the leader's reports.
     pub fn is_subscriber(&self) -> bool {
         self.is_subscriber.load(Ordering::Relaxed)
     }

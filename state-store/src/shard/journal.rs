@@ -18,10 +18,10 @@ use crate::codec::subscription::{Content, Event, Position, Watchers};
 /// sessions again.
 const MAX_EVENTS: usize = 32_768;
 
-/// The time for which an event is kept, on the shard's clock. It covers several elections.
+/// The time for which an event is kept, on the shard's clock. This is long enough for several Raft elections.
 const RETENTION_MS: u64 = 5_000;
 
-/// The number of slots that are scanned for one page.
+/// The number of table slots that are scanned to build one page of a subscriber's session list.
 const PAGE_SLOTS: usize = 4_096;
 
 struct Item {
@@ -31,7 +31,7 @@ struct Item {
     event: Event,
 }
 
-/// The events that the log entries after the index `floor` have caused.
+/// The events produced by the log entries whose index is above `floor`.
 pub(super) struct Journal {
     items: VecDeque<Item>,
     floor: u64,
@@ -61,8 +61,8 @@ impl Journal {
         }
     }
 
-    /// Records the events that a change causes. `before` and `after` are the session stored under the change's key
-    /// before and after the change was applied.
+    /// Records the events that a change causes. `before` and `after` are the old and the new state of the affected
+    /// session.
     pub(super) fn record(
         &mut self,
         clock_ms: u64,
@@ -90,8 +90,8 @@ impl Journal {
             }
             SessionChange::Update(update) if update.incarnation == record.incarnation => {
                 push(old, Event::Updated(update));
-                // If the session was half-open, send the whole record to its entire audience, because a director may
-                // have freed its copy (see `Shard::update`).
+                // If the session was half-open, send the whole record to all of its subscribers, because they may have
+                // freed their copies (see `Shard::update`).
                 let was_established = before.is_some_and(|s| s.record.flags.established());
                 if was_established { new & !old } else { new }
             }
@@ -118,12 +118,12 @@ impl Shard {
         });
     }
 
-    /// Returns the changes or the page of sessions that a subscriber lacks. `applied` is the index of the last applied
-    /// entry.
+    /// Returns what a subscriber needs to catch up: either the recent events or the next page of its sessions.
+    /// `applied` is the index of the last applied entry.
     ///
-    /// The subscriber must hold the sessions on its LIPs, which `is_on_own_lip` selects. Sessions from before format 9
-    /// do not record which directors hold them. If a page has such sessions, the result is `Err` with the `Hold`
-    /// changes that must be applied first.
+    /// A subscriber must be recorded as holding every session on its LIPs, which `is_on_own_lip` selects. Sessions from
+    /// before format 9 lack that record. If the page contains such sessions, returns `Err` with the `Hold` changes to
+    /// apply first.
     pub fn content_for(
         &self,
         subscriber: DirectorId,
@@ -148,8 +148,8 @@ impl Shard {
         let (mut records, mut holds) = (Vec::new(), Vec::new());
         for session in sessions {
             let record = &session.record;
-            // Leave the owner out of `lasting`, because an owner leaves the audience when another director adopts the
-            // session. A subscriber that is in the audience only as the owner therefore still needs a `Hold`.
+            // Leave the owner out of `lasting`, because it stops receiving the session's events when another director
+            // adopts the session. A subscriber therefore needs a `Hold` even if it owns the session.
             let lasting = session.watchers.0 | Watchers::bit(record.incarnation.creator);
             if lasting & bit == 0 && is_on_own_lip(record) {
                 let key = record.key;

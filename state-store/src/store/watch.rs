@@ -17,7 +17,7 @@ use crate::liveness::Verdict;
 use crate::peer::PeerInfo;
 use crate::raft::Input;
 
-/// How often the liveness of members is evaluated while the cluster is not steady.
+/// How often liveness is evaluated while a member is down or heartbeats are missing.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for committing a liveness decision.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -99,15 +99,15 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
     }
 }
 
-/// Ends this run if the director was removed, or if the cluster has recorded a later start.
+/// Stops this director if it was removed from the cluster, or if the cluster has recorded a newer incarnation of it.
 fn check_own_record(me: &Member, cluster: &ClusterState) {
     match cluster.control_member(me.me) {
         // Until the local control replica has caught up, its state may predate this director's join.
         None if me.control.states[0].caught_up() => {
             me.evict("this director was removed from the cluster".to_owned());
         }
-        // Act only if this run's start is already recorded. Otherwise the conflict is handled when the control group
-        // refuses to record the start.
+        // Act only if the control group has already recorded this incarnation. Otherwise the group will refuse to
+        // record it, and the conflict is handled then.
         Some(known) if known.incarnation > me.incarnation && me.is_announced() => {
             match known.address == me.deps.config.listen {
                 true => me.restart_after_revert(known.incarnation),

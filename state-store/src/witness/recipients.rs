@@ -86,8 +86,8 @@ impl Recipients {
 /// Returns the directors that forward a session according to its record. The session's owner receives the client's
 /// packets, and the owner of its LIP receives the backend's packets.
 ///
-/// For a `dnat` session that is ending, all live directors are returned: the key of its backend's packets may now belong
-/// to a session of another VIP, which any director can have opened.
+/// If a `dnat` session is ending, returns all live directors. Any of them may have opened a session for another VIP
+/// that reuses the same backend-side flow key.
 fn forwarders(cluster: &ClusterState, record: &SessionRecord) -> Vec<DirectorId> {
     let live = |id: &DirectorId| cluster.members.get(id).is_some_and(|m| !m.down);
     if record.mode == ForwardingMode::Dnat && record.flags.ending() {

@@ -1,8 +1,9 @@
-//! Decides when a witness's denial is authoritative. Each owner sends its young sessions to their witnesses in batches.
+//! Decides when a witness's *denial*, its answer that a session does not exist, is authoritative. Each owner sends its
+//! young sessions to their witnesses in batches.
 //!
-//! An owner numbers the batches that it sends to each witness. A batch also carries the number of the batch that began
-//! the owner's last full resync, in which the owner sent all of its young sessions again. A witness is in sync with the
-//! owner if it has missed no batch since then and has received a batch recently. The witness's denials are
+//! An owner numbers the batches that it sends to each witness. In a full resync, the owner sends all of its young
+//! sessions again. Each batch also carries the batch number at which the last full resync began. A witness is in sync
+//! with the owner if it has missed no batch since then and has received a batch recently. The witness's denials are
 //! authoritative when it is in sync with every live owner.
 
 use std::collections::BTreeMap;

@@ -85,7 +85,7 @@ fn check_retries(cluster: &Cluster, clients: &Clients) -> Result<()> {
 
 /// Waits until the listener `short` has no open session.
 fn wait_until_all_closed(cluster: &Cluster) -> Result<()> {
-    // Check the list first, because the gauges may not count the newest sessions yet.
+    // Check the session list before the gauges, because the gauges may not include the newest sessions yet.
     until("the sessions are closed", TIMEOUT, || {
         Ok(cluster.live()[0].sessions("--state established")?.iter().all(|s| s.listener != "short"))
     })?;

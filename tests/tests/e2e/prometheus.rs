@@ -8,7 +8,7 @@ use holdfast_tests::prelude::*;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const REQUESTS: u64 = 200;
 
-/// A client of the server in a lab with `--prometheus`.
+/// A client for the Prometheus server that a lab runs with `--prometheus`.
 pub struct Prometheus {
     pub address: String,
 }

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 /// Counters of the store's notifications.
 #[derive(Default)]
 pub struct StoreEvents {
-    /// All records, updates and expiries that the store has delivered.
+    /// The total number of records, updates and expiries that the store has delivered.
     pub changes: AtomicU64,
     /// Sessions that the store expired while they were still open on this director. Closing sessions do not count.
     pub expired: AtomicU64,

@@ -1,5 +1,5 @@
-//! Follows the connections that begin with a SYN cookie. Checks that no client's connection gets a second backend
-//! connection, and decides which losses cookies permit.
+//! Follows the connections that begin with a SYN cookie. Checks that each of them gets at most one backend connection,
+//! and decides when such a connection may be lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,9 +21,9 @@ use crate::plan::forwarding;
 /// The time for which the issuer of a cookie probes a silent client, in microseconds.
 const PROBING_US: u64 = 15_000_000;
 
-/// How long directors may still issue cookies with their own keys after the cluster has become calm, in microseconds.
-/// If two directors have lost their ledgers of claimed cookies, the cluster's shared keys are used again only after the
-/// lost claims have expired.
+/// How long directors may keep using their private cookie keys once they can agree with each other again, in
+/// microseconds. If two directors have lost their ledgers of claimed cookies, the cluster's shared keys are used again
+/// only after the lost claims have expired.
 const RECOVERY_US: u64 = 5_000_000;
 
 /// The history of all cookies that clients have accepted.
@@ -33,7 +33,7 @@ pub(super) struct Cookies {
     accepted: BTreeMap<(FlowId, u32), u32>,
     /// For each client socket and cookie, the time of issue in microseconds and the issuing director.
     issued: BTreeMap<(FlowId, u32), (u64, u32)>,
-    /// The directors that have claimed the cookie of each socket's latest connection, and were not refused.
+    /// For each client socket, the directors that have claimed its latest cookie. Refused claims are excluded.
     claimants: BTreeSet<(FlowId, u32)>,
     /// The fingerprint and the director of each undecided claim.
     undecided: BTreeSet<(u64, u32)>,
@@ -88,8 +88,8 @@ impl World {
         }
     }
 
-    /// Whether a client waits for a greeting in vain: no director has claimed its cookie, and the cookie's issuer died
-    /// before it had finished probing the client.
+    /// Whether a client will never receive the server's greeting. This happens if no director has claimed the client's
+    /// cookie, and the issuing director died while it was still probing the client.
     pub(super) fn is_cookie_lost(&self, flow: FlowId) -> bool {
         let cookie = self.oracle.latest(flow).and_then(|isn| self.cookies.of(flow, isn));
         let issued = cookie.and_then(|cookie| self.cookies.issued.get(&(flow, cookie)));
@@ -111,7 +111,7 @@ impl World {
         Some(Segment { seq, ..syn }.encode(&[]))
     }
 
-    /// Records a step of a claim by director `id`.
+    /// Records the progress of director `id` in claiming a SYN cookie.
     pub(super) fn note_claim(&mut self, id: u32, (key, cookie, step): ClaimEvent) {
         let flow = forwarding::encode_socket(key.source());
         self.record_event(Some(flow), TraceEvent::Claim(id, format!("{step:?}")));
@@ -121,7 +121,7 @@ impl World {
                 self.cookies.undecided.insert((cookie, id));
             }
             ClaimStep::Refused => {
-                // Ignore the refusal unless a claim was sent. A director's own ledger can refuse a replayed cookie
+                // Ignore the refusal unless a claim was sent. A director can also refuse a replayed cookie locally,
                 // without sending a claim.
                 let was_sent = self.cookies.undecided.remove(&(cookie, id));
                 if was_sent {
@@ -143,7 +143,7 @@ impl World {
     }
 
     /// Permits the loss of a handshake that began at `since_us`. The loss is not permitted if all directors are running
-    /// and the cluster has been calm since `RECOVERY_US` before the handshake.
+    /// and have been able to agree with each other since `since_us - RECOVERY_US`.
     fn permit_unarbitrated(&mut self, flow: FlowId, since_us: u64) {
         if self.calm.calm_until(since_us.saturating_sub(RECOVERY_US)) <= self.queue.now_us()
             || !self.directors.iter().all(Director::is_running)
@@ -166,8 +166,8 @@ impl World {
         }
     }
 
-    /// Permits the loss of each connection whose cookie director `id` has claimed, unless another director has the
-    /// session. Call this when director `id` dies or freezes.
+    /// Permits the loss of the connections whose cookies were claimed by director `id`. Skips a connection if another
+    /// director has its session. Call this when director `id` dies or freezes.
     pub(super) fn permit_unregistered(&mut self, id: u32) {
         let open: BTreeSet<_> =
             self.hosts.sockets().into_iter().map(forwarding::encode_socket).collect();

@@ -51,7 +51,7 @@ pub(super) struct Thread {
 #[derive(Default)]
 pub(super) struct Lan {
     pub(super) threads: BTreeMap<u32, Thread>,
-    /// The MAC address to which the hosts send for each address.
+    /// The hosts' neighbour cache, which maps each IP address to a MAC address.
     caches: BTreeMap<IpAddr, Mac>,
     /// How often each director's MAC address has changed.
     mac_changes: BTreeMap<u32, u8>,
@@ -246,8 +246,8 @@ impl World {
         }
     }
 
-    /// Draws whether one frame crosses a director's link. The link must work, and the network's random packet loss
-    /// applies to the frame too.
+    /// Decides at random whether a frame crosses a director's link. The link must work, and the network's random packet
+    /// loss applies to the frame too.
     fn crosses(&mut self, id: u32, interface: Interface, direction: Direction) -> bool {
         self.lan.passes(id, interface, direction)
             && !self.net.chance(self.conditions.lost.into(), 2_000_000)

@@ -1,8 +1,8 @@
 //! Tracks permitted losses: their causes, the affected connections, and their counts.
 //!
-//! A connection may be lost if only one director has or had its session and could not pass the session on. The
-//! permission ends when other directors can obtain the session again. It covers only the loss of the connection. It
-//! never covers a wrong backend, corrupt data, or a reset while some director has the session.
+//! The loss of a connection is permitted if its session existed on only one director, which could not pass it on. The
+//! permission ends when other directors can obtain the session again. It never extends to a wrong backend, corrupt
+//! data, or a reset while some director has the session.
 //!
 //! A client is *unserved* while the router has no director for its packets.
 
@@ -89,10 +89,9 @@ pub(super) struct LossTracker {
     pub(super) connected_us: BTreeMap<FlowId, u64>,
     /// The clients whose handshake a backend has completed.
     pub(super) accepted: BTreeSet<FlowId>,
-    /// The clients whose half-open session a flood has evicted.
+    /// The clients whose half-open sessions were evicted by a flood.
     pub(super) evicted: BTreeSet<FlowId>,
-    /// For each client, the last time at which a director that was cut off from the shard dropped one of the connection's
-    /// packets, in microseconds.
+    /// For each client, when a director last dropped its packet because the shard was unreachable, in microseconds.
     cut_off_us: BTreeMap<FlowId, u64>,
     /// Connections with a permitted loss at one end, and the cause of that loss. The other end may then lose the
     /// connection too.

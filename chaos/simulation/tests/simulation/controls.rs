@@ -231,8 +231,8 @@ fn without_failure_domains_a_rack_takes_a_whole_shard_with_it() {
 /// unaware of the older sessions on that LIP that the other directors still forward.
 #[test]
 fn without_port_ledger_clients_receive_foreign_data() {
-    // Without the ledger, require a violation of `OwnData` in only one of the runs. The other runs may stop earlier at
-    // a different violation, the reset of an older connection.
+    // Without the port ledger, at least one run must violate `OwnData`. The other runs may stop before that, because
+    // resetting an older connection is also a violation.
     let plan = |seed| {
         let plan = Plan::scheduled(seed, 3, 900, 6_000..28_000)
             .during(12_000..28_000, Fault::CutLink(2, 3))

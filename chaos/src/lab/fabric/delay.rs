@@ -25,7 +25,7 @@ const PORTS: [&str; 2] = ["east", "west"];
 /// directors.
 const TICK: Duration = Duration::from_millis(1);
 
-/// The most frames in flight.
+/// The maximum number of frames in flight.
 const CAPACITY: usize = 16_384;
 
 /// Connects two interfaces through the delaying process, and starts that process.

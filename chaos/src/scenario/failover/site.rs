@@ -1,4 +1,4 @@
-//! Runs and observes the two machines of a pair, as their service manager and their operator do.
+//! Runs and observes the two machines of a pair, acting as both their service manager and their operator.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use crate::lab::{self, Plan, cluster, disks, keepalived, spawn};
 use crate::router::holders;
 use crate::scenario::wait::until;
 
-/// `RestartSec` of the daemon's unit.
+/// The value of `RestartSec` in the daemon's systemd unit.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// A lab with one balancer.
@@ -25,7 +25,7 @@ pub struct Site {
     pub plan: Plan,
     /// Whether the balancer is Holdfast.
     pub is_holdfast: bool,
-    /// The VIP of the connections.
+    /// The VIP to which the test's clients connect.
     pub vip: IpAddr,
 }
 

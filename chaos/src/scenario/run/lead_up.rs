@@ -1,5 +1,5 @@
-//! Prepares the traffic for a step: opens a burst of young connections and asks the router for their paths. The paths
-//! of connections opened later are queried too.
+//! Prepares the traffic for a scenario step. Opens a burst of young connections, and asks the router which director
+//! receives each connection, including those opened later.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -9,14 +9,14 @@ use holdfast_schema::prefix::Prefix;
 
 use crate::routing::{number_reviews, review};
 
-/// The names of the items that must receive no clients.
+/// The names of the listeners and groups that must receive no clients.
 #[derive(Default)]
 pub(super) struct Closed {
     pub listeners: HashSet<String>,
     pub groups: HashSet<String>,
 }
 
-/// For each closed listener, the `allow` and `deny` lists that reopen it.
+/// For each listener that the import has closed to all clients, the `allow` and `deny` lists to set when reopening it.
 pub type OpenLists = HashMap<String, [Vec<Prefix>; 2]>;
 
 pub(super) fn close(listeners: &mut [ListenerSpec], closed: &Closed) -> OpenLists {
@@ -40,8 +40,8 @@ pub(super) fn close(listeners: &mut [ListenerSpec], closed: &Closed) -> OpenList
     lists
 }
 
-/// Puts a review rule before each rule that uses one of `groups`. Returns false unless the listener is `http` or
-/// `https`.
+/// Before each rule that uses one of `groups`, inserts a rule that blocks the same requests until an operator has
+/// reviewed the import. Returns false unless the listener is `http` or `https`.
 fn add_review_rules(listener: &mut ListenerSpec, groups: &HashSet<String>) -> bool {
     if !matches!(listener.protocol, ListenerProtocol::Http | ListenerProtocol::Https) {
         return false;

@@ -23,7 +23,8 @@ use crate::{Class, Error};
 pub const PHASES: usize = 4;
 const CONTENT_PHASE: usize = 2;
 const HTTP_PHASE: usize = 3;
-/// The phase of the rules that choose a backend. It follows the phases of the frontend and the backend.
+/// The position of the backend-selection rules in the order of evaluation. They come after the rule sets of the
+/// frontend and the backend.
 pub const ROUTE_PHASE: usize = 2 * PHASES;
 
 /// A test of a sample, such as `src 10.0.0.0/8`: its statement and the range of its words.
@@ -40,10 +41,10 @@ struct Condition<'s> {
     negated: bool,
 }
 
-/// Adds the rules of a proxy's sections to a service. Returns the places of the rules that were added.
+/// Adds the rules of a proxy's sections to a service. Returns the source locations of the added rules.
 ///
 /// Some rules cannot be expressed as address lists. An HTTP listener applies those rules to each request
-/// (`requests.rs`). Any other listener cannot evaluate them, so it denies every client that they might refuse.
+/// (`requests.rs`). Other listeners cannot evaluate those rules, and deny every client that the rules might refuse.
 pub fn read(
     context: &mut Context<'_>,
     sections: &[&Statement],
@@ -133,8 +134,9 @@ pub fn read(
     Ok(added)
 }
 
-/// Adds a rule to the lists of a listener that can test only the client's address. `truth` is `Yes` if the rule's
-/// condition holds for all clients. Returns false if the lists deny more clients than the rule does.
+/// Adds a rule to a listener's address lists. This is for listeners that can test only the client's address. `truth` is
+/// `Yes` if the rule's condition holds for all clients. Returns false if the lists deny more clients than the rule
+/// does.
 pub fn add_rule(
     context: &mut Context<'_>,
     acls: &Acls<'_>,
@@ -170,8 +172,8 @@ fn add_addresses(
     let Some(Sources { prefixes, is_complete }) = sources(context, &tests, facts)? else {
         return Ok(false);
     };
-    // Use an incomplete address list only if it names the clients to admit, because the missing entries can then only
-    // cause more clients to be denied.
+    // Use an incomplete address list only as an allow list. Its missing entries then deny too many clients, but never
+    // admit too many.
     if is_complete || allow != negated {
         service.rules.push(Rule { phase, allow, negated, prefixes });
     } else if !allow {

@@ -29,7 +29,8 @@ fn expectation(statement: &Statement) -> Option<CheckStep> {
     Some(step)
 }
 
-/// Adds the steps to a check. A step that has no translation is not marked as used.
+/// Translates `send` and `expect` statements into steps of `check`. Statements that cannot be translated stay marked as
+/// unused.
 pub fn read(statements: &[&Statement], check: &mut HealthCheck) {
     let (mut steps, mut has_sent) = (Vec::<CheckStep>::new(), false);
     for statement in statements {

@@ -57,7 +57,7 @@ impl<'s> Entry<'s> {
 /// The parts of the file that frontends refer to.
 struct File<'f, 's> {
     sections: &'s [Statement],
-    /// The proxies that can have servers, by name.
+    /// The haproxy sections that can have servers, by name.
     backends: &'f HashMap<&'s str, (&'f Entry<'s>, Backend)>,
     tables: &'f HashMap<&'s str, &'s Statement>,
 }
@@ -126,7 +126,8 @@ fn frontend<'s>(
             .choices()
             .filter_map(|c| file.backends.get(c.word(1)))
             .any(|(back, _)| back.proxy.tests_port);
-    // Group the fronts into services. Fronts share a service unless they need different settings.
+    // Group the listening addresses (fronts) into services. Addresses share a service unless they need different
+    // settings.
     let mut shares: Vec<(&binds::Bind<'s>, Vec<Front>)> = Vec::new();
     let mut positions = HashMap::new();
     for bind in &binds {

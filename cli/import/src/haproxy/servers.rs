@@ -16,7 +16,8 @@ use crate::statement::{Origin, Statement, is_one_of};
 use crate::values::{self, millis, number};
 use crate::{Class, Error};
 
-/// The harmless options without a translation: names, whether they take a value, and the note's class and reason.
+/// The harmless options that have no translation. Each entry holds the options' names, whether they take a value, and
+/// the class and text of the resulting note.
 const HARMLESS: &[(&str, bool, Class, &str)] = &[
     ("crt", true, Class::LeftOut, "servers receive no client certificate"),
     (
@@ -213,8 +214,8 @@ pub struct Backend {
     pub tls: bool,
 }
 
-/// Sets the servers' priorities where haproxy uses servers in order. It does so with `balance first`, and for backup
-/// servers unless `option allbackups` is set.
+/// Assigns priorities to the servers that haproxy would use in a fixed order. That applies with `balance first`, and to
+/// backup servers unless `option allbackups` is set.
 fn order_servers(proxy: &Proxy<'_>, pool: &mut Pool) {
     let fills = proxy.scheduler == Some(Scheduler::First);
     let mut next = [0u16; 2];
@@ -229,8 +230,8 @@ fn order_servers(proxy: &Proxy<'_>, pool: &mut Pool) {
     }
 }
 
-/// Translates `on-marked-up shutdown-backup-sessions` to `single-active`. The two are equivalent only if one server is
-/// used at a time, so any other pool is closed.
+/// Translates `on-marked-up shutdown-backup-sessions` to `single-active`. The two are equivalent only if the pool uses
+/// one server at a time. Otherwise the pool is closed, so that it receives no clients.
 fn end_backup_sessions(context: &mut Context<'_>, setting: Origin, pool: &mut Pool) {
     let mut tiers = HashSet::new();
     if pool.servers.iter().filter(|s| s.is_usable()).all(|s| tiers.insert((s.backup, s.priority))) {

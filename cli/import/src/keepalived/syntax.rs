@@ -89,8 +89,8 @@ impl Parser {
             let unreadable = context.unreadable_files;
             let sources = context.include(&statement, 1, place.file, depth, "")?;
             if context.unreadable_files > unreadable && self.tree.depth() > 0 {
-                // The included file could not be read. Add a copy of the `include` statement that is not marked as
-                // used, so that it counts as a lost setting of the enclosing block.
+                // The included file could not be read. Add an unused copy of the `include` statement, so that the
+                // enclosing block counts as having lost a setting.
                 self.tree.push(Statement::new(
                     place,
                     statement.words_from(0).map(String::from).collect(),

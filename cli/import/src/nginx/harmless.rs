@@ -162,7 +162,8 @@ const HTTP: &[Explanation] = &[
         Class::LeftOut,
         HTTP_REASON,
     ),
-    // Directives for size, rate, syntax and TLS to gRPC servers, which apply equally to all clients.
+    // Directives that treat all clients equally: size limits, rate limits, request syntax, and TLS towards gRPC
+    // servers.
     (
         "client_* large_client_header_buffers limit_req* limit_rate* proxy_limit_rate underscores_in_headers \
          ignore_invalid_headers merge_slashes grpc_ssl_*",
@@ -190,8 +191,8 @@ const UPSTREAM: &[Explanation] = &[
     ),
 ];
 
-/// Directives that match a wildcard in the harmless lists but are restrictions, because they pass requests elsewhere or
-/// reject some servers.
+/// Directives that count as restrictions although they match a wildcard in the lists of harmless directives. They pass
+/// requests elsewhere or reject some servers.
 const EXCEPTIONS: &str =
     "fastcgi_pass uwsgi_pass scgi_pass memcached_pass proxy_ssl_crl grpc_ssl_crl";
 

@@ -66,18 +66,18 @@ impl<'s> Rewrite<'s> {
             .all(|(a, b)| a.trim_end_matches('/') == b.trim_end_matches('/'))
     }
 
-    /// Tests that a path begins with the replaced text.
+    /// Returns a condition that matches the paths that begin with `from`.
     pub fn test(&self) -> Test {
         Test::prefix(&self.from).exactly()
     }
 
-    /// Adds cells for the paths in which `from` ends at a segment boundary, because rules can replace only whole
-    /// segments.
+    /// Gives the paths below `from/` their own cells, because a rule can replace only whole path segments.
     pub fn add_cells(&self, cells: &mut Cells) {
         cells.add(&Test::prefix(&format!("{}/", self.from.trim_end_matches('/'))));
     }
 
-    /// Adds the rewrite to a cell's rule. Returns false if a rule cannot express the rewrite.
+    /// Adds the rewrite to `rule`, which serves the host and path of `cell`. Returns false if a rule cannot express the
+    /// rewrite.
     pub(super) fn apply(&self, cell: &Cell<'_>, rule: &mut RuleSpec) -> bool {
         let widened = self.widened(cell).filter(|_| rule.path_regex.is_none());
         let replaced =
@@ -98,8 +98,8 @@ impl<'s> Rewrite<'s> {
         true
     }
 
-    /// Handles a rule that must replace a shorter prefix than the cell's path. Returns that prefix, and a regular
-    /// expression that still matches only the cell's paths.
+    /// If the prefix to replace is shorter than the cell's path, returns that prefix and a regular expression. The
+    /// expression keeps the rule from matching paths outside the cell.
     fn widened<'c>(&self, cell: &Cell<'c>) -> Option<(&'c str, String)> {
         let start = cell.path.strip_suffix('*');
         let whole = self.from.trim_end_matches('/');
@@ -124,7 +124,8 @@ impl<'s> Rewrite<'s> {
         Some((prefix, format!("^{}{end}", escape(start.unwrap_or(cell.path)))))
     }
 
-    /// The value of `rewrite` in a cell's rule. It ends with `/` only if the cell's rewritten path ends with `/`.
+    /// Returns the value of the key `rewrite` for the rule that serves `cell`. It ends with `/` only if the cell's
+    /// rewritten path ends with `/`.
     fn at(&self, cell: &Cell<'_>) -> Option<String> {
         match cell.path.strip_prefix(&self.from) {
             _ if cell.path.ends_with('*') || cell.path.contains('{') => None,

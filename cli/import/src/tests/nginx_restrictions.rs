@@ -1,4 +1,4 @@
-//! Tests that an nginx file loses no restriction in its import.
+//! Tests that importing an nginx file preserves all of its restrictions.
 
 use super::Class::{Approximated, LeftOut};
 use super::{Options, Outcome, attempt, imported};
@@ -8,12 +8,13 @@ const UPSTREAMS: &str = "upstream a { server 10.9.1.1:80; } upstream b { server 
 const TO_A: &str = "proxy_pass http://a;";
 const TO_B: &str = "proxy_pass http://b;";
 
-/// Imports a server that passes everything to `a`, and whose further directives are in line 2.
+/// Imports a `server` block that passes all requests to the upstream `a`. `directives` is added to the block, on line 2
+/// of the file.
 fn server(directives: &str) -> Outcome {
     imported(&format!("http {{ {UPSTREAMS} server {{ location / {{ {TO_A} }}\n{directives} }} }}"))
 }
 
-/// Imports a `stream` block whose contents are in line 2.
+/// Imports a `stream` block. `contents` is placed on line 2 of the file.
 fn stream(contents: &str) -> Outcome {
     imported(&format!("stream {{ {UPSTREAMS}\n{contents} }}"))
 }

@@ -39,8 +39,8 @@ pub fn cluster_file(mut rest: &str) -> String {
     out + rest
 }
 
-/// Redacts a node file, even an invalid one. Removes comments and the values of `notify-url` and of unknown keys,
-/// because they may contain secrets.
+/// Redacts a node file, even an invalid one. Removes everything that may contain a secret: comments, the value of
+/// `notify-url`, and the values of unknown keys.
 pub fn node_file(file: &str) -> String {
     let mut out = String::new();
     for line in file.lines() {

@@ -41,7 +41,8 @@ pub fn sessions_by_director(view: &View) -> Markup {
     draw(view, "Sessions by director", &series.collect::<Vec<_>>(), true)
 }
 
-/// A graph of sessions, followed by the graphs of the connections and the throughput that `select` returns.
+/// Draws the graphs of sessions, connections and throughput. `select` extracts the values from each point of the
+/// history.
 pub fn traffic(
     view: &View,
     sessions: Option<Markup>,
@@ -67,7 +68,7 @@ pub fn traffic(
     }
 }
 
-/// The smallest round number that is not below `highest`, and whose half is also round.
+/// Returns the top of the vertical axis: `highest` rounded up to 2, 4, 6, 8 or 10 times a power of ten.
 fn scale(highest: f64) -> f64 {
     let magnitude = 10_f64.powf(highest.max(2.0).log10().floor());
     let steps = [2.0, 4.0, 6.0, 8.0, 10.0].map(|step| step * magnitude);

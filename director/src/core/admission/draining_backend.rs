@@ -33,7 +33,8 @@ impl Core {
         }
     }
 
-    /// Whether a client's datagram should replace its session, because the session has ended or was abandoned.
+    /// Whether a client's datagram should open a new session on another backend, because the current session has ended
+    /// or its backend has abandoned it.
     #[cold]
     pub(in crate::core) fn should_leave_draining_backend(
         &self,

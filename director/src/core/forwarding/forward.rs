@@ -29,7 +29,7 @@ pub(in crate::core) enum Obstacle {
     PortReuse,
     /// The connection's backend is dead, and the listener's `reset-dead-after` has passed.
     DeadBackend,
-    /// The connection must end, because its backend is fenced.
+    /// The connection must end, because a drain deadline or `single-active` has cut off its backend.
     Fenced,
     /// The session has expired, and both endpoints were probed. This segment is one endpoint's reply, but this director
     /// has seen no reply from the other endpoint.
@@ -40,9 +40,9 @@ pub(in crate::core) enum Obstacle {
     Probe,
     /// The connection has been reset, and the client's segment is answered with another reset.
     Reset,
-    /// The backend has refused or not answered the SYN, which can be sent to another backend.
+    /// The backend has refused the SYN or has not answered it. The SYN can be retried on another backend.
     Refused,
-    /// The segment would complete a handshake beyond this limit on open sessions.
+    /// Completing the handshake would exceed a limit on open sessions. The drop reason identifies the limit.
     Limit(DropReason),
 }
 
@@ -189,8 +189,8 @@ impl Core {
     }
 
     /// Forwards an ICMP error. The error neither refreshes nor ends the session (RFC 5508 REQ-7), because ICMP errors
-    /// are easy to forge. The exceptions are a UDP flow whose draining backend has closed its port, and a SYN that can be
-    /// retried.
+    /// are easy to forge. There are two exceptions: an error can end a UDP flow whose draining backend has closed its
+    /// port, and it can cause a SYN to be retried.
     fn forward_error(
         &mut self,
         ctx: &BatchContext<'_>,

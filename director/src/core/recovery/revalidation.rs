@@ -201,9 +201,9 @@ impl Core {
             && is_mismatch(&session, side, segment)
     }
 
-    /// Handles a client's segment that does not match its half-open session. A director that does not store the shard
-    /// may have opened that session for a forged SYN, and thereby hidden an open connection with the same key. If the
-    /// segment matches the hidden connection, that connection's session is restored.
+    /// Handles a client's segment that does not match its half-open session. The half-open session may stem from a
+    /// forged SYN with the key of an open connection, which a director without the shard does not know. If the segment
+    /// matches that hidden connection, this function restores its session.
     #[inline(never)]
     pub(in crate::core) fn restore_hidden_connection(
         &mut self,

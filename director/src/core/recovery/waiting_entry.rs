@@ -89,7 +89,7 @@ impl Core {
             .map(drop)
     }
 
-    /// Like `defer`, but drops a packet that finds no room.
+    /// Like `defer`, but drops the packet if the waiting room cannot take it.
     pub(in crate::core) fn park(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -100,7 +100,8 @@ impl Core {
             .map_or_else(|reason| self.drop(reason), |()| Verdict::Parked)
     }
 
-    /// Puts a packet into the room. If it is the first of its flow, starts the timers and returns the flow's ID.
+    /// Puts a packet into the waiting room. For a flow's first packet, also starts the timers and returns the flow's
+    /// ID.
     pub(in crate::core) fn enter(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -1,4 +1,4 @@
-//! Decides when the sweep adopts a session.
+//! Decides when this director *adopts* a session, which means that it becomes the session's owner.
 #![forbid(unsafe_code)]
 
 use super::proposals::{refresh_ms, spread};

@@ -15,9 +15,9 @@ fn to_units(time: u64) -> u32 {
 /// When the sweep must next visit a slot, assuming that its record does not change before then.
 #[derive(Clone, Copy)]
 pub(in crate::session) struct NextVisit {
-    /// The table time from which every pass visits the slot.
+    /// The time at which the slot becomes due, on the session table's clock. From then on, every pass visits the slot.
     pub at: u64,
-    /// Whether the session needs earlier visits during a flush or while a shard has no quorum.
+    /// Whether the sweep must visit the session before `at` if a flush is running or a shard has no quorum.
     pub unsettled: bool,
 }
 
@@ -34,7 +34,7 @@ pub(in crate::session) struct Deadlines {
 }
 
 impl Deadlines {
-    /// Makes room for this number of slots. New slots are due.
+    /// Makes room for this number of slots. New slots are immediately due for a visit.
     pub(in crate::session) fn grow(&mut self, slots: usize) {
         let chunks = slots.div_ceil(CHUNK_SLOTS);
         self.chunks.resize(chunks, Chunk::default());
@@ -46,7 +46,7 @@ impl Deadlines {
         self.slots.fill([0; CHUNK_SLOTS]);
     }
 
-    /// The set of a chunk's slots that are due.
+    /// Returns a bitmap of the slots in `chunk` that are due.
     pub(in crate::session) fn due(&self, chunk: usize, now: u64) -> u64 {
         let now = to_units(now);
         if now < self.chunks[chunk].earliest {
@@ -60,7 +60,8 @@ impl Deadlines {
         self.chunks[chunk].unsettled
     }
 
-    /// Calls `visit` with the slab index of each of a chunk's `slots`, in ascending order, and stores the results.
+    /// Calls `visit` for each slot in the bitmap `slots`, in ascending order, and stores the results. `visit` receives
+    /// the slot's index in the slab.
     pub(in crate::session) fn reschedule(
         &mut self,
         chunk: usize,

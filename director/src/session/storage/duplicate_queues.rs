@@ -37,8 +37,8 @@ pub struct HalfOpenReset {
     pub seq: u32,
     /// Whether to repeat the SYN instead of sending a reset, to learn whether the connection is still half-open.
     pub is_probe: bool,
-    /// The index of the counters for the session's listener and backend. `None` if the preceding probe was already
-    /// counted.
+    /// The index of the counters for the session's listener and backend. `None` if this reset follows a probe that was
+    /// already counted.
     pub(crate) counter_slot: Option<CounterSlot>,
 }
 

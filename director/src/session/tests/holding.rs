@@ -1,4 +1,4 @@
-//! Tests how a director holds and releases its copies of sessions whose shard it does not store.
+//! Tests when a director keeps or releases its copy of a session, if it does not store the session's shard.
 
 use holdfast_schema::bucket::ShardSet;
 use holdfast_schema::session::{SessionChange, SessionSink};
@@ -30,7 +30,7 @@ fn close_of_a_fetched_session_reaches_the_store() {
 #[test]
 fn only_an_unused_copy_outside_its_shard_is_released() {
     for (shards, expected) in [(ShardSet::ALL, vec![]), (ShardSet::NONE, vec![false])] {
-        // The session's LIP belongs to no director. This matters because the LIP's owner would keep its copy.
+        // Use a LIP that belongs to no director, because a LIP's owner would keep its copy of the session.
         let (mut bench, stored) = (Bench::new(), record(1, 20_000_000, 5, established()));
         bench.table.set_stored_shards(shards);
         bench.table.created(&stored);

@@ -1,5 +1,5 @@
-//! Tests when a UDP flow that never pauses leaves a draining backend. A backend has *vanished* if its discovery source no
-//! longer lists it.
+//! Tests the conditions under which a continuously active UDP flow is moved off a draining backend. A backend has
+//! *vanished* if its discovery source no longer lists it.
 
 use std::net::SocketAddrV4;
 
@@ -14,7 +14,7 @@ use crate::dual_stack::{Case, read, write};
 const IDLE_MS: u64 = 10_000;
 const FROM: SocketAddrV4 = SocketAddrV4::new(CLIENT, 2_000);
 
-/// A director with a flow to backend 1, and a second backend.
+/// Returns a director that has two backends and one flow, which goes to backend 1.
 fn with_flow(kind: (ForwardingMode, Protocol)) -> Director {
     let mut director = Director::new(kind, &[1], |_| {});
     director.cluster.listeners.get_mut("main").unwrap().spec.idle_timeout_ms = IDLE_MS as u32;

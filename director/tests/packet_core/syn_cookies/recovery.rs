@@ -21,7 +21,7 @@ impl Rig {
         self
     }
 
-    /// Runs a pass of the sweep a second later, and returns the probes that it sends.
+    /// Advances the clock by one second and runs a sweep pass. Returns the probe packets that the pass sends.
     fn sweep(&mut self) -> Frames {
         self.case.lab.advance_ms(1_000);
         let Lab { core, table, tables, now_ns, .. } = &mut self.case.lab;

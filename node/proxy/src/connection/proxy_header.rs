@@ -43,11 +43,11 @@ pub(super) async fn read(
     }
 }
 
-/// The longest header of version 1, which is one line.
+/// The maximum length of a PROXY v1 header, which is a single line.
 const LINE_BYTES: usize = 107;
 
-/// Reads a trusted proxy's header of either version, and returns the source address in it. The header of a health check
-/// has no address.
+/// Reads a PROXY v1 or v2 header from a trusted proxy, and returns its source address. Health checks send a header
+/// without an address.
 pub(super) async fn read_trusted(
     stream: &mut Rewind<TcpStream>,
 ) -> Result<Option<SocketAddr>, Invalid> {

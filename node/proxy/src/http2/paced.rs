@@ -1,6 +1,6 @@
 //! Limits how much a connection's task reads before it yields to the tasks of its streams.
 //!
-//! h2 queues all frames that it can read, so this limit bounds the memory of small frames.
+//! h2 queues all frames that it can read, so this limit bounds the memory that many small frames can occupy.
 
 use std::cell::Cell;
 use std::io::{self, IoSlice};

@@ -29,7 +29,7 @@ struct Queue {
     last_write: Cell<Option<Instant>>,
 }
 
-/// A buffer of body data that wakes the sender when it leaves the connection's queue.
+/// A buffer of body data. The sender is woken when the buffer leaves the connection's queue.
 pub(crate) struct Fragment(Bytes, Rc<Queue>);
 
 /// The reasons why a body was not sent completely.
@@ -50,7 +50,7 @@ impl Sender {
         Sender { stream, next: None, queue: Rc::default() }
     }
 
-    /// Queues the body, and returns `Ready` when its end is queued.
+    /// Queues the body's data, and returns `Ready` once all of it is queued.
     pub fn poll_send<B: Body<Data = Bytes> + Unpin>(
         &mut self,
         cx: &mut Context<'_>,
@@ -96,7 +96,7 @@ impl Sender {
         self.poll_queue(cx, 0).map(|()| !self.queue.has_lost_data.get())
     }
 
-    /// The last time at which a part of a fragment was written and the rest stayed queued.
+    /// The last time that a queued fragment was only partly written.
     pub fn last_partial_write(&self) -> Option<Instant> {
         self.queue.last_write.get()
     }

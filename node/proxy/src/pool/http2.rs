@@ -1,9 +1,9 @@
 //! Opens an HTTP/2 connection to a backend, and sends requests on it.
 //!
-//! Clients share the connection, so it must not fail because a counter has grown over its lifetime. h2 counts small
-//! frames, stream errors, empty frames and stream IDs. The limits on small frames and stream errors are disabled, and
-//! empty frames are hidden from h2. When the stream IDs run out, the connection takes no new requests, but its open
-//! streams continue.
+//! Many clients share the connection, so it must not fail merely because it has been in use for a long time. The h2
+//! crate has cumulative limits on small frames, stream errors, empty frames and stream IDs. The limits on small frames
+//! and stream errors are disabled, and empty frames are hidden from h2. When the stream IDs run out, the connection
+//! takes no new requests, but its open streams continue.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -48,8 +48,8 @@ impl Open {
             // The connection window covers all stream windows, so that slow clients cannot block other streams.
             .initial_connection_window_size(2 * STREAMS * BACKEND_BUFFER as u32)
             .data_frame_budget(FRAME_BUDGET)
-            // Disable the limit on stream errors. h2 counts late frames of cancelled streams as errors, so one client
-            // could otherwise close the shared connection.
+            // Disable the limit on stream errors. The h2 crate counts a frame that arrives for a cancelled stream as an
+            // error. With the limit, one client could close the shared connection by cancelling requests.
             .max_local_error_reset_streams(None)
             .handshake(pace.limit(WithoutEmptyFrames::new(connect::stream(to).await?)));
         let (sender, mut connection) = handshake.await.map_err(Unopened::because)?;

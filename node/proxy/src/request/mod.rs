@@ -33,7 +33,7 @@ use crate::connection::{Client, Head};
 use crate::inbound::Inbound;
 use crate::routing::{Action, Listener, Origin, Rule, RuleIndex};
 
-/// Begins a request, and returns its exchange and the future of its response.
+/// Starts handling a request. Returns the request's `Exchange`, and a future that yields the response.
 pub(crate) fn handle(
     client: &Rc<Client>,
     request: Request<Inbound>,
@@ -128,7 +128,7 @@ async fn act(
     }
     if let Some(restrictions) = &rule.restrictions {
         admit::check_limits(restrictions, request, exchange)?;
-        // The checks are boxed, so that they do not enlarge the future of every request.
+        // Box the futures of these checks, so that they do not increase the size of every request's future.
         if let Some(auth) = &restrictions.basic {
             Box::pin(admit::check_password(auth, request, exchange)).await?;
         }

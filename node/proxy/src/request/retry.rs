@@ -103,8 +103,8 @@ pub(super) async fn send(
                 let is_unprocessed = broken.loss == Loss::Unprocessed;
                 let repeatable = exchange.source.borrow().is_replayable()
                     && (is_unprocessed || is_lost && idempotent);
-                // Allow several retries after GOAWAY, because a server that limits the requests per connection can send
-                // it on several connections in a row.
+                // Allow several retries after GOAWAY. A server that limits the requests per connection may send GOAWAY
+                // on several connections in a row.
                 let is_goaway = is_http2 && is_unprocessed && !broken.was_reset;
                 goaways += u32::from(is_goaway);
                 let has_attempt = reuse != Reuse::Never || is_goaway && goaways <= GOAWAYS_RETRIED;
@@ -211,7 +211,8 @@ fn copy(original: &Parts, valid: &Valid, exchange: &Rc<Exchange>) -> Request<Upl
     if request.body().size_hint().exact().is_none() {
         request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
-    // hyper sends status 100 to the client at the first read of the body, so delay that read until the backend agrees.
+    // hyper sends status 100 to the client when the body is first read, so delay that read until the backend has sent
+    // status 100.
     if valid.awaits_continue {
         request.headers_mut().insert(EXPECT, HeaderValue::from_static("100-continue"));
         let agreed = Arc::new(Notify::new());

@@ -93,7 +93,8 @@ impl<'a> Variables<'a> {
         template.expand(|out, variable| out.push_str(&self.get(variable)))
     }
 
-    /// Fills in a URL or a path. Free text is encoded, so that it cannot add a segment or a parameter.
+    /// Expands the template of a URL or a path. Variables that can hold arbitrary text are percent-encoded, so that
+    /// they cannot add a path segment or a query parameter.
     pub(super) fn in_url(self, template: &Template) -> String {
         template.expand(|out, variable| match variable {
             Variable::Url | Variable::User | Variable::CertificateSubject => {

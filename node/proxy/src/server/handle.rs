@@ -13,19 +13,19 @@ use super::Shared;
 pub struct Handle(pub(super) Arc<Shared>);
 
 impl Handle {
-    /// The requests of the last seconds.
+    /// Returns the request statistics for the last few seconds.
     pub fn traffic(&self) -> Arc<holdfast_schema::admin::HttpTraffic> {
         self.0.metrics.recent(std::time::Instant::now())
     }
 
-    /// Waits until rate-limited requests have been admitted, and returns their charges. Cancelling the future loses no
-    /// charges.
+    /// Waits until this proxy has admitted requests under a rate limit. Returns the resulting usage (the *charges*), to
+    /// be sent to the other proxies. Cancelling the future loses no charges.
     pub async fn charges(&self) -> Charges {
         self.0.rates.charged.notified().await;
         self.0.rates.take_charges()
     }
 
-    /// Applies the charges of another proxy.
+    /// Counts the requests that another proxy has admitted against this proxy's rate limits.
     pub fn charge(&self, charges: &Charges) {
         self.0.rates.charge(charges, self.0.started.elapsed());
     }

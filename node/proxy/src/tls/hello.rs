@@ -30,7 +30,8 @@ pub enum HelloError {
 }
 
 /// Reads until `buffer` holds a whole ClientHello, and returns its server name in lower case. `buffer` may already hold
-/// the first bytes. Nothing is removed from it, so the caller can forward it. The caller applies the timeout.
+/// the first bytes. No bytes are removed from `buffer`, so the caller can forward them all. The caller applies the
+/// timeout.
 pub async fn read_server_name<IO: AsyncRead + Unpin>(
     io: &mut IO,
     buffer: &mut Vec<u8>,

@@ -1,4 +1,5 @@
-//! Selects one of a listener's certificates by the client's server name, the client's algorithms and the time.
+//! Selects one of a listener's certificates, based on the requested server name, the client's algorithms and the
+//! certificates' validity periods.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -16,7 +17,8 @@ use super::certificates::{Certificate, Validity};
 /// The candidate certificates for a name: the closer matches, then the other matches.
 type Candidates<'s> = [&'s [Arc<Certificate>]; 2];
 
-/// A listener's certificates by name. Among equal candidates RSA comes last, because its signatures are the slowest.
+/// A listener's certificates by name. If several certificates match equally well, RSA certificates come last, because
+/// RSA signing is the slowest.
 #[derive(Debug)]
 pub(super) struct Selection {
     exact: HashMap<String, Vec<Arc<Certificate>>>,
@@ -24,8 +26,8 @@ pub(super) struct Selection {
     wildcard: HashMap<String, Vec<Arc<Certificate>>>,
     /// The first certificate, and the others that have the same names.
     default: Vec<Arc<Certificate>>,
-    /// The certificates that share names with the listener's first certificate. Those that cover more of its names come
-    /// first.
+    /// The certificates that share names with the listener's first certificate. They are sorted by the number of shared
+    /// names, highest first.
     substitutes: Vec<Arc<Certificate>>,
     clock: Arc<dyn TimeProvider>,
 }
@@ -72,7 +74,7 @@ impl Selection {
         [self.exact.get(host), wildcard].map(|list| list.map_or(&[][..], Vec::as_slice))
     }
 
-    /// Returns the certificates for a client without a known server name.
+    /// Returns the certificates to use if the client sends no server name or an unknown one.
     fn defaults(&self) -> Candidates<'_> {
         [&self.default, &self.substitutes]
     }
@@ -103,8 +105,8 @@ fn rate(
     Some((certificate.validity(now_s), fails_in_tls12(certificate, scheme, hello)))
 }
 
-/// Whether the client offers TLS 1.2, but its cipher suites or curves exclude this certificate's key in that version.
-/// The proxy cannot tell whether TLS 1.3 will be used instead: rustls does not expose the negotiated version, and some
+/// Whether the client offers TLS 1.2, but lacks a cipher suite or curve for using this certificate with TLS 1.2. The
+/// proxy cannot tell whether TLS 1.3 will be used instead: rustls does not expose the negotiated version, and some
 /// clients without TLS 1.3 still list TLS 1.3 suites.
 fn fails_in_tls12(
     certificate: &Certificate,
@@ -134,7 +136,7 @@ impl ResolvesServerCert for Selection {
             let rated = rated.filter_map(|c| Some((rate(c, &hello, now_s)?, c)));
             rated.min_by_key(|(rating, _)| *rating).map(|(_, certificate)| certificate.key.clone())
         };
-        // `covering` needs the name in lower case, to which rustls has already converted it.
+        // `covering` needs a lower-case name. rustls has already converted the server name to lower case.
         best(self.covering(hello.server_name().unwrap_or_default()))
             .or_else(|| best(self.defaults()))
             // Fall back to a certificate that the client cannot use, so that rustls sends an alert with the cause.

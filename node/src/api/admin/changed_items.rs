@@ -1,4 +1,5 @@
-//! Finds the listeners and groups that a change creates or alters, and refuses those with redacted values.
+//! Finds the listeners and groups that a configuration change adds or modifies. Refuses the change if they contain
+//! redacted values.
 
 use std::collections::HashMap;
 
@@ -20,7 +21,7 @@ pub fn require_unredacted(old: &ClusterSpec, new: &ClusterSpec) -> Result<(), Ap
     Ok(())
 }
 
-/// The items of `new` that were added or changed, each with the old item of the same name, if there is one.
+/// Returns the added or changed items of `new`. Each is paired with its version in `old`, if any.
 pub fn changed<'s, T: PartialEq>(
     old: &'s [T],
     new: &'s [T],

@@ -34,7 +34,8 @@ impl Scrape {
         self.put(name, labels, f64::from(u8::from(value)));
     }
 
-    /// Adds a histogram of durations. `buckets` has one more element than `bounds_us`, for the longer durations.
+    /// Adds a histogram of durations. `buckets` has one more element than `bounds_us`. That last bucket counts the
+    /// durations above the highest bound.
     pub fn histogram(&mut self, name: &str, bounds_us: &[u64], buckets: &[u64], sum_us: u64) {
         if let Some(metric) = self.find(name, &[]) {
             self.samples.histogram(metric, &[], bounds_us, |index| buckets[index], sum_us);

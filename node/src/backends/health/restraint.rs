@@ -18,11 +18,11 @@ const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
 /// The number of failed TLS handshakes in a row after which logins pause.
 const MAX_FAILED_HANDSHAKES: u32 = 3;
 
-/// The time for which an unfinished login keeps the next check from starting.
+/// How long to wait for an unfinished login before abandoning it and starting the next check.
 ///
-/// A server that delays a login keeps the connection's slot even if the client disconnects, so abandoned checks would
-/// use up its slots. The time is zero for the first unfinished check, so that a single stalled connection counts as
-/// only one failure.
+/// While a server delays a login, the connection occupies a slot even if the client disconnects. Abandoned checks could
+/// therefore use up the server's connection slots. The time is zero for the first unfinished check, so that a single
+/// stalled connection counts as only one failure.
 #[derive(Default)]
 pub struct Patience(Duration);
 
@@ -37,7 +37,7 @@ impl Patience {
         abandons
     }
 
-    /// The time for which an unfinished check of this age is still awaited.
+    /// Returns how much longer to wait for an unfinished check of this age.
     pub fn remaining(&self, age: Duration) -> Duration {
         self.0.saturating_sub(age)
     }
@@ -67,7 +67,7 @@ impl LoginPause {
         }
     }
 
-    /// The result of a check during the pause, or `None` if the check may log in.
+    /// While logins are paused, returns the failure to report instead of running the check. Otherwise returns `None`.
     pub fn failure(&self, now: Instant) -> Option<Failure> {
         let (end, reason) = self.current.as_ref().filter(|(end, _)| now < *end)?;
         let seconds = (*end - now).as_secs();

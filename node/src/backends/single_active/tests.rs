@@ -1,4 +1,4 @@
-//! Runs the lessees and grantors of a cluster through partitions, delays, pauses, restarts and conflicting leaders.
+//! Tests the leases for `single-active` under partitions, delays, pauses, restarts and conflicting leaders.
 
 use holdfast_director::tables::Leases;
 
@@ -14,7 +14,7 @@ struct Director {
     lessee: Lessee,
     grantor: Grantor,
     boot_count: u64,
-    /// The leases of the forwarding tables.
+    /// The leases that are installed in the forwarding tables.
     installed: Leases,
     paused: bool,
 }
@@ -79,7 +79,8 @@ impl World {
         director.boot_count += 1;
     }
 
-    /// The backend to which each director's workers or fast lane forward, or 0.
+    /// Returns the ID of the backend that each director forwards to, or 0 for none. Forwarding in the fast lane counts
+    /// too.
     fn forwarding(&self) -> Vec<u32> {
         let backend = |director: &Director| {
             let in_fast_lane = self.now_ms < director.lessee.fast_lane_limit_ms();

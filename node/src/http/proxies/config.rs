@@ -69,9 +69,9 @@ pub fn unsupported_key(spec: &ClusterSpec, level: u16) -> Option<UsedKey> {
     part.keys_above(level).into_iter().min_by_key(|key| std::cmp::Reverse(key.since))
 }
 
-/// Copies a listener without its access lists. Directors enforce those lists, which can be larger than the rest of the
-/// configuration. A listener with `trusted-proxies` keeps its lists, because directors cannot see the addresses of
-/// clients behind a trusted proxy.
+/// Copies a listener without its access lists. Directors enforce those lists, so proxies do not need them. The lists
+/// can be larger than the rest of the configuration. A listener with `trusted-proxies` keeps its lists, because
+/// directors cannot see the addresses of clients behind a trusted proxy.
 fn without_access_lists(listener: &ListenerSpec) -> ListenerSpec {
     let mut listener = listener.clone();
     // Reset `syn_cookies`, because only directors apply this key and a proxy of an older release would refuse it.
@@ -93,7 +93,8 @@ pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup 
     let tier = group.serving_tier(&healthy, &health.transitions);
     let has_ramp = group.backends.values().any(|backend| ramp.contains_key(&backend.id));
     // Rank the tiers that are not serving, in the order in which retries use them. Tiers of lower priority than the
-    // serving tier come first. Tiers of higher priority, which `min-healthy` or `failback-delay` holds back, come last.
+    // serving tier come first. Tiers of higher priority come last, because `min-healthy` or `failback-delay` is holding
+    // them back.
     let place = |backend: &Backend| {
         let own = backend.tier(&health.transitions);
         (own != tier && backend.is_available(&healthy)).then_some((own < tier, own))

@@ -1,5 +1,4 @@
-//! Passes messages to all connected proxies: the usage that counts against rate limits, and requests for an
-//! explanation.
+//! Broadcasts rate-limit usage and `explain` requests to all connected proxies.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,7 +14,7 @@ const QUEUE_LENGTH: usize = 128;
 /// The time limit of `Relay::explain`. It includes the wait for a proxy to receive the required configuration.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The queues between the connections of the proxies.
+/// The queues that carry messages between this director's connections to proxies.
 pub struct Relay {
     /// The encoded messages for all proxies. Each message may name one connection to skip.
     pub(super) outgoing: broadcast::Sender<(Option<u64>, Bytes)>,
@@ -37,7 +36,8 @@ impl Relay {
         drop(line(message).map(|line| self.outgoing.send((except, line))));
     }
 
-    /// Returns the first answer of a proxy that has at least this revision of the configuration.
+    /// Asks the proxies to explain a request, and returns the first answer. A proxy answers only if its configuration
+    /// is at `revision` or newer.
     pub async fn explain(
         &self,
         front: SocketAddr,

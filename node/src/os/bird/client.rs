@@ -153,8 +153,8 @@ pub async fn exported(path: &Path) -> Result<Exported, BirdError> {
             } else if is_range(&details)
                 && sessions.iter().any(|(other, _)| other.starts_with(&format!("{name}_")))
             {
-                // Do not count this protocol as a session. It only spawns sessions for a range of routers, and each of
-                // those is counted separately.
+                // Do not count this BIRD protocol as a BGP session. It only spawns sessions for a range of routers, and
+                // those sessions are counted separately.
                 exported.sessions -= 1;
             } else {
                 exported.down.push(DownSession::from_reply(name, &details));

@@ -150,8 +150,8 @@ impl Flush {
                 self.step = Step::Committing { until_ms: now_ms + APPLY_TIMEOUT_MS };
                 return true;
             }
-            // Keep the reports of earlier rounds and query only the remaining directors, because in a busy cluster the
-            // directors might never all report a completed flush in the same round.
+            // Query only the directors that have not yet reported a completed flush. In a busy cluster, there might be
+            // no single round in which all of them report it.
             Step::Querying { waits_for, flushed, until_ms } if now_ms >= *until_ms => {
                 *waits_for =
                     inputs.others.iter().copied().filter(|id| !flushed.contains(id)).collect();

@@ -29,7 +29,7 @@ pub struct SoleDirector {
 }
 
 impl SoleDirector {
-    /// Creates the state for a director that may have inherited its routes.
+    /// Creates the initial state. The daemon may have inherited routes from its previous process.
     pub fn new(announcer: &Announcer) -> SoleDirector {
         let inherited = announcer.guard.as_ref().is_some_and(|guard| guard.has_device());
         SoleDirector {

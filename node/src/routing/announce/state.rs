@@ -16,11 +16,11 @@ use crate::os::heartbeat;
 use crate::traffic::forward::ForwarderCell;
 use crate::traffic::lan::Lan;
 
-/// The time after a stall within which the other directors must report their own stalls.
+/// After this director has stalled, how long it waits for the other directors to report that they stalled too.
 const PEERS_TIMEOUT_MS: u64 = 250;
 
-/// How much shorter another director's stall may be and still count as the same stall as this director's. The
-/// difference is too short for the other director to have taken over any traffic.
+/// Two directors count as having stalled together even if the other director's stall was shorter by this much. A
+/// director cannot take over traffic in so short a time.
 const STALL_TOLERANCE_MS: u64 = 150;
 
 /// The status that the announcer last published.
@@ -61,16 +61,16 @@ pub struct Announcer {
     pub stalls: AtomicU64,
     /// The number of changes of announced routes.
     pub route_changes: AtomicU64,
-    /// The end and the length of the last stall.
+    /// The end time and the duration of the last stall.
     last_stall_ms: [AtomicU64; 2],
-    /// Whether this director is still waiting to learn if the other directors stalled during its last stall.
+    /// Whether this director has stalled and does not yet know if the other directors stalled at the same time.
     pub(super) awaits_peers: AtomicBool,
     status: ArcSwap<AnnouncerStatus>,
 }
 
 impl Announcer {
-    /// Records a stall and the heartbeats of sleeping workers. Returns whether [`Announcer::attend`] is due. The heartbeat
-    /// thread calls this method, so it must not block.
+    /// Records the stall, if there was one, and updates the heartbeats of sleeping workers. Returns whether
+    /// [`Announcer::attend`] needs to be called. The heartbeat thread calls this method, so it must not block.
     pub fn supervise(&self, now_ns: u64, stall_ms: Option<u64>) -> bool {
         let (guard, forwarder) = (self.guard.as_deref(), self.forwarder.get());
         if let Some(gap_ms) = stall_ms {
@@ -171,7 +171,7 @@ impl Announcer {
         }
     }
 
-    /// The length of a stall that has just ended.
+    /// If this director has just resumed after a stall, returns the length of that stall.
     pub fn recent_stall_ms(&self) -> Option<u64> {
         let [end_ms, gap_ms] = self.last_stall_ms.each_ref().map(|ms| ms.load(Ordering::Relaxed));
         (gap_ms > 0 && mono_ms() < end_ms + 2 * PEERS_TIMEOUT_MS).then_some(gap_ms)

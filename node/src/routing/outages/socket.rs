@@ -166,9 +166,9 @@ impl Prober {
         Ok(routers)
     }
 
-    /// Sends the probes whose indexes are in `due`, and waits until `deadline`. Returns a map from each answered
-    /// probe's index to the responding director, and the ICMP redirects that arrived. Late replies to an earlier call
-    /// count too, if that call used the same `first_token`.
+    /// Sends the probes whose indexes are in `due`, and waits until `deadline`. Returns a map and the ICMP redirects
+    /// that arrived. The map gives the responding director for the index of each answered probe. Late replies to an
+    /// earlier call count too, if that call used the same `first_token`.
     pub fn exchange(
         &self,
         (probes, first_token): (&[Probe], u64),

@@ -2,9 +2,9 @@
 //! which happens once a second. This module does no I/O.
 //!
 //! Health checks are sent from a director's own address, so a backend's answers to them take a different route than its
-//! answers to clients. A TCP backend answers every SYN, even during a flood. If the new connections of a
-//! listener-backend pair get no packet from the backend, the pair therefore becomes a [`Suspect`]. UDP is not
-//! evaluated, because many UDP services never answer.
+//! answers to clients. A TCP backend answers every SYN, even during a flood. A listener-backend pair therefore becomes
+//! a [`Suspect`] if its new connections get no packet from the backend. UDP is not evaluated, because many UDP services
+//! never answer.
 //!
 //! In the forwarding mode `dnat`, a backend's answer may pass through any director. Each director therefore publishes
 //! its suspects, and the other directors report when they last forwarded an answer for each suspect. A recent answer
@@ -59,8 +59,8 @@ pub struct Rule {
     /// The number of rounds to wait before the pair is reported, so that the health check can detect a dead backend
     /// first.
     pub grace_rounds: u32,
-    /// Whether to treat a reset as no answer. This reveals refused connections in two cases that would otherwise go
-    /// unnoticed. A Kubernetes node passes its check even if its pods refuse all clients. With SYN cookies, clients
+    /// Whether to treat a reset as no answer. Without this, refused connections would go unnoticed in two cases. First,
+    /// a Kubernetes node passes its health check even if its pods refuse all clients. Second, with SYN cookies, clients
     /// complete their handshake even if the backend refuses them.
     pub ignores_resets: bool,
 }
@@ -85,7 +85,7 @@ pub struct Tracker {
     counts: HashMap<Pair, Counts>,
     /// For each pair, the last round in which the backend answered.
     answered: HashMap<Pair, u32>,
-    /// For each pair, the last round with a completed handshake.
+    /// For each pair of listener and backend, the last round in which a handshake was completed.
     connected: HashMap<Pair, u32>,
     /// Each suspect, with the round of its last attempt.
     suspects: BTreeMap<Pair, (Suspect, u32)>,

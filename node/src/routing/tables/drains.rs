@@ -1,4 +1,4 @@
-//! Stores the time that is left until the tables' drain deadlines, so that a restarted director continues the countdown.
+//! Records the time left until each backend's drain deadline, so that a restarted director continues the countdown.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ fn running(tables: &ForwardingTables) -> impl Iterator<Item = (Drain, u64)> {
     tables.drain_deadlines().filter(|(drain, _)| drain.remaining_ms > 0)
 }
 
-/// When the remaining times must next be stored. A drain's last update is due at its deadline.
+/// Returns when the drains' remaining times must next be recorded. A drain's last update is due at its deadline.
 fn due_ms(tables: &ForwardingTables) -> Option<u64> {
     let due = |(drain, at_ms): (Drain, u64)| {
         let next_ms = drain.remaining_ms.saturating_sub(record_interval_ms(drain.duration_ms));
@@ -37,7 +37,7 @@ fn command(tables: &ForwardingTables, now_ms: u64) -> Option<ControlCommand> {
     (!times.is_empty()).then_some(ControlCommand::Extension(ExtensionCommand::CountDown(times)))
 }
 
-/// Stores the remaining times now.
+/// Immediately records each backend drain's remaining time in the cluster state.
 pub async fn record(node: &Node, forwarder: &ForwarderCell) {
     let command = forwarder.get().and_then(|forwarder| command(&forwarder.tables(), mono_ms()));
     if let Some(command) = command
@@ -47,7 +47,7 @@ pub async fn record(node: &Node, forwarder: &ForwarderCell) {
     }
 }
 
-/// Stores the remaining times whenever an update is due, but at most once a second.
+/// Records each backend drain's remaining time whenever an update is due, but at most once a second.
 pub async fn run(node: Arc<Node>, forwarder: ForwarderCell) {
     let mut changes = node.changes();
     loop {
@@ -67,7 +67,8 @@ mod tests {
 
     use super::*;
 
-    /// The tables for a drain of 100 s with this serial number and remaining time.
+    /// Builds tables in which a backend has a drain deadline of 100 s. `stored` is the drain's serial number and
+    /// remaining time.
     fn tables(
         stored: Option<(u64, u32)>,
         now_ms: u64,

@@ -26,11 +26,11 @@ use crate::http::proxies::fixture;
 
 const SEEDS: u64 = 12;
 const CHANGES: u32 = 40;
-/// The number of flows for each scheduler after each change.
+/// The number of flows that the test opens per scheduler after each change.
 const FLOWS: u32 = 150;
 const MAX_SERVERS: usize = 12;
 
-/// The scheduler at index `n` has the listener with port `n + 1`.
+/// The listener on port `n + 1` uses the scheduler at index `n`.
 const SCHEDULERS: [&str; 4] = ["maglev", "source-hash", "round-robin", "least-connections"];
 const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
 const ME: DirectorId = DirectorId(1);
@@ -189,8 +189,7 @@ fn check_scheduler(
     (scheduler, port): (&str, u8),
 ) -> Result<(), String> {
     let weights = model.weights();
-    // For each backend: its number of flows, and that number's expected value and variance under weighted random
-    // choice.
+    // Each backend's flow count, followed by the count's expected value and variance under weighted random choice.
     let mut shares = vec![(0.0, 0.0, 0.0); weights.len()];
     let mut has_skipped = false;
     for _ in 0..leader.flows {
@@ -242,7 +241,7 @@ fn check_proxies(leader: &Leader, model: &Model) -> Result<(), String> {
     }
 }
 
-/// The situations that the random runs must cover, each with a flag that is true if the model is in that situation now.
+/// Lists the situations that the random runs must cover. Each flag is true if the model is currently in that situation.
 fn situations(model: &Model) -> [(&'static str, bool); 6] {
     let weights = model.weights();
     let serving = || model.servers.iter().zip(&weights).filter(|(_, weight)| **weight > 0);

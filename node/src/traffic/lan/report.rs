@@ -78,7 +78,7 @@ pub fn detachment(lan: &Lan) -> Option<String> {
     }
 }
 
-/// Warns of the directors that count as down although their heartbeats arrive.
+/// Returns a warning for each director whose LAN heartbeats arrive, but which is down as a cluster peer.
 pub fn unreachable_directors(lan: &Lan) -> Vec<String> {
     let (view, peers) = (lan.view(), lan.node.store.peers());
     let unreachable = peers.iter().filter(|peer| !peer.up && view.alive.contains(&peer.id));
@@ -91,7 +91,8 @@ pub fn unreachable_directors(lan: &Lan) -> Vec<String> {
     unreachable.map(|peer| describe(&peer.name)).collect()
 }
 
-/// Warns of a `preferred-holder` that names no director, unless further directors have yet to join.
+/// Warns if a `preferred-holder` is not a member of the cluster. There is no warning while more directors are expected
+/// to join.
 pub fn unknown_holders(cluster: &ClusterState) -> Option<String> {
     let preferred = cluster.all_listeners().filter_map(|l| l.options.preferred_holder.as_deref());
     let unknown: BTreeSet<&str> =

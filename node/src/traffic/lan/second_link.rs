@@ -1,8 +1,8 @@
 //! Detects a second data interface that has a carrier but passes no frames, or passes frames in one direction only.
-//! Heartbeats use the first interface, so only replies to ARP requests or solicitations test the second. This module
-//! does no I/O.
+//! Heartbeats use only the first interface, so the second is tested with ARP requests or neighbour solicitations. This
+//! module does no I/O.
 
-/// The interval between two checks while they are answered.
+/// The interval between checks while the link is responding.
 const CHECK_MS: u64 = 200;
 
 /// The intervals between checks: `RETRY_MS` after an unanswered check, and `SILENT_CHECK_MS` once the link counts as
@@ -17,8 +17,8 @@ const SILENT_MS: u64 = 4 * RETRY_MS;
 #[derive(Debug, Default)]
 pub struct SecondLink {
     checked_ms: u64,
-    /// The time for which checks have gone unanswered, or `None` if the last check was answered. A pause of this
-    /// director does not count.
+    /// The time for which checks have gone unanswered, or `None` if the last check was answered. Time during which this
+    /// director was stalled is not counted.
     unanswered_ms: Option<u64>,
 }
 
@@ -43,7 +43,7 @@ impl SecondLink {
         Some(self.unanswered_ms > Some(0))
     }
 
-    /// Whether no host replies.
+    /// Whether the link's checks have gone unanswered for at least `SILENT_MS` plus `slack_ms`.
     pub fn is_silent(&self, slack_ms: u64) -> bool {
         self.unanswered_ms >= Some(SILENT_MS + slack_ms)
     }

@@ -16,7 +16,7 @@ struct FlushState {
     since_ms: u64,
     /// The number of sweep passes completed since `since_ms`.
     passes: u64,
-    /// The sessions that were unreplicated after the second pass.
+    /// The sessions that were still unreplicated after the sweep's second pass.
     awaited: Option<AwaitedSessions>,
     /// Whether all sessions that existed at `since_ms` are replicated.
     done: bool,

@@ -74,7 +74,7 @@ fn count(counter: &AtomicU64) {
 }
 
 impl Misses {
-    /// Returns the handles, and the queue for [`Self::run`].
+    /// Returns the new `Misses`, and the event queue to pass to [`Self::run`].
     pub fn new(
         sessions: Arc<Sessions>,
         persistence: Arc<Persistence>,

@@ -39,7 +39,7 @@ pub struct Sessions {
 pub struct Counters {
     /// The number of queries about unknown sessions that were dropped because too many were in progress.
     pub misses_overflow: AtomicU64,
-    /// The number of lookups that the resolver has sent to a director again.
+    /// The number of lookups that the resolver has retransmitted.
     pub misses_repeated: AtomicU64,
     /// The number of queries to other directors about unknown sessions that are in progress.
     pub misses_pending: AtomicU64,
@@ -53,7 +53,8 @@ impl Sessions {
         Sessions { node, forwarder, flushes: Mutex::default(), counters: Counters::default() }
     }
 
-    /// Whether this director has flushed for a planned change. Until the forwarder starts, nothing needs a flush.
+    /// Whether this director has replicated all sessions that existed when the change `planned` began. Always true
+    /// before the forwarder has started.
     pub fn has_flushed(&self, planned: u64) -> bool {
         self.forwarder.get().is_none() || self.flushes.lock().done(planned)
     }

@@ -13,8 +13,8 @@ const LISTED_NAMES: usize = 20;
 pub struct Coverage(BTreeSet<String>);
 
 impl Coverage {
-    /// The coverage of a listener. `names_of` returns the subject alternative names of a stored certificate, or `None`
-    /// to ignore that certificate.
+    /// Collects the names that a listener's certificates cover. `names_of` returns the subject alternative names of a
+    /// stored certificate, or `None` to ignore that certificate.
     pub fn of<'n>(
         listener: &ListenerSpec,
         names_of: impl Fn(&str) -> Option<&'n [String]>,
@@ -41,8 +41,8 @@ impl Coverage {
         self.0.iter().map(String::as_str)
     }
 
-    /// The hosts in the rules of an `https` listener that no certificate covers. A rule's wildcard counts as covered if
-    /// it matches any covered name.
+    /// Returns the hosts that an `https` listener's rules name but that its certificates do not cover. A rule's
+    /// wildcard counts as covered if it matches any covered name.
     pub fn uncovered_hosts<'l>(&self, listener: &'l ListenerSpec) -> BTreeSet<&'l str> {
         if listener.options.http.certificates.is_empty() {
             return BTreeSet::new();

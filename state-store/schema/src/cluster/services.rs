@@ -15,7 +15,8 @@ use super::{BackendId, ClusterState, Group, source_of};
 use crate::admin::{OwnerList, ServiceChange, ServiceSpec};
 use crate::config::{BackendSpec, ClusterSpec, GroupSpec, ListenerSpec};
 
-/// A discovered backend's name contains its discovery source. A departed backend's name contains this word instead.
+/// Replaces the discovery source in the name of a *departed* backend, which is a backend that its service no longer
+/// lists.
 pub const DEPARTED: &str = "departed";
 
 /// The services of all owners.
@@ -45,7 +46,8 @@ pub struct Service {
     pub spec: ServiceSpec,
     /// At most one VIP of each family, in order.
     pub vips: Vec<IpAddr>,
-    /// Whether the service was deleted. It stays in the state until its last departed backend has been removed.
+    /// Whether the service was deleted. A deleted service stays in the state until all of its backends have been
+    /// removed.
     pub deleted: bool,
 }
 
@@ -56,7 +58,8 @@ pub enum ServiceCommand {
     Put(ServiceName, Box<ServiceChange>),
     /// Delete a service. If a generation is given, it must be the service's current generation.
     Delete(ServiceName, Option<u64>),
-    /// Remove the listed backends, for which the leader has found no sessions. A backend that has not departed is kept.
+    /// Remove the listed backends, for which the leader has found no sessions. A backend is kept if its service still
+    /// lists it.
     Retire(BTreeSet<BackendId>),
 }
 
@@ -149,7 +152,7 @@ impl Services {
         self.all.iter().map(|(name, service)| (name, &**service)).filter(|(_, s)| !s.deleted)
     }
 
-    /// The services of one owner that have not been deleted.
+    /// Returns an owner's services, except the deleted ones.
     pub fn of(&self, owner: &str) -> impl Iterator<Item = (&ServiceName, &Service)> + Clone {
         self.live().filter(move |(name, _)| name.owner == owner)
     }
@@ -180,7 +183,7 @@ impl ClusterState {
         self.revision + self.services.version
     }
 
-    /// The IDs of all departed backends.
+    /// The IDs of the backends that are draining because their services no longer list them.
     pub fn departed_backends(&self) -> BTreeSet<BackendId> {
         let owned = self.groups.iter().filter(|(name, _)| is_owned(name));
         let backends = owned.flat_map(|(_, group)| &group.backends);
@@ -193,7 +196,7 @@ impl ClusterState {
         granted.chain(self.services.live().map(|(name, _)| name.owner.as_str())).collect()
     }
 
-    /// The declared listeners as the operator wrote them, and the listeners of the owners' services.
+    /// Returns the listeners that the operator declared, unmodified, and the listeners of all owners' services.
     pub fn all_listeners(&self) -> impl Iterator<Item = &ListenerSpec> + Clone {
         let running = self.listeners.values().map(|listener| &listener.spec);
         self.spec.listeners.iter().chain(running.filter(|listener| is_owned(&listener.name)))

@@ -1,4 +1,5 @@
-//! Checks that the listeners of a group can apply the group's keys, and that the group has what their schedulers need.
+//! Validates each group against the listeners that use it. The listeners must support the group's keys, and the group
+//! must have the settings that their schedulers require.
 
 use std::collections::{HashMap, HashSet};
 

@@ -33,7 +33,7 @@ pub const SOCKET_PATH_BYTES: usize = 107;
 pub const INTERFACE_CHARS: usize = 15;
 /// Maximum number of a director's data interfaces.
 pub const INTERFACES: usize = 64;
-/// The number of data interfaces that can use native XDP.
+/// The maximum number of data interfaces that can use native XDP.
 pub const NATIVE_INTERFACES: usize = 8;
 /// The largest MTU whose frames fit into one buffer of a veth device. A larger one needs Linux 6.6.
 pub const SINGLE_BUFFER_MTU: u32 = 3_506;

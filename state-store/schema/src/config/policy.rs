@@ -43,14 +43,14 @@ impl PolicySpec {
             .chain(self.peers.clone().map(|names| ("peers", names)))
     }
 
-    /// The policy's table in a node file.
+    /// Formats the policy as a TOML table for a node file.
     pub fn table(&self) -> String {
         let lines: String =
             self.keys().map(|(key, items)| format!("{key} = {items:?}\n")).collect();
         format!("{}\n{lines}", POLICY.title)
     }
 
-    /// The policy in the form that [`PolicySpec::from_flag`] reads.
+    /// Formats the policy in the syntax that [`PolicySpec::from_flag`] parses.
     pub fn flag(&self) -> String {
         Vec::from_iter(self.keys().map(|(key, items)| format!("{key}={}", items.join("+"))))
             .join(",")
@@ -73,7 +73,7 @@ impl PolicySpec {
 }
 
 impl AnnounceSpec {
-    /// The prefixes that a peer does not receive.
+    /// Returns the prefixes that must not be announced to `peer`.
     pub fn withheld_from<'a>(&'a self, peer: &'a PeerSpec) -> impl Iterator<Item = &'a Prefix> {
         self.policies
             .iter()
@@ -81,7 +81,7 @@ impl AnnounceSpec {
             .flat_map(|policy| &policy.prefixes)
     }
 
-    /// The number of peers that do not receive an address.
+    /// Returns the number of BGP peers to which `address` is not announced.
     pub fn excluded_peers(&self, address: IpAddr) -> usize {
         self.peers
             .iter()

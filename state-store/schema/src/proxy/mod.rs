@@ -82,7 +82,7 @@ pub struct ProxyBackend {
     /// This proxy's share of the backend's `max-connections`, as a number of concurrent requests.
     #[serde(default)]
     pub max_requests: Option<u32>,
-    /// Present if the backend is available, but not in the serving tier. Its `weight` is then 0.
+    /// Set if the backend is available but another tier is currently serving. The backend's `weight` is then 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reserve: Option<Reserve>,
 }
@@ -90,9 +90,9 @@ pub struct ProxyBackend {
 /// The rank and weight of a reserve backend, which receives only requests that have already failed in the serving tier.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Reserve {
-    /// The position of the backend's tier in the order in which retries use the tiers, starting at 1.
+    /// The rank of the backend's tier. Retries use the tiers in order of rank, starting at 1.
     pub rank: u32,
-    /// The backend's share within that tier.
+    /// The backend's weight within its tier.
     pub weight: u32,
 }
 

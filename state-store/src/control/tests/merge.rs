@@ -1,4 +1,4 @@
-//! Changes both directors of a pair at random, and merges their states.
+//! Applies random changes separately to each director of a pair, then merges the two states.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +55,7 @@ fn secrets(state: &ClusterState) -> BTreeSet<[u8; 32]> {
     state.access.values().map(|grant| grant.secret_hash).collect()
 }
 
-/// The name and the description of each item.
+/// Lists the state's tokens, certificates, services and other items, each as its name and a description.
 fn items(state: &ClusterState) -> BTreeSet<(String, String)> {
     let tokens = state.access.iter().map(|(n, grant)| (format!("token {n}"), format!("{grant:?}")));
     let certificates = state

@@ -34,7 +34,8 @@ pub(super) fn name(text: &str) -> ServiceName {
     ServiceName { owner: owner.into(), name: name.into() }
 }
 
-/// A service with the listener `l`, and the group `g` of the backends 10.9.1.N.
+/// Returns a service with the listener `l` and the group `g`. The group has a backend 10.9.1.N for each N in
+/// `backends`.
 pub(super) fn service(vip: &str, port: u16, backends: &[u8]) -> ServiceChange {
     let backend = |n: &u8| BackendSpec::new(format!("b{n}"), ([10, 9, 1, *n], 80).into());
     let spec = ServiceSpec {
@@ -76,7 +77,8 @@ impl Cluster {
     }
 }
 
-/// A random command. It grants the pools again if a configuration has withdrawn them.
+/// Returns a random command. If the configuration has no owners, the command usually restores the owners and their
+/// pools.
 pub(super) fn draw(rng: &mut SplitMix64, cluster: &ClusterState) -> ControlCommand {
     if cluster.spec.owners.is_empty() && !rng.once_in(4) {
         return ControlCommand::Configure {

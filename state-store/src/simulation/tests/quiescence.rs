@@ -1,5 +1,6 @@
-//! Tests that idle groups become quiescent, and that they wake up in time. The tests take the place of the heartbeats
-//! between directors, and report to each driver whether the cluster is steady.
+//! Tests that idle groups become quiescent, and that they wake up in time. There are no heartbeats between directors
+//! here. Instead, the tests tell each driver whether the cluster is *steady*, meaning that all members are up and in
+//! contact.
 
 use super::*;
 
@@ -15,7 +16,8 @@ impl World {
     #[track_caller]
     fn assert_quiesces(&mut self) {
         self.set_steady(true);
-        // Wait more than ten seconds, because a leader keeps a prepared snapshot that long and stays awake meanwhile.
+        // Wait more than ten seconds, because a leader keeps a prepared snapshot that long and cannot become quiescent
+        // before then.
         self.run_ms(15_000);
         let messages = self.messages;
         self.run_ms(60_000);
@@ -166,7 +168,8 @@ fn lost_offer_or_acceptance_is_repeated() {
     });
 }
 
-/// Imitates an older release without quiescence, by reporting to one driver that the cluster is not steady.
+/// Imitates a replica from an older release that lacks quiescence. The test gives that replica `Input::Steady(false)`,
+/// which keeps it awake.
 #[test]
 fn replica_without_quiescence_keeps_getting_heartbeats() {
     with_quiescent_group(|world, [leader, follower, _]| {

@@ -1,4 +1,4 @@
-//! Tests the two configurations of docs/how-to/quic.md through migrations and a director's death.
+//! Tests QUIC connection migration and the loss of a director, with both configurations in docs/how-to/quic.md.
 
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;
@@ -53,8 +53,8 @@ pub fn check_migration(lab: &Lab, cluster: &mut Cluster, clients: &Clients) -> R
         let from = clients.new_address();
         connections.push((port, from, QuicClient::start(netns, from, front(port), &trusted)?));
     }
-    // Every client moves to a new port. Only the clients of the listener with server IDs also move to a new address,
-    // because the other listener relies on persistence by client address.
+    // Every client moves to a new port. Clients of the listener that uses server IDs also change their address. The
+    // other clients cannot, because their listener relies on persistence by client address.
     let migrate = || {
         for (port, from, client) in &connections {
             let from = if *port == WITH_IDS { clients.new_address() } else { *from };

@@ -22,7 +22,7 @@ const LINKS: [&str; 5] = [
     "http://a.test/inner/next",
     "http://b.test/inner/next",
 ];
-/// The prefixes of the header lines that are not compared, because each program chooses their values itself.
+/// Header lines with these prefixes are not compared, because each program generates its own values for them.
 const IGNORED: [&str; 8] = [
     "date",
     "server",
@@ -96,7 +96,7 @@ fn request(dice: &mut Dice) -> String {
     )
 }
 
-/// The status of a response, and its headers unless it is an error.
+/// Returns a response's status. For a status below 400, also returns the headers.
 fn facts(response: &str) -> BTreeSet<String> {
     let status = response.get(9..12).unwrap_or_default();
     let lines = response.lines().skip(1).take_while(|line| !line.is_empty() && status < "400");

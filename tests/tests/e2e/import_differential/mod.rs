@@ -1,12 +1,12 @@
-//! Tests that an imported file is never more open than its original.
+//! Tests that an imported configuration never admits traffic that the original configuration refuses.
 //!
 //! A grammar generates a file from a seed. The real program runs the file in one namespace of a lab, and the lab's
 //! cluster runs the result of `holdfast import`. Both receive the same probes, and the servers record which probes
-//! reach them. Holdfast may refuse more than the program, if the import has printed a note. One
-//! further file for each program has only translatable settings, so Holdfast must treat every probe in the same way.
+//! reach them. Holdfast may refuse more than the program, if the import has printed a note. Each program also has one
+//! fixed file whose settings can all be translated. With that file, Holdfast and the program must agree on every probe.
 //! [`messages`] compares the contents of requests and responses.
 //!
-//! `HOLDFAST_IMPORT_SEEDS=FIRST..END` selects other seeds than the first few.
+//! By default the first few seeds run. Set `HOLDFAST_IMPORT_SEEDS=FIRST..END` to choose others.
 
 mod dice;
 mod gateways;
@@ -45,17 +45,17 @@ struct Program {
     generate: fn(&mut Dice, &Addresses) -> Result<String>,
     /// A file that can be imported without loss. `POOLn` stands for a server, and `DIR` for [`Addresses::dir`].
     exact: &'static str,
-    /// Generates a file for [`messages::compare`], whose listener has the given name.
+    /// Generates a configuration file for [`messages::compare`]. The last argument is the listener's name.
     gateway: fn(&mut Dice, &Addresses, &str) -> String,
-    /// The command line for a file and a PID file. The command must exit once the program listens, and leave one
-    /// process in the background.
+    /// Builds the command line that starts the program with the given configuration file and PID file. The command must
+    /// exit once the program listens, and leave one process in the background.
     command: fn(file: &Path, pid_file: &Path) -> Vec<String>,
     /// The number of seeds that run by default.
     seeds: u64,
     /// Holdfast must admit at least this percentage of the probes that the program admits.
     min_percent_admitted: usize,
-    /// Whether the program's rules distinguish different spellings of the same host or path. If so, Holdfast must treat
-    /// every spelling as the program treats the normalised spelling.
+    /// Whether the program's rules distinguish different spellings of the same host or path. If so, Holdfast's result
+    /// for any spelling must match the program's result for the normalised spelling.
     distinguishes_spellings: bool,
 }
 
@@ -74,7 +74,7 @@ fn seeds(program: &Program) -> Result<Range<u64>> {
     Ok(first.parse()?..end.parse()?)
 }
 
-/// Compares the program with its imported files, for all seeds.
+/// For each seed, generates and imports a file, then compares Holdfast's behaviour with the original program's.
 fn compare(program: &Program) -> Result<()> {
     let site = Site::up()?;
     messages::compare(&site, program)?;
@@ -106,7 +106,7 @@ fn compare(program: &Program) -> Result<()> {
     site.down()
 }
 
-/// Compares the program with the import of [`Program::exact`].
+/// Imports the file [`Program::exact`], and compares Holdfast's behaviour with the original program's.
 fn compare_exactly(site: &Site, program: &Program) -> Result<()> {
     let mut text = program.exact.to_owned();
     for pool in 0..servers::POOLS {
@@ -124,7 +124,8 @@ fn compare_exactly(site: &Site, program: &Program) -> Result<()> {
     original.stop()
 }
 
-/// Sends probes to all endpoints of the program and of Holdfast, and describes each difference that is not permitted.
+/// Sends the same probes to the original load balancer and to Holdfast. Describes the differences between their
+/// results, except the permitted ones.
 fn probe(
     site: &Site,
     program: &Program,

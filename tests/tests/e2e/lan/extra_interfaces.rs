@@ -6,7 +6,7 @@ use super::*;
 
 const PORT: u16 = 9000;
 
-/// Connects a machine to the LAN with this number. Its interfaces on the LANs 1 and 2 share a MAC address.
+/// Connects a machine to LAN number `lan`. A machine uses the same MAC address on LANs 1 and 2.
 fn connect(lab: &Lab, lan: u8, netns: &str, host: u8) -> Result<()> {
     let mac = format!("02:99:00:00:0{}:0{host}", lan / 3);
     on_switch(

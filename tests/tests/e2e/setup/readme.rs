@@ -1,4 +1,4 @@
-//! Installs two directors with the commands and the file of README.md, and lets each of them run the cluster alone.
+//! Installs two directors by following README.md, and tests that either director can run the cluster alone.
 
 use super::*;
 
@@ -115,7 +115,7 @@ fn two_machines_run_a_site_without_a_gateway() -> Result<()> {
         "added",
     )?;
     host.ok("ip route add 203.0.113.9 dev eth1")?;
-    // The backend is on the holder's machine in one round, and on the other machine in the other round.
+    // Test both cases: the backend runs on the VIP's holder, or on the other director.
     for holder in ["d1", "d2"] {
         d1.ok(&format!("holdfast listener set web --preferred-holder {holder} --return-after 0s"))?;
         wait_for(&d2, "holdfast status | grep 198.18.0.250.*VIP", holder)?;
@@ -131,7 +131,7 @@ fn two_machines_run_a_site_without_a_gateway() -> Result<()> {
     d2.ok("kill -CONT $(cat /run/holdfastd.pid)")?;
     wait_until_settled(&d2)?;
 
-    // Cut d1 off. d2 must then use its own discovery file, which is the only file that lists a working backend.
+    // Disconnect d1. Then d2 must use its own discovery file, which is the only file that lists a working backend.
     d1.ok("ip link set eth1 down")?;
     fetch(&host, "203.0.113.9")?;
 

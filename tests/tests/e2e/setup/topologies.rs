@@ -45,7 +45,7 @@ fn add_address(machine: &Machine, interface: &str, subnet: usize, host: usize) -
         .map(drop)
 }
 
-/// BIRD's session between the spine and a router.
+/// Returns the BIRD configuration for the BGP session between the spine and a router.
 fn fabric_session(local_as: usize, neighbour: &str, remote_as: usize) -> String {
     let channel = "{ import all; export all; };";
     format!(
@@ -186,7 +186,7 @@ impl Fabric {
             .map(drop)
     }
 
-    /// Makes r1 silent, and then drains and stops a director.
+    /// Makes router r1 drop all packets, and then drains and stops a director.
     fn lose_first_router(&self) -> Result<()> {
         let exchanges = self.exchanges()?;
         self.wait_for_status(&["r1 d1 eth1 up up ok 50 %", "r1 d2 eth1 up up ok 50 %"])?;
@@ -210,7 +210,7 @@ impl Fabric {
         exchanges.into_iter().chain(self.exchanges()?).try_for_each(Exchange::finish)
     }
 
-    /// The routes of all routers and directors, for the message of a failure.
+    /// Lists the routes of all routers and directors, for use in a failure message.
     fn routes(&self) -> String {
         let all = [&self.site.router].into_iter().chain(&self.routers).chain(&self.directors);
         let script = "ip route; ip -6 route; ip neighbour; birdc show protocols || true";
@@ -231,7 +231,7 @@ fn cluster_file() -> String {
     text
 }
 
-/// Starts a router with the generated configuration and its session with the spine.
+/// Starts a router with the generated configuration, and adds a BGP session to the spine.
 fn start_router(
     router: &Machine,
     r: usize,

@@ -64,7 +64,7 @@ fn transfer(client: &TcpStream, server: &TcpStream, continues: Continues<'_>) ->
     })
 }
 
-/// Transfers more than an unscaled window in each direction, and closes the connection.
+/// Transfers more data in each direction than fits in an unscaled TCP window, then closes the connection.
 pub fn exchange_blocks(client: &TcpStream, server: &TcpStream) -> Result<()> {
     transfer(client, server, &|number| number < 4)
 }

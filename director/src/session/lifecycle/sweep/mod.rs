@@ -306,7 +306,7 @@ impl Step<'_> {
             || self.awaits_adoption(record, bits)
     }
 
-    /// Whether a session's owner is another director that has departed.
+    /// Whether another director owns the session and is down, draining, drained or removed.
     fn awaits_adoption(&self, record: Record<'_>, bits: u64) -> bool {
         bits & state::OWNED == 0
             && !self.policy.departed.is_empty()
@@ -422,8 +422,8 @@ impl Step<'_> {
             match self.quorum_since(record) {
                 None => !open && (close_stored || self.table.blocks_new_sessions(record)),
                 // With a quorum, the store should have expired the session. If the expiry is long overdue, assume that
-                // the store has lost the session, and end it locally. This does not apply if all directors have
-                // departed, because the store then deliberately keeps its connections.
+                // the store has lost the session, and end it locally. The exception is when all directors are down,
+                // draining or drained, because the store then deliberately keeps the sessions.
                 Some(since) => {
                     self.now >= expires.max(since) + limit + LOST_BY_STORE_MS
                         && !(self.has_departed(self.table.me)

@@ -15,7 +15,8 @@ use crate::core::mapping::detour::Detour;
 use crate::core::notice::{Notice, Reason};
 use crate::core::objects::Service;
 
-/// A refused service is sent again after this time, because the cause may lie outside the owner's services.
+/// The delay before a refused service is submitted again. The cause of the refusal may disappear without any change to
+/// the owner's services.
 const REFUSAL_RETRY: Duration = Duration::from_secs(30);
 /// The time that kube-proxy gets to apply a change. By default, it updates its rules at most once a second.
 const KUBE_PROXY_DELAY: Duration = Duration::from_millis(1_100);
@@ -23,7 +24,7 @@ const EVENT_INTERVAL: Duration = Duration::from_secs(60);
 /// Limits the rate of patches, in case another controller keeps overwriting the same status.
 const PATCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time that the directors get to check new backends before their results are requested.
+/// How long to wait before requesting the health of new backends, so that the directors can check them first.
 const CHECK_DELAY: Duration = Duration::from_millis(1_200);
 
 /// The next steps for one Service.
@@ -32,7 +33,7 @@ pub struct Plan {
     pub change: Option<Change>,
     /// Whether some part of the Service has not been applied in Holdfast.
     pub is_incomplete: bool,
-    /// The parts that `change` leaves out.
+    /// The parts of the Service that `change` omits because Holdfast has refused the service.
     pub withheld: Withheld,
     pub write: Option<Write>,
     /// Whether kube-proxy must apply `write` before the next change.
@@ -79,7 +80,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns whether the addresses must be allocated again.
+    /// Stores the new version of the Service. Returns whether its addresses must be allocated again.
     pub fn set_service(&mut self, service: Option<Box<Service>>, claim: AddressClaim) -> bool {
         if self.service.as_ref().map(|old| &old.metadata.uid)
             != service.as_ref().map(|new| &new.metadata.uid)
@@ -145,7 +146,7 @@ impl Entry {
         self.timers().into_iter().filter_map(|timer| *timer).min().filter(|_| !is_trying)
     }
 
-    /// Ends the timers that have expired, and returns whether a listing is due.
+    /// Clears the expired timers. Returns whether it is time to list Holdfast's services again.
     pub fn expire(&mut self, now: Instant) -> bool {
         let (wants_listing, round) = (
             self.list_at.is_some_and(|at| at <= now),
@@ -215,9 +216,8 @@ impl Entry {
             self.search.is_probe(detour),
             self.running.iter().flat_map(|r| &r.spec.listeners).any(|l| l.mode.is_direct()),
         );
-        // With direct server return or the policy `Local`, a probe takes a different path than the clients, and a
-        // network policy or firewall may block only the probe. In that case, only a refused connection counts as a
-        // failure.
+        // With direct server return or the traffic policy `Local`, probes and clients take different paths. A network
+        // policy or firewall may then block just the probes, so only a refused connection counts as a failure.
         let may_be_blocked = is_probe
             && (is_direct || self.service.as_ref().is_some_and(|service| service.is_local()));
         let result = match outcome {
@@ -311,8 +311,8 @@ impl Entry {
         }
     }
 
-    /// Forgets the requests in progress. Also resets the search for a path, because another leader may choose a
-    /// different path.
+    /// Forgets the requests in progress. Also resets the search for a traffic path to the pods, because another leader
+    /// may choose a different path.
     pub fn abandon(&mut self) {
         (
             self.holdfast.in_progress,

@@ -1,8 +1,8 @@
 //! Sends the same exchanges through Holdfast, nginx and haproxy, and compares what the client and the backend receive.
 //!
 //! `peers.txt` records the outcomes of nginx and haproxy. Where they agree, Holdfast must have the same outcome.
-//! `holdfast.txt` has the exceptions, and Holdfast's outcomes where the peers disagree. docs/reference/http-comparison.md gives
-//! the reasons for the exceptions, and the commands.
+//! `holdfast.txt` records Holdfast's outcome for the exceptions, and for cases in which nginx and haproxy disagree. See
+//! docs/reference/http-comparison.md for the reasons and for the commands to run.
 
 mod access_log;
 mod cell;
@@ -32,14 +32,14 @@ use crate::support::raise_descriptor_limit;
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/proxy/comparison");
 
-/// The number of rows that run at once. Most of their time passes in waiting.
+/// The number of rows that run at once. A row spends most of its time waiting.
 const CONCURRENT_ROWS: usize = 12;
 
-/// The number of times that nginx and haproxy run each row. Rows are repeated because a race in either can have several
-/// outcomes.
+/// The number of times that nginx and haproxy run each row. Rows are repeated because races in these programs can
+/// change the outcome from run to run.
 const ROUNDS: usize = 4;
 
-/// The rows whose names contain `HOLDFAST_ROWS`, or all rows.
+/// Returns the rows whose names contain the value of `HOLDFAST_ROWS`, or all rows if that variable is not set.
 fn selected(rows: &'static [Row]) -> Vec<&'static Row> {
     let filter = env::var("HOLDFAST_ROWS").unwrap_or_default();
     rows.iter().filter(|row| row.name.contains(&filter)).collect()
@@ -112,7 +112,8 @@ async fn run_row(
     spawn_blocking(move || drop(running)).await.unwrap();
 }
 
-/// The recorded outcomes for the client and for the backend. A side has `None` if nginx and haproxy disagree on it.
+/// Returns what the client and the backend observed with nginx and haproxy. An element is `None` if the two programs'
+/// recorded outcomes differ.
 fn consensus<'r>(peers: &'r Record, row: &Row, route: Route) -> [Option<BTreeSet<&'r String>>; 2] {
     [0, 1].map(|side| {
         let [first, second] = PEERS.map(|peer| {

@@ -21,7 +21,7 @@ pub enum Body {
     /// The message ends with its header.
     Absent,
     Sized(usize),
-    /// Chunks in HTTP/1.1, and no `Content-Length` in HTTP/2.
+    /// The body is chunked in HTTP/1.1, and has no `Content-Length` in HTTP/2.
     Streamed,
     UntilClose,
 }
@@ -30,7 +30,7 @@ pub enum Body {
 pub enum Fault {
     /// Closes the connection, with a closure alert in TLS.
     Close,
-    /// Closes a TLS connection without the alert.
+    /// Closes a TLS connection without a closure alert.
     Exit,
     /// Closes only the sending direction.
     HalfClose,
@@ -46,10 +46,10 @@ pub enum Fault {
     GoAway,
 }
 
-/// The progress of a message at its receiver.
+/// How much of a message has reached its receiver.
 #[derive(Clone, Copy, Debug)]
 pub enum Stage {
-    /// An informational or the final header.
+    /// A header has arrived, either informational (1xx) or final.
     Interim,
     Header,
     Bytes(usize),
@@ -62,14 +62,14 @@ pub type Fields = &'static [(&'static str, &'static str)];
 /// A step has no effect on an exchange that has already ended.
 #[derive(Clone, Copy, Debug)]
 pub enum Step {
-    /// Begins and selects the next exchange.
+    /// Begins a new exchange, to which the following steps apply.
     Request(&'static str, Body, Fields),
-    /// Sends an informational or the final status.
+    /// Sends a response header, either informational (1xx) or final.
     Respond(u16, Body, Fields),
     Data(Side, usize),
     Trailers(Side),
     End(Side),
-    /// Sends bytes of HTTP/1 as they are.
+    /// Sends raw HTTP/1 bytes.
     Raw(Side, &'static str),
     /// Sends the beginning of a header. The client thereby begins an exchange.
     PartialHeader(Side),
@@ -180,17 +180,17 @@ pub struct Row {
     pub name: String,
     pub steps: Vec<Step>,
     pub routes: Vec<Route>,
-    /// Whether the proxy's timeouts are short. Otherwise they are longer than the row runs, so that a proxy that misses
-    /// an event hangs instead of being rescued by a timeout.
+    /// Whether the proxy's timeouts are short. If false, no timeout expires during the test. A proxy that misses an
+    /// event then hangs, so a timeout cannot hide the fault.
     pub times_out: bool,
-    /// The fields whose values are part of the outcome.
+    /// The header fields whose values are recorded in the outcome.
     pub shown: &'static [&'static str],
     /// The listener's certificates, in the order of its configuration.
     pub certificates: Vec<(&'static str, Validity)>,
 }
 
 impl Row {
-    /// Creates a row that runs along every route whose protocols support all of its steps.
+    /// Creates a row, which is one test case. It runs with every combination of protocols that supports all of `steps`.
     pub fn new(name: impl Into<String>, steps: &[&[Step]]) -> Row {
         let steps = steps.concat();
         let times_out = steps.iter().any(|step| {

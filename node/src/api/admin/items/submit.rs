@@ -1,4 +1,5 @@
-//! Checks an edit and proposes it. After a concurrent change of its item, the edit is checked and proposed again.
+//! Checks an edit and proposes it. If another request changes the same item meanwhile, the edit is checked and proposed
+//! again.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +25,7 @@ use crate::api::features::Api;
 /// collide again.
 const MAX_PAUSE_MS: u64 = 100;
 
-/// Makes the edit that `edit_of` derives from the current state.
+/// Calls `edit_of` with the current cluster state, and submits the resulting edit.
 pub async fn submit(
     api: &Api,
     caller: &Caller,
@@ -158,15 +159,16 @@ fn require_version(
     Err(ApiError::new(ErrorCode::RevisionConflict, message, "read it, and repeat your change"))
 }
 
-/// The command for an edit. Before format 7, it holds the whole configuration and conflicts with any other change.
+/// Builds the control command for an edit. Before format 7, the command contains the whole configuration, so it
+/// conflicts with any concurrent change.
 fn command(
     cluster: &ClusterState,
     new: NewEdit,
     keep_serving: bool,
 ) -> Result<ControlCommand, ApiError> {
-    // `keep_serving` relies on a forecast, which a concurrent change of another item could invalidate. In that case,
-    // replace the whole configuration, so that the command conflicts with any concurrent change. A backend adjustment
-    // does not need this, because its `basis` covers the whole group.
+    // `keep_serving` refuses an edit that would take a listener out of service. A concurrent change to another item
+    // could invalidate that check. Such an edit therefore replaces the whole configuration, so that it conflicts with
+    // any concurrent change. A backend adjustment does not need this, because its `basis` covers the whole group.
     if cluster.format >= Format::SEVENTH && (!keep_serving || is_adjustment(&new.edit)) {
         return Ok(ControlCommand::Revision(RevisionCommand::Edit(Box::new(new))));
     }

@@ -83,8 +83,8 @@ pub fn updates(inputs: &Inputs<'_>) -> Vec<SourceUpdate> {
     updates
 }
 
-/// Maps each backup SRV target to the offset that is added to its priority. A source's most preferred backups get
-/// offset 0. They therefore share a tier with any declared backups whose priority equals the source's.
+/// Returns the priority offset of each backup backend that an SRV record supplies. The most preferred backups get
+/// offset 0, so they keep their source's priority and share a tier with declared backups of that priority.
 pub fn srv_ranks(cluster: &ClusterState, answers: &Answers) -> BTreeMap<BackendId, u16> {
     let mut ranks = BTreeMap::new();
     for ((group, source), answer) in answers {

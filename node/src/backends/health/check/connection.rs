@@ -28,11 +28,10 @@ const MAX_DISCARDED_BYTES: u64 = 256 * 1024;
 /// The interval of the keepalive probes on a connection that may stay open after the check has timed out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A connection with keepalive probes ends once the server's machine has been silent for the check's timeout plus this
-/// time.
+/// Added to the check's timeout to give the longest permitted silence on a connection with keepalive probes.
 const MAX_EXTRA_SILENCE: Duration = Duration::from_secs(2);
 
-/// The facts about an exchange that the caller needs even if the exchange has not ended.
+/// The progress of a check's exchange with the backend. The caller can read it even if the exchange never finishes.
 #[derive(Default)]
 pub(super) struct Progress {
     /// Whether the TCP handshake succeeded.
@@ -40,17 +39,19 @@ pub(super) struct Progress {
     /// Whether the server's replies show that it understood the check. If so, a failure is not due to an unexpected or
     /// missing PROXY header.
     pub(super) understood: bool,
-    /// Whether the backend has answered enough to pass, even if the rest of the exchange times out.
+    /// Whether the replies so far are enough to pass the check, even if the rest of the exchange times out.
     pub(super) passes_if_late: bool,
-    /// The quoted beginning of an incomplete reply.
+    /// The first bytes of an incomplete reply, in quotes.
     pub(super) unparsed: Option<String>,
-    /// The reason for a failure that the server counts against the check's account or host.
+    /// Why the server rejected the check. Set only if the server counts the failure against the check's account or
+    /// host.
     pub(super) rejection: Option<String>,
-    /// The reason for a failed TLS handshake that the server counts against the check's host.
+    /// Why the TLS handshake failed. Set only if the server counts the failure against this director's host.
     pub(super) failed_handshake: Option<String>,
-    /// Whether the server has begun a login that it has not accepted. The server may delay the end of such a login.
+    /// Whether a login has begun and the server has not accepted it yet. The server may delay its answer to such a
+    /// login.
     pub(super) in_login: bool,
-    /// The reason why this check can miss a fault.
+    /// A warning that explains why this check could pass although the backend is faulty.
     pub(super) warning: Option<&'static str>,
     /// The 1-based position of the current step in the key `steps`, or 0 if none of those steps is running.
     pub(super) step: usize,
@@ -67,7 +68,8 @@ impl Progress {
     }
 }
 
-/// Opens the connection of one attempt, and owns it so that the connection outlasts a failed exchange.
+/// Opens and owns the connection for one attempt of a check. The connection therefore stays open even if the exchange
+/// fails.
 pub(super) struct Dialer<'t> {
     target: &'t Target,
     send_header: bool,
@@ -148,7 +150,7 @@ impl Connection {
         self.progress.lock()
     }
 
-    /// Records that the server rejected the check, which pauses further logins, and returns the failure.
+    /// Records that the server rejected the check, and returns the failure. A rejection pauses further logins.
     pub(super) fn reject(&self, reason: String) -> Failure {
         self.progress().rejection = Some(reason.clone());
         Failure::Backend(reason)
@@ -159,7 +161,7 @@ impl Connection {
         self.quote_or(reply, None)
     }
 
-    /// Quotes a reply. If it may contain the password, returns its `meaning` instead.
+    /// Quotes a reply. If the reply may contain the password, returns `meaning` or a placeholder instead.
     pub(super) fn quote_or(&self, reply: &[u8], meaning: Option<&'static str>) -> String {
         if self.hides_replies { meaning.unwrap_or(HIDDEN).to_owned() } else { quote(reply) }
     }
@@ -199,8 +201,8 @@ impl Connection {
             if !self.received.is_empty() {
                 self.progress().unparsed = Some(self.quote(&self.received));
             }
-            // Read all available bytes at once, so that text that fails the check is found even if it follows the
-            // expected text.
+            // Read all available bytes at once, because the expected text may be followed by text that must fail the
+            // check.
             let mut chunk = Vec::with_capacity(MAX_REPLY_BYTES - self.received.len());
             let count =
                 self.read_buf(&mut chunk).await.map_err(|e| Failure::of_io("receive", &e))?;
@@ -230,8 +232,8 @@ impl Connection {
             }
             self.discard_rest().await;
         };
-        // Wait for the server to close, but only until the timeout. For a database, keep waiting after that: a database
-        // that has not closed yet is delaying a failed login, which occupies one of its connection slots.
+        // Wait up to the timeout for the server to close the connection. If a database has not closed it by then, keep
+        // waiting. The database is delaying a failed login, which still occupies a connection slot.
         let is_open = tokio::time::timeout(target.timeout(), orderly).await.is_err();
         if is_open && matches!(target.health.check.kind, CheckType::Mysql | CheckType::Postgresql) {
             let _ = self.shutdown().await;

@@ -24,7 +24,8 @@ pub const SETTLE_MS: u64 = 10_000;
 /// known configuration at lowered preference.
 const LEADER_WAIT_MS: u64 = 10_000;
 
-/// After this time a director enters service without the flush. The traffic then moves as it does after a failure.
+/// How long a director waits for its peers to replicate their sessions (the flush) before it enters service anyway. The
+/// traffic then moves as it does after a failure.
 const FLUSH_TIMEOUT_MS: u64 = 60_000;
 
 /// How long to wait for a proposed command to take effect before proposing it again.
@@ -75,7 +76,7 @@ pub struct Inputs {
     pub others_serve: Result<(), String>,
     /// Whether the daemon is about to stop.
     pub is_stopping: bool,
-    /// The progress of moving this director's traffic to other directors during a drain or a stop, as shown by probes.
+    /// During a drain or a stop, whether probes show that the routers can deliver traffic without this director.
     pub handover: Handover,
 }
 
@@ -107,7 +108,7 @@ pub struct Outputs {
     pub requests: Vec<ClusterRequest>,
     /// Whether BIRD should be polled frequently.
     pub awaiting_bird: bool,
-    /// Whether a stopping daemon has no reason left to keep its routes.
+    /// Whether the daemon is stopping and no longer has to wait for the routers.
     pub may_stop: bool,
 }
 
@@ -161,7 +162,7 @@ pub struct Machine {
     since_ms: u64,
     /// The levels announced while a join or undrain is being prepared.
     base: DesiredLevels,
-    /// Whether the guard has withdrawn the routes, and the director has not returned to service or begun a drain.
+    /// Set when the guard withdraws the routes. Cleared when the director returns to service or begins a drain.
     interrupted: bool,
     kind: PlannedKind,
     /// The time at which an announcement last changed.
@@ -244,8 +245,8 @@ impl Machine {
         self.rejoin(now_ms, reason, Level::Nothing);
     }
 
-    /// Handles a stall in which other directors may have taken over. The routes remain as a last resort during the join
-    /// steps, because all directors may have stalled and be rejoining at once.
+    /// Handles a stall during which other directors may have taken over this director's traffic. While this director
+    /// rejoins, it announces its routes as a last resort, because the others may have stalled and be rejoining too.
     pub fn on_stall(&mut self, now_ms: u64) {
         self.rejoin(now_ms, "this director was stalled and is rejoining", Level::Worse);
     }

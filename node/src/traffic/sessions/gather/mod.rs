@@ -191,12 +191,12 @@ async fn total(sessions: &Arc<Sessions>, request: Request) -> SessionCount {
     total
 }
 
-/// Sums the session counts of all owners. For each owner, the count that the owner itself reports is used. If the owner
-/// did not respond or is catching up, the highest count that any director reports for it is used.
+/// Sums the session counts of all owners, using each owner's own count. If an owner did not respond or is catching up,
+/// uses the highest count that any director reports for that owner.
 ///
 /// If any director lacks shards, this choice is made separately for each shard. A director that does not store a shard
-/// may have stale copies that name a former owner. Its counts for other owners in that shard are therefore used only if
-/// no replica has responded.
+/// may have stale copies that name a former owner. Unless no replica of the shard has responded, such a director is
+/// therefore trusted only for its own sessions.
 fn sum_counts(names: &Names<'_>, answers: Vec<(DirectorId, HeldCount)>) -> SessionCount {
     let uncovered = coverage::uncovered(names.0, answers.iter().map(|(_, held)| &held.lacking));
     let is_split = answers.iter().any(|(_, held)| !held.lacking.is_empty())

@@ -36,7 +36,7 @@ impl Samples {
         Services { version: 5, all: [(service_name(), service.into())].into() }
     }
 
-    /// Every change of the services.
+    /// Returns a sample of each `ServiceCommand` variant.
     pub(super) fn service_commands(&self) -> Vec<(&'static str, ServiceCommand)> {
         let preferred_vips = vec![socket(2).ip()];
         let change =
