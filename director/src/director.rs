@@ -273,15 +273,13 @@ impl Director {
 
     /// The hook that is called when a worker has queued a query. In [dormant](Director::set_dormant) mode, the hook is
     /// also called when a worker has queued a young session. Otherwise the daemon must poll often for young sessions.
-    /// If a worker's ring of young sessions overflows, a
-    /// counter records each session that did not fit.
+    /// If a worker's ring of young sessions overflows, a counter records each session that did not fit.
     pub fn on_queries(&self) -> &Hook {
         &self.consumer.wake
     }
 
     /// If `dormant` is true, workers also call the hook [`Director::on_queries`] when they queue a young session. After
-    /// enabling this, poll once
-    /// more before a long wait, because a worker may just have queued a session.
+    /// enabling this, poll once more before a long wait, because a worker may just have queued a session.
     pub fn set_dormant(&self, dormant: bool) {
         self.consumer.dormant.store(dormant, Ordering::Relaxed);
     }

@@ -1,8 +1,7 @@
 //! The table of all losses that the lab and the simulation permit. `docs/concepts/limitations.md` is generated from it.
 //!
 //! Every check that tolerates a loss (an *exemption*) refers to that loss's row in the table. After fixing a known
-//! fault, delete the row: the compiler then
-//! lists the exemptions to remove.
+//! fault, delete the row: the compiler then lists the exemptions to remove.
 #![forbid(unsafe_code)]
 
 #[cfg(test)]

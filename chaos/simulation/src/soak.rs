@@ -34,8 +34,7 @@ pub struct Soak {
     /// Whether to run only seeds that use LAN mode. If set, each seed number is multiplied by [`lan::ONE_IN`].
     pub lan: bool,
     /// Whether to run only seeds that store each shard on a subset of the directors. If set, each seed number is mapped
-    /// through
-    /// [`placement::nth_seed`].
+    /// through [`placement::nth_seed`].
     pub placed: bool,
     /// Whether to stop at the first failure.
     pub stop: bool,

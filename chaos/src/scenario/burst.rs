@@ -1,6 +1,6 @@
 //! Chooses the source ports for the burst of connections that is opened just before a fault. The ports are chosen so
-//! that the router sends enough of the connections to the
-//! directors that the fault targets. Connections to other directors are called bystanders.
+//! that the router sends enough of the connections to the directors that the fault targets. Connections to other
+//! directors are called bystanders.
 
 use std::collections::BTreeSet;
 

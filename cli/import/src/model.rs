@@ -1,6 +1,5 @@
 //! Defines the intermediate model into which every imported configuration is parsed. Its values may still exceed
-//! Holdfast's limits, and its addresses may
-//! be unusable in a cluster.
+//! Holdfast's limits, and its addresses may be unusable in a cluster.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;

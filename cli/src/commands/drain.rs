@@ -77,8 +77,7 @@ pub async fn run(
 }
 
 /// Waits until a director's replicas have finished moving to other directors, so that it can be removed. Returns
-/// whether the director is
-/// drained.
+/// whether the director is drained.
 pub async fn wait_for_replicas(
     context: &Context,
     name: &str,

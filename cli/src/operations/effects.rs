@@ -1,6 +1,5 @@
 //! Finds the configuration changes that end sessions without removing a listener or backend. The director's dry run
-//! does not
-//! count these sessions.
+//! does not count these sessions.
 
 use std::collections::HashMap;
 

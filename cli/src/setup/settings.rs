@@ -352,8 +352,7 @@ fn address(
         };
     }
     // A cluster member always keeps the peer address that its node file already specifies. A machine that is not a
-    // member yet keeps that address
-    // only if its data interface stays the same.
+    // member yet keeps that address only if its data interface stays the same.
     let node = host
         .node
         .as_ref()

@@ -1,6 +1,5 @@
 //! Runs a fuzz target under libFuzzer, after writing its initial inputs to the folder `corpus`. The variable
-//! `HOLDFAST_FUZZ` selects the target.
-//! Without that variable, lists the targets.
+//! `HOLDFAST_FUZZ` selects the target. Without that variable, lists the targets.
 #![no_main]
 
 use std::sync::LazyLock;

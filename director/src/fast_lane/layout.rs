@@ -49,8 +49,8 @@ pub(super) mod word {
     /// The time of the last packet.
     pub const SEEN: usize = 6;
     /// The low half tracks whether a worker still holds packets of this direction. The high half is `splice.delta`, the
-    /// sequence number offset that a SYN cookie requires.
-    /// The XDP program writes only the low half, so a late write cannot change the rewrite of a reused entry.
+    /// sequence number offset that a SYN cookie requires. The XDP program writes only the low half, so a late write
+    /// cannot change the rewrite of a reused entry.
     pub const ORDER: usize = 7;
 }
 

@@ -156,8 +156,7 @@ impl SessionTable {
     }
 
     /// Removes a UDP flow from the fast lane if its backend is no longer listed by its discovery source and has stopped
-    /// replying. A worker then receives
-    /// the next datagram, and moves the flow to another backend.
+    /// replying. A worker then receives the next datagram, and moves the flow to another backend.
     #[cold]
     pub(super) fn pause_if_abandoned(&self, tables: &ForwardingTables, slot: Slot, now_ms: u64) {
         let is_abandoned = || self.session(slot).is_abandoned(tables, now_ms);

@@ -204,8 +204,7 @@ pub(crate) fn remove_filter(interface: &Interface) {
 }
 
 /// Removes the private veth pair and the tc filters that an earlier daemon created for these data interfaces. Fails if
-/// the
-/// daemon is running.
+/// the daemon is running.
 pub fn remove_leftovers(interfaces: &[&str]) -> Result<(), XdpError> {
     interfaces.first().map_or(Ok(()), |first| PrivatePair::remove_stale(first))?;
     interfaces

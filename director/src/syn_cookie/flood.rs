@@ -14,9 +14,8 @@ use parking_lot::Mutex;
 use super::offer::Offer;
 
 /// The defence starts when more than this many handshakes stay incomplete within a second. The threshold is raised by
-/// the number
-/// of handshakes completed in the previous second, because a busy listener with distant clients has that many in
-/// progress.
+/// the number of handshakes completed in the previous second, because a busy listener with distant clients has that
+/// many in progress.
 const START_THRESHOLD: i64 = 512;
 
 /// Like `START_THRESHOLD`, for a *heavy* flood, which needs more cookies than the workers can remember. A flood stops
@@ -32,8 +31,7 @@ const CONTINUE_RATE: u64 = 100;
 const LIMITED_RATE: u64 = 5;
 
 /// A flood is reported only after this many of the daemon's once-a-second reviews have detected it. A burst of real
-/// connections shows up in only one
-/// review.
+/// connections shows up in only one review.
 const CONFIRMING_REVIEWS: u32 = 2;
 
 /// The defence ends after this many milliseconds without a flood.
@@ -77,8 +75,8 @@ pub struct FloodWatch {
     begun: AtomicU64,
     completed: AtomicU64,
     /// The next three counters cover the time since the last call of `review`. `syns` counts the full-NAT SYNs that got
-    /// no cookie, and `limited` counts how many
-    /// of those SYNs the rate limit refused. `repeated` counts the unanswered SYN-ACKs that backends retransmitted.
+    /// no cookie, and `limited` counts how many of those SYNs the rate limit refused. `repeated` counts the unanswered
+    /// SYN-ACKs that backends retransmitted.
     syns: AtomicU64,
     limited: AtomicU64,
     repeated: AtomicU64,

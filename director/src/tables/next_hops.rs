@@ -35,8 +35,7 @@ pub enum Route {
     /// The prefix is unreachable: the route uses another interface, or its gateway or backend does not answer.
     Unusable,
     /// The route has these gateways, and each flow's hash selects one. All have the same MTU, and each is repeated in
-    /// proportion to its
-    /// weight.
+    /// proportion to its weight.
     Gateway(Arc<[NextHop]>),
     /// Packets go directly to the neighbour. The daemon keeps the neighbour's MAC address current.
     Neighbour(NextHop),

@@ -58,8 +58,7 @@ impl ForwardingTables {
 
     /// Updates the state of the listeners' SYN defences. Call this every second, and whenever the tables, `elsewhere`
     /// or `is_current` change. `elsewhere` holds the [listeners](Self::defending_listeners) that other directors
-    /// defend, and
-    /// `is_current` states whether this director receives all replicated sessions.
+    /// defend, and `is_current` states whether this director receives all replicated sessions.
     pub fn review_defences(&self, now_ms: u64, elsewhere: &BTreeSet<ListenerId>, is_current: bool) {
         self.listeners.iter().for_each(|l| l.flood.set_elsewhere(elsewhere.contains(&l.id)));
         FloodWatch::review_together(self.listeners.iter().map(|listener| &*listener.flood));

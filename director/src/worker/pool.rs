@@ -133,8 +133,7 @@ impl Pool {
     /// Loads the XDP program, binds a socket to each queue, attaches the program, and starts a thread per worker.
     ///
     /// `previous_link` comes from [`Pool::link`] in the previous process; the programs attached through it are
-    /// replaced.
-    /// `core` creates a worker's packet core. On an error, everything that was set up is undone.
+    /// replaced. `core` creates a worker's packet core. On an error, everything that was set up is undone.
     pub fn start_replacing<C: PacketCore + 'static>(
         previous_link: Option<OwnedFd>,
         config: &PoolConfig,

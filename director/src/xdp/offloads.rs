@@ -1,6 +1,5 @@
 //! Lists the receive offloads that an interface must not use, and turns them off or on (linux/ethtool.h). Offloads are
-//! looked
-//! up by name, because their numbers differ between kernel releases.
+//! looked up by name, because their numbers differ between kernel releases.
 
 use std::io;
 

@@ -15,8 +15,7 @@ pub fn algorithms() -> WebPkiSupportedAlgorithms {
 }
 
 /// Accepts a server if it proves that it has its certificate's private key, and `check` accepts that certificate.
-/// `check` also
-/// receives the intermediate certificates and the time.
+/// `check` also receives the intermediate certificates and the time.
 pub fn server_verifier(
     check: impl Fn(&CertificateDer<'_>, &[CertificateDer<'_>], UnixTime) -> Result<(), Error>
     + Send

@@ -2,9 +2,8 @@
 //!
 //! This is the generic cell rate algorithm. For each client, it stores the time at which the whole burst will be
 //! available again. Each request postpones that time by one interval, which is called a *charge*. Every proxy applies
-//! the charges of all proxies, even beyond
-//! the burst. A client may exceed its limit while charges are in transit between proxies, but it then has to wait
-//! correspondingly longer.
+//! the charges of all proxies, even beyond the burst. A client may exceed its limit while charges are in transit
+//! between proxies, but it then has to wait correspondingly longer.
 
 use std::collections::HashMap;
 use std::time::Duration;

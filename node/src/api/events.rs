@@ -169,8 +169,8 @@ async fn observe(api: &Api) {
     };
     while !api.node.has_begun(Shutdown::Stopping) {
         // If this director has taken a VIP back, forget the VIP's state, so that the `held` event is reported again.
-        // Another director has reported
-        // `held` in the meantime, so a provider may be routing the address to that machine.
+        // Another director has reported `held` in the meantime, so a provider may be routing the address to that
+        // machine.
         for (vip, view) in api.lan.as_ref().map(|lan| lan.view()).iter().flat_map(|v| &v.addresses)
         {
             if reclaims.insert(*vip, view.reclaims).is_some_and(|before| before != view.reclaims)

@@ -26,8 +26,7 @@ struct Issued {
 
 impl EndpointTls {
     /// Returns the cached TLS settings. Calls `issue` to replace them if they are due for renewal, or if the CA or the
-    /// address has changed. Returns `None`
-    /// while the director has no access to the CA.
+    /// address has changed. Returns `None` while the director has no access to the CA.
     pub fn get(
         &mut self,
         node: &Node,

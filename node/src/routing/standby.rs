@@ -10,8 +10,7 @@ use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::NodeSpec;
 
 /// Returns the first unused IPv4 address and the first unused IPv6 address in the LIP pool. Empty unless the cluster
-/// has several directors and uses
-/// BGP.
+/// has several directors and uses BGP.
 pub fn addresses(cluster: &ClusterState, node: &NodeSpec) -> Vec<IpAddr> {
     let applies = node.announce.is_some() && !node.is_lan() && cluster.members.len() > 1;
     let first_unused = |is_ipv6| {

@@ -224,9 +224,8 @@ fn routes_are_withdrawn_on_command_or_when_guard_is_killed() {
 }
 
 /// With a timeout of 5 s, the guard checks the heartbeats only every 500 ms. A command must take effect without waiting
-/// for the next check. This
-/// must also work with a daemon of release 0.3.0, which may start the new guard after a package upgrade. That daemon
-/// passes /dev/null as the standard input and does not wake the guard.
+/// for the next check. This must also work with a daemon of release 0.3.0, which may start the new guard after a
+/// package upgrade. That daemon passes /dev/null as the standard input and does not wake the guard.
 #[test]
 fn command_does_not_wait_for_next_check() {
     if !root() {

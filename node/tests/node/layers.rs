@@ -10,8 +10,7 @@ fn repository() -> &'static Path {
 }
 
 /// Returns the modules in the table under `heading` in docs/ARCHITECTURE.md, lowest layer first. A row with `layer/` in
-/// its first column lists the modules
-/// of that folder, and any other row lists modules of the crate's root.
+/// its first column lists the modules of that folder, and any other row lists modules of the crate's root.
 fn documented_order(heading: &str) -> Vec<Module> {
     let page = std::fs::read_to_string(repository().join("docs/ARCHITECTURE.md")).unwrap();
     let section = page.split_once(heading).unwrap().1.split("\n#").next().unwrap();

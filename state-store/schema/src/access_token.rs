@@ -19,8 +19,7 @@ pub const MAX_ADDRESSES: usize = 8;
 pub const CLIENT_ADDRESS_HEADER: &str = "holdfast-client-address";
 
 /// The response header with which a director reports that it has lost contact with the cluster. That director has
-/// changed nothing, so the
-/// client may repeat the request at another director.
+/// changed nothing, so the client may repeat the request at another director.
 pub const STALE_HEADER: &str = "holdfast-stale";
 
 /// A token. The type has no `Debug`, so that the secret never appears in a log.

@@ -192,8 +192,7 @@ fn set_stamp(cluster: &mut ClusterState, kind: &str, name: &str, stamp: u64) {
 }
 
 /// Returns the logical timestamp (*stamp*) of an item's last change, or 0 if it has none. If the map has reached
-/// `MAX_STAMPS`, a missing stamp may have been evicted, so
-/// the result is then the oldest remaining stamp minus one.
+/// `MAX_STAMPS`, a missing stamp may have been evicted, so the result is then the oldest remaining stamp minus one.
 fn stamp_of(cluster: &ClusterState, kind: &str, name: &str) -> u64 {
     let Some(stamps) = cluster.extensions.merging.stamps.get(kind) else { return 0 };
     let discarded = || {
@@ -221,9 +220,9 @@ pub fn changes(old: &ClusterState, new: &ClusterState) -> Vec<Change> {
 }
 
 /// Applies the other director's changes where their logical timestamps (*stamps*) take precedence, and records all
-/// differences between the two states. The callback `configure` merges the
-/// configuration. The callback runs after new certificates are stored, because the configuration needs them. Changes of
-/// services and removals of certificates come last, because they depend on the configuration.
+/// differences between the two states. The callback `configure` merges the configuration. The callback runs after new
+/// certificates are stored, because the configuration needs them. Changes of services and removals of certificates come
+/// last, because they depend on the configuration.
 pub fn merge(
     cluster: &mut ClusterState,
     changes: &[Change],

@@ -87,8 +87,7 @@ pub fn plan(
     let mut changes = changes(&members, conf, voters);
     // Remove the replicas that are no longer assigned to this group, once all live assigned replicas have caught up. A
     // voter must become a learner before it is removed. A removed replica discards its log and stops voting, so the
-    // other voters must first
-    // know that it has been demoted.
+    // other voters must first know that it has been demoted.
     if changes.is_empty() && members.iter().all(|m| !m.placed || !m.live || caught_up(m.replica)) {
         let old = members.iter().filter(|m| !m.placed && conf.learners.contains(&m.replica));
         changes.extend(old.map(|m| (m.replica, Role::Removed)));

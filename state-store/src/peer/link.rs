@@ -277,8 +277,8 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
                     shared.report_removal(successor);
                 }
                 // Report a duplicate identity only if the peer keeps refusing the handshake for `STABLE_AFTER`. If this
-                // director has just
-                // restarted at another address, the peer needs a moment to notice that the old process has ended.
+                // director has just restarted at another address, the peer needs a moment to notice that the old
+                // process has ended.
                 if failure.reason != HandshakeFailure::Duplicate
                     || link.class != TrafficClass::Control
                 {

@@ -61,8 +61,7 @@ impl Reads {
     }
 
     /// Begins a Raft ReadIndex round for one waiter, and returns the round's ID. On a follower, the round completes
-    /// once the follower
-    /// has applied its log up to the leader's commit index.
+    /// once the follower has applied its log up to the leader's commit index.
     pub fn begin_for(
         &mut self,
         replica: u64,

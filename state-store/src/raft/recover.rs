@@ -24,8 +24,7 @@ pub struct Rebuilt {
 }
 
 /// A function that computes the initial state of a re-created group. Its inputs are the old state machine's records and
-/// the unapplied log entries. If the
-/// group cannot be re-created, the function returns the reason.
+/// the unapplied log entries. If the group cannot be re-created, the function returns the reason.
 pub type Rebuild = Box<dyn FnOnce(Records, Vec<Vec<u8>>) -> Result<Rebuilt, String> + Send>;
 
 impl<M: Machine> Driver<M> {

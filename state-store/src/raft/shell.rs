@@ -135,8 +135,8 @@ impl Handle {
     }
 
     /// Notifies the driver whether the cluster is *steady*: no member is down, and every member has recent heartbeats
-    /// from all others. Returns whether the value has changed. The update cannot
-    /// be lost, because it bypasses the input queue.
+    /// from all others. Returns whether the value has changed. The update cannot be lost, because it bypasses the input
+    /// queue.
     pub fn set_steady(&self, steady: bool) -> bool {
         let has_changed = self.updates.steady.swap(steady, Ordering::AcqRel) != steady;
         if has_changed {

@@ -77,8 +77,7 @@ pub struct Expiry {
     /// Whether this scan reads all sessions, because the deadlines stored in the table may be out of date.
     reads_all: bool,
     /// The last time, on the shard's clock, at which all serving directors were marked as down at once. An established
-    /// session
-    /// counts as idle from this time at the earliest.
+    /// session counts as idle from this time at the earliest.
     unobserved_ms: u64,
     /// The next chunk of the table.
     cursor: usize,

@@ -46,8 +46,8 @@ const MAX_LEADER_BATCH: usize = 512;
 const CARRIED_BATCHES_PER_TICK: usize = 8;
 
 /// For this many ticks after a subscriber's poll, the leader keeps its journal of session changes, even if every
-/// director is now assigned a replica of the shard.
-/// Subscribers that are becoming replicas need the journal until their snapshots arrive.
+/// director is now assigned a replica of the shard. Subscribers that are becoming replicas need the journal until their
+/// snapshots arrive.
 const JOURNAL_TICKS: u32 = 100;
 
 /// The control group's state machine. It has no record until the leader's snapshot arrives.
@@ -487,8 +487,7 @@ impl Machine for ShardMachine {
             Ok(content) => Some(content),
             Err(holds) => {
                 // It is harmless if the queue of proposals is full or a `Hold` is lost. The subscriber polls for this
-                // page again, and the missing
-                // holds are then proposed again.
+                // page again, and the missing holds are then proposed again.
                 let _ = self.context.feed.push(self.id.0, holds);
                 None
             }

@@ -28,8 +28,8 @@ pub(super) fn control_error(cause: &str) -> StoreError {
 }
 
 /// Returns a function that computes the initial state of the re-created control group (its next *generation*). `change`
-/// receives the state with all local log entries applied.
-/// `change` must set the new generation number, and return that generation's initial learners.
+/// receives the state with all local log entries applied. `change` must set the new generation number, and return that
+/// generation's initial learners.
 pub(super) fn rebuild(
     change: impl FnOnce(&mut ControlRecord, &mut History) -> Result<Vec<DirectorId>, String>
     + Send

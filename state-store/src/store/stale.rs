@@ -41,8 +41,7 @@ pub(super) fn compared_partner(cluster: &ClusterState, me: DirectorId) -> Option
 }
 
 /// Returns a function that rebuilds the control group's state, so that `me` takes over from a director whose disk was
-/// reverted. `incarnation` is the reverted
-/// director's current boot count.
+/// reverted. `incarnation` is the reverted director's current boot count.
 pub fn replacing_reverted(me: DirectorId, incarnation: u64) -> Rebuild {
     rebuild(move |record, _| {
         let other = take_over(record, me).map_err(|refusal| refusal.message)?;
@@ -187,8 +186,7 @@ impl Store {
     }
 
     /// If the disk has been reverted to an older state, requests a restart and returns true. The disk has reverted if a
-    /// peer has
-    /// already recorded this run's boot count or a higher count.
+    /// peer has already recorded this run's boot count or a higher count.
     pub(super) async fn repair_if_reverted(&self, member: &Member) -> bool {
         for peer in member.transport.liveness() {
             if let Ok(Response::Log { members, .. }) =

@@ -26,8 +26,7 @@ impl StatelessSyns {
     }
 
     /// Handles a SYN as the XDP program would, if the listener is using a stateless flood defence. Returns `None` for
-    /// any
-    /// other frame. `sessions` is used only for its cookie keys.
+    /// any other frame. `sessions` is used only for its cookie keys.
     pub fn handle(
         &mut self,
         (tables, sessions, notes): (&ForwardingTables, &SessionTable, &Arc<FastLane>),

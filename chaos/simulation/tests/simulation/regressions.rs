@@ -125,8 +125,7 @@ fn silent_client_may_hang_when_its_cookies_issuer_dies() {
 }
 
 /// Three directors, the *arbiters*, vote on each claim to a SYN cookie. Two of them restarted and forgot a claim. They
-/// then outvoted the third arbiter, so a replay of
-/// the cookie opened a second backend connection.
+/// then outvoted the third arbiter, so a replay of the cookie opened a second backend connection.
 #[test]
 fn one_arbiter_with_the_claim_stops_a_replay() {
     let passed = schedule_seeds(2, |seed| {

@@ -18,8 +18,7 @@ use crate::statement::Origin;
 use crate::{Class, Error};
 
 /// Whether a listener can reproduce the original use of TLS, both towards the clients and towards the servers. Writes a
-/// note if TLS is passed
-/// through, or if only one side uses TLS and the listener cannot convert it.
+/// note if TLS is passed through, or if only one side uses TLS and the listener cannot convert it.
 fn carries_application(context: &mut Context<'_>, service: &Service, front: &Front) -> bool {
     if matches!(service.protocol, Some(ListenerProtocol::Http | ListenerProtocol::Https))
         || !service.options.http.certificates.is_empty()

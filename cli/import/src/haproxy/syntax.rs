@@ -12,8 +12,8 @@ const SECTIONS: &str = "global defaults frontend backend listen resolvers peers 
 /// Returns one `Statement` per section. The section's contents are in that statement's block.
 ///
 /// The conditions of `.if` are not evaluated. If a branch could affect which clients reach which servers, the `.if`
-/// itself
-/// becomes an unknown statement of the section. If a branch begins a section, the `.if` becomes an unknown section.
+/// itself becomes an unknown statement of the section. If a branch begins a section, the `.if` becomes an unknown
+/// section.
 pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement>, Error> {
     let (mut tree, mut variables) = (Tree::default(), Variables::default());
     // The depth of `.if` blocks, and the depth at which a branch other than the first began.

@@ -9,8 +9,7 @@ use crate::statement::Statement;
 const OTHER_REASON: &str = "proxies only change a rewritten prefix back";
 
 /// Reads how nginx corrects redirects and cookie paths in responses, and adds these corrections to the location's
-/// rewrites. `site`
-/// is the scheme and authority of the URL in `pass`.
+/// rewrites. `site` is the scheme and authority of the URL in `pass`.
 pub fn read(
     context: &mut Context<'_>,
     levels: &Levels<'_>,

@@ -3,8 +3,7 @@
 //!
 //! A cell's outcome is computed under [`Assumptions`] about the conditions. If the outcome depends on a condition with
 //! no assumed value, it is computed again, once for true and once for false. The rules for true come first and match
-//! every
-//! request that meets the condition, so the rules for false need no negated condition.
+//! every request that meets the condition, so the rules for false need no negated condition.
 
 use std::cell::OnceCell;
 use std::rc::Rc;

@@ -7,8 +7,8 @@ const MAX_ALTERNATIVES: usize = 64;
 const MAX_LENGTH: usize = 1024;
 
 /// Expands `pattern` into a list of alternatives that contain neither groups nor `|`. Together, they match the same
-/// strings as `pattern`. Returns `None` for a
-/// repeated group, and for syntax that could change the meaning of `(`, `)` or `|`.
+/// strings as `pattern`. Returns `None` for a repeated group, and for syntax that could change the meaning of `(`, `)`
+/// or `|`.
 pub fn alternatives(pattern: &str) -> Option<Vec<String>> {
     let plain = pattern.replace("(?:", "(");
     let is_simple = |c: char| c.is_ascii_alphanumeric() || "/_-~.*+?^$|()\\".contains(c);

@@ -75,8 +75,7 @@ impl Outcome {
 
     /// Describes how the listener on `port` treats a request. The result is either the word `review`, or a list of the
     /// group, status, redirect, rewrite and password file. `request` is `HOST/PATH`, optionally followed by a method, a
-    /// client address
-    /// and `NAME=VALUE` fields.
+    /// client address and `NAME=VALUE` fields.
     fn route(&self, port: u16, request: &str) -> String {
         let listener = self.spec.listeners.iter().find(|l| l.port == port).expect(&self.text);
         let words = Vec::from_iter(request.split(' '));

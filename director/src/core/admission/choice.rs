@@ -63,8 +63,7 @@ impl Method {
     }
 
     /// Returns the scheduling method for a datagram whose QUIC connection ID names a backend. Only that backend has the
-    /// connection, so it
-    /// is chosen even if it is draining or full. A dead backend is not chosen.
+    /// connection, so it is chosen even if it is draining or full. A dead backend is not chosen.
     pub(super) fn by_server_id(
         tables: &ForwardingTables,
         listener: &ListenerEntry,

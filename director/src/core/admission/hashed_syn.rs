@@ -1,7 +1,6 @@
 //! Forwards SYNs and their replies without opening a session, for a flooded listener that does not use full NAT. For
 //! each SYN, the director keeps only a [note](crate::fast_lane::syns) of the chosen backend. [`super::hashed_ack`]
-//! later uses that note to open the session.
-//! `bpf/syn_hash.h` forwards ordinary SYNs in the same way.
+//! later uses that note to open the session. `bpf/syn_hash.h` forwards ordinary SYNs in the same way.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::FlowKey;

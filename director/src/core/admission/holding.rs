@@ -1,10 +1,9 @@
 //! Holds the SYN, or the ACK that completes a handshake, while a limit on open sessions is reached.
 //!
 //! If a connection closes on another director or another receive queue, this director's count reflects that only after
-//! a delay. The client of that
-//! connection may reconnect at once, and dropping its packet would delay it for a second. The packet therefore waits in
-//! the waiting room until the count of open sessions falls, or until every earlier close has had time to be counted. It
-//! is then processed like any other packet, and is not held a second time.
+//! a delay. The client of that connection may reconnect at once, and dropping its packet would delay it for a second.
+//! The packet therefore waits in the waiting room until the count of open sessions falls, or until every earlier close
+//! has had time to be counted. It is then processed like any other packet, and is not held a second time.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::{FlowKey, Protocol};

@@ -172,8 +172,7 @@ impl Core {
                 }
                 _ => {
                     // Validate the segment before claiming its cookie, which can be used only once. An invalid segment
-                    // would otherwise spend the cookie, and
-                    // its retransmission could not open the session.
+                    // would otherwise spend the cookie, and its retransmission could not open the session.
                     if let Some(refusal) = self.check_first_packet(ctx, frame, key, meta) {
                         return Some(refusal);
                     }

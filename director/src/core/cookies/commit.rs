@@ -15,8 +15,7 @@ use crate::syn_cookie::Cookie;
 
 impl Core {
     /// Holds back a client's segment until the cookie is committed, if that segment could complete the backend's
-    /// handshake. Returns
-    /// `None` if the segment may be forwarded now.
+    /// handshake. Returns `None` if the segment may be forwarded now.
     pub(super) fn await_commit(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -31,8 +30,7 @@ impl Core {
         // An acknowledgement beyond the SYN-ACK shows that the cookie is already committed to some session. If another
         // director created this session, it must be the committed session, so forward the segment. No other session can
         // have taken over the cookie, because a takeover begins with a lookup that would have found this director's
-        // copy. The session's creator cannot draw this
-        // conclusion, because a lookup may miss the creator's copy.
+        // copy. The session's creator cannot draw this conclusion, because a lookup may miss the creator's copy.
         if ack != expected && incarnation.creator != self.table.me()
             || ctx.claim == Some(CookieOutcome::Committed(incarnation.stamp))
             || own.is_some_and(|keys| keys.verify(&key, first, expected).is_some())

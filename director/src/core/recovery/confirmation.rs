@@ -8,8 +8,7 @@ use crate::session::{Side, Slot};
 
 impl Core {
     /// Confirms a tentative session (one opened during a flood) if this packet shows that the flow has continued beyond
-    /// its opening packets.
-    /// `before` holds the session's flags from before the packet.
+    /// its opening packets. `before` holds the session's flags from before the packet.
     #[inline]
     pub(in crate::core) fn confirm_if_tentative(
         &mut self,

@@ -1,9 +1,8 @@
 //! Decides which queries a worker may start, so that neither a flood nor new connections delay a failover.
 //!
 //! All queries share one *budget* (a rate limit) and one *waiting room* (a buffer for packets that await an answer). A
-//! query of a lower [`Priority`] may use only a part of each.
-//! A packet that may be forged also needs a token from an *allowance*: a token bucket that gains extra tokens when its
-//! queries find sessions.
+//! query of a lower [`Priority`] may use only a part of each. A packet that may be forged also needs a token from an
+//! *allowance*: a token bucket that gains extra tokens when its queries find sessions.
 
 use ahash::RandomState;
 use holdfast_schema::flow::{Addr, FlowKey};
@@ -25,12 +24,10 @@ pub(in crate::core) enum Priority {
     /// quarters of the buffer for waiting packets.
     Verified,
     /// The packet begins a connection, or can use a local copy of its session if the query fails. The query may use
-    /// half of the budget and half
-    /// of the waiting room.
+    /// half of the budget and half of the waiting room.
     Optional,
     /// There is no evidence that the session exists. The query needs a token from an allowance, and then has the same
-    /// limits
-    /// as an `Established` query.
+    /// limits as an `Established` query.
     Unproven,
 }
 

@@ -244,8 +244,7 @@ impl Core {
             return Verdict::Parked;
         }
         // If the query for the session failed only because the shard's replicas are slow, drop the datagram instead of
-        // opening a new session. An
-        // existing flow suffers less from a lost datagram than from a change of its backend.
+        // opening a new session. An existing flow suffers less from a lost datagram than from a change of its backend.
         let is_slow = match reason {
             DropReason::MissUnknown | DropReason::ParkTooLarge => false,
             DropReason::MissTimeout => true,

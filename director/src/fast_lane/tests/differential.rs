@@ -60,8 +60,7 @@ impl Pair<'_> {
 }
 
 /// Passes a frame through the tc program. If the frame is redirected to the veth pair that leads to the workers, also
-/// runs that pair's program.
-/// The result is expressed as an XDP verdict.
+/// runs that pair's program. The result is expressed as an XDP verdict.
 fn run_at_tc([tc, pair]: &[OwnedFd; 2], sent: &[u8], is_summed: bool) -> RunResult {
     let mut result =
         if is_summed { run_summed(tc.as_fd(), sent) } else { run(tc.as_fd(), sent, 1) };

@@ -82,8 +82,8 @@ impl Step<'_> {
     }
 
     /// Ends a session if its backend is fenced, that is, may no longer receive traffic. One director probes the client
-    /// and the backend. Each reply to a probe is
-    /// answered with a reset. A session whose client does not reply ends after some probes.
+    /// and the backend. Each reply to a probe is answered with a reset. A session whose client does not reply ends
+    /// after some probes.
     pub(super) fn end_if_fenced(&mut self, slot: Slot, version: u64, bits: u64) {
         let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
         let fence = self.forwarding.fence(session.listener(), session.backend(), now_ms);

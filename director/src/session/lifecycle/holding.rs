@@ -30,8 +30,8 @@ impl Step<'_> {
 
     /// Proposes a hold (a subscription to a session's changes) for a closed session. This applies if this director
     /// fetched the session from a peer, and the session closed before this director could propose it to the store. If
-    /// the store has the session, it answers the hold by confirming this director's copy.
-    /// The sweep then reports the close as usual. Returns the time of the next attempt.
+    /// the store has the session, it answers the hold by confirming this director's copy. The sweep then reports the
+    /// close as usual. Returns the time of the next attempt.
     pub(super) fn hold_if_closed(
         &mut self,
         record: Record<'_>,

@@ -132,8 +132,7 @@ impl ProbeBudget {
     }
 
     /// Whether the token bucket for probes is more than half full. Optional probes are sent only while this is true.
-    /// The rest is
-    /// reserved for expiring sessions, which are lost if they cannot be probed.
+    /// The rest is reserved for expiring sessions, which are lost if they cannot be probed.
     pub(super) fn is_half_full(&self) -> bool {
         self.remaining > BURST / 2
     }

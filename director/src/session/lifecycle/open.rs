@@ -137,8 +137,7 @@ impl SessionTable {
     }
 
     /// `occupant` is the session that currently has the reply key. Returns its slot and version if it is a closed
-    /// `dnat` session.
-    /// Such a session must give up the key to `new`.
+    /// `dnat` session. Such a session must give up the key to `new`.
     ///
     /// With `dnat`, the reply key contains the client's port, so the new session cannot choose another reply key.
     fn closed_dnat(&self, occupant: Target, new: &NewSession) -> Option<(Slot, u64)> {

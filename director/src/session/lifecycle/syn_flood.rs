@@ -9,9 +9,8 @@
 //! The backend of an evicted session is sent a reset. Without the reset, the backend would keep retransmitting its
 //! SYN-ACK to a local port that is soon reused. The client may have completed the handshake through another director,
 //! so this director repeats the SYN before it sends the reset. If the connection is half-open, the backend answers with
-//! a SYN-ACK and is
-//! then reset. If it is established, the backend answers with an ACK (RFC 5961 section 4.2), which makes the director
-//! query its peers for the session.
+//! a SYN-ACK and is then reset. If it is established, the backend answers with an ACK (RFC 5961 section 4.2), which
+//! makes the director query its peers for the session.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::{FlowKey, Protocol};
@@ -62,17 +61,15 @@ struct Candidate {
 }
 
 /// Chooses the session to evict for a new session of `protocol`. Tentative sessions, which may belong to a flood, are
-/// evicted first. Otherwise the
-/// candidates are grouped into TCP and UDP, and the oldest session of the larger group is evicted. A flood of one
-/// protocol therefore spares the other protocol's sessions.
+/// evicted first. Otherwise the candidates are grouped into TCP and UDP, and the oldest session of the larger group is
+/// evicted. A flood of one protocol therefore spares the other protocol's sessions.
 fn victim(
     protocol: Protocol,
     now: u64,
     candidates: impl Iterator<Item = Candidate>,
 ) -> Option<Candidate> {
     // For each protocol, track the number of candidates and the oldest candidate. Index 1 is for `protocol`, and index
-    // 0 for the
-    // other protocol.
+    // 0 for the other protocol.
     let mut groups: [(usize, Option<Candidate>); 2] = [(0, None); 2];
     let mut chosen = None;
     for (seen, candidate) in (1..=MAX_CANDIDATES).zip(candidates) {
@@ -118,8 +115,7 @@ impl SessionTable {
         let half_open = &self.counts.half_open;
         // Other directors' half-open sessions can occupy 7/8 of the table. The table can therefore fill up before this
         // director reaches `max_half_open`, so start evicting once only 1/16 is free. Skip this for a tiny table, which
-        // has too few candidates to distinguish a flood from real
-        // clients.
+        // has too few candidates to distinguish a flood from real clients.
         let reserve = self.slab.capacity() / 16;
         if reserve as usize >= MAX_CANDIDATES
             && half_open.load(Ordering::Relaxed) >= reserve

@@ -74,8 +74,7 @@ impl SessionTable {
     }
 
     /// Whether a session has been half-open for at least `HANDSHAKE_MS`. During a flood, its SYN was then probably
-    /// forged. Witnesses would
-    /// evict such a session at once.
+    /// forged. Witnesses would evict such a session at once.
     fn is_stale_handshake(&self, slot: Slot, now_ms: u64) -> bool {
         state::may_be_forged(self.record(slot).get(word::STATE))
             && self.session(slot).age_ms(now_ms) >= HANDSHAKE_MS

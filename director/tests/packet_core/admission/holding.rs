@@ -52,8 +52,7 @@ fn ack_waits_for_report_of_closed_connection() {
 }
 
 /// When a replicated session closes, that is reported only after the next pass of the sweep, up to half a second later.
-/// A SYN
-/// that is held at a connection limit must therefore wait longer than one pass.
+/// A SYN that is held at a connection limit must therefore wait longer than one pass.
 #[test]
 fn syn_outwaits_a_sweep_but_not_its_retransmission() {
     let (_, mut other) = full_pair(FullNat, OPEN_LIMITS[0]);

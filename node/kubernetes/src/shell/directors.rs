@@ -207,8 +207,7 @@ mod tests {
     async fn token_file_is_followed_unless_damaged() {
         let (_open, file) = crate::shell::temporary_file();
         // Put a different director address in each token. Nothing listens at these addresses, so every request fails.
-        // The address in the error then shows
-        // which token is in use.
+        // The address in the error then shows which token is in use.
         let save_token = || {
             let socket = tokio::net::TcpSocket::new_v4().unwrap();
             socket.bind(([127, 0, 0, 1], 0).into()).unwrap();

@@ -174,8 +174,7 @@ fn unavailable() -> HeaderMap {
 }
 
 /// Returns the gRPC trailers for a call that the proxy itself has ended because of a failure. Returns `None` if there
-/// is no such
-/// failure, or if the HTTP status already expresses the cause.
+/// is no such failure, or if the HTTP status already expresses the cause.
 fn local_status(exchange: &Exchange) -> Option<HeaderMap> {
     let failure = exchange.failure()?;
     Some(grpc_status(failure.grpc_status()?, failure.message().trim_end()))

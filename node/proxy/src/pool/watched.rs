@@ -44,8 +44,8 @@ impl Answer {
 
 pub(crate) struct Watched {
     stream: TcpStream,
-    /// When the current wait for acknowledgements began, and when the next check is due. `None`
-    /// if no data is awaiting acknowledgement.
+    /// When the current wait for acknowledgements began, and when the next check is due. `None` if no data is awaiting
+    /// acknowledgement.
     sending: Option<(Instant, Instant)>,
     answer: Option<Answer>,
     timer: Timer,

@@ -226,8 +226,8 @@ impl Compiler {
             .and_then(Trust::address_header)
             .map(|name| format!("{name}: {{client}}"));
         // Some headers may be set only by the proxy, so add edits that remove the client's copies. `CleanRequest`
-        // already removes them from the
-        // request's header, but only these edits apply to the trailers, which arrive later.
+        // already removes them from the request's header, but only these edits apply to the trailers, which arrive
+        // later.
         let identity = Edits::default().then(
             &Vec::from_iter(owned_headers.clone()),
             address.as_slice(),

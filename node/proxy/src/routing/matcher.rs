@@ -2,8 +2,7 @@
 //!
 //! Each rule is indexed by the condition that it shares with the fewest other rules. For each request, the matcher
 //! hashes the host's suffixes, the path's prefixes, the fields and the client's address prefixes. It then tests only
-//! the rules indexed under those hashes. A
-//! collision of hashes therefore costs a test, but cannot change the result.
+//! the rules indexed under those hashes. A collision of hashes therefore costs a test, but cannot change the result.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;

@@ -3,8 +3,7 @@
 //!
 //! A health check sends the contents of its `password-file` to the backends, and a check program may do anything. A
 //! discovery source may report the lines of a file, or log in to etcd with a key. A user who chooses these files, their
-//! arguments or their
-//! recipients can therefore obtain the secrets.
+//! arguments or their recipients can therefore obtain the secrets.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -23,8 +22,7 @@ use crate::backends::discovery::report::with_discovered;
 const CHECK: &str = "the check with `password-file` or `program` of group";
 
 /// Looks for a change from `old` to `new` that only an admin may make, and returns its description. `restorable` lists
-/// the groups
-/// that a rollback may restore. Their health checks are protected like those in `new`.
+/// the groups that a rollback may restore. Their health checks are protected like those in `new`.
 pub fn find(
     old: &ClusterState,
     new: &ClusterState,
@@ -188,9 +186,8 @@ impl<'s> Recipients<'s> {
     }
 
     /// Returns a description if a changed listener or a new backend could intercept traffic to one of `self.addresses`.
-    /// An
-    /// owner's token may still update a service that already has such an address, because a service's backends change
-    /// all the time.
+    /// An owner's token may still update a service that already has such an address, because a service's backends
+    /// change all the time.
     fn diverted(&self, old: &ClusterSpec, new: &ClusterSpec, role: Role) -> Option<String> {
         let is_owner = role == Role::Owner;
         let front = |l: &ListenerSpec| (l.vip, l.ports(), l.transport());

@@ -48,9 +48,8 @@ impl Completer {
     }
 
     /// Preserves the settings in HTTP rules that an older client does not know about. If the client has changed nothing
-    /// else in the rules,
-    /// the current rules are kept. Otherwise, a request that would lose such settings is refused. Rules have no names
-    /// or IDs, so the old rules cannot be matched with the new ones.
+    /// else in the rules, the current rules are kept. Otherwise, a request that would lose such settings is refused.
+    /// Rules have no names or IDs, so the old rules cannot be matched with the new ones.
     fn complete_rules(
         &self,
         new: &mut ListenerSpec,

@@ -8,8 +8,7 @@ pub struct Entry {
     /// The address. Port 0 means that neither the source nor its settings give a port.
     pub address: SocketAddr,
     /// The position of this target's SRV priority among the priorities in the DNS answer. The preferred priority has
-    /// rank 0, and targets of any
-    /// other rank are backups.
+    /// rank 0, and targets of any other rank are backups.
     pub rank: u16,
     /// The weight, if the source gives one.
     pub weight: Option<u16>,

@@ -262,8 +262,7 @@ impl Health {
     }
 
     /// Proposes the leader's choices to the control group: the active backends, and the tiers that groups keep using
-    /// during a `failback-delay`. If a proposal fails, the
-    /// leader's next step sends the choices again.
+    /// during a `failback-delay`. If a proposal fails, the leader's next step sends the choices again.
     async fn store_choices(&self, mut unstored: watch::Receiver<Option<Choices>>) {
         while unstored.changed().await.is_ok() {
             let Some(choices) = unstored.borrow_and_update().clone() else { continue };
@@ -276,8 +275,8 @@ impl Health {
     }
 
     /// Returns the active backends and tiers chosen in the current health version, if the cluster state lacks them.
-    /// Returns `None` if that version is
-    /// not from `term`. `state` is the cluster state from which the version was derived.
+    /// Returns `None` if that version is not from `term`. `state` is the cluster state from which the version was
+    /// derived.
     fn unstored_choices(&self, term: u64, state: &ClusterState) -> Option<Choices> {
         let (current, stored) = (self.current(), &state.extensions.choices);
         let may_store = state.format >= Format::TENTH && current.version >> 32 == term;

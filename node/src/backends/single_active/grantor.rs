@@ -8,8 +8,7 @@ use holdfast_schema::cluster::{BackendId, DirectorId, GroupId};
 use super::{Claims, LEASE_MS, View};
 
 /// After granting a lease on a backend, a director refuses leases on the group's other backends for this long. The
-/// margin over `LEASE_MS` covers clock drift and
-/// packets in transit.
+/// margin over `LEASE_MS` covers clock drift and packets in transit.
 const GRANT_MS: u64 = LEASE_MS + 500;
 
 /// The grants to one director.

@@ -233,8 +233,7 @@ fn watch(
 ) -> (ReleaseReason, usize) {
     let mut watch = Watch::new(timeout_ms * 1_000_000, mono_ns());
     // Detect whether the daemon wakes the guard through standard input when it has a command. The daemon of release
-    // 0.3.0 does not: it passes
-    // /dev/null, so the read returns end of file.
+    // 0.3.0 does not: it passes /dev/null, so the read returns end of file.
     let signals = nix::unistd::read(stdin, &mut [0; 8]) != Ok(0);
     // The first check runs at once, because the read above may have consumed the signal for a command.
     let mut sleep_ns = 0;

@@ -36,8 +36,7 @@ pub struct Network {
 pub type RouterSessions = BTreeMap<(IpAddr, Option<String>), bool>;
 
 /// A handle for sending inputs to the network watcher: the neighbours to resolve, and the states of the BGP sessions.
-/// Clones refer to the
-/// same watcher.
+/// Clones refer to the same watcher.
 #[derive(Clone, Debug, Default)]
 pub struct ResolutionRequests {
     /// Addresses that workers have sent packets to.

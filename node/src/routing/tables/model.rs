@@ -1,6 +1,5 @@
 //! A reference model that predicts which backends receive a group's new sessions. It restates `docs/how-to/groups.md`,
-//! and shares no
-//! code with the directors.
+//! and shares no code with the directors.
 
 /// A backend.
 #[derive(Clone, Debug, Default)]

@@ -122,8 +122,7 @@ impl Address {
     }
 
     /// Handles an announcement of this address by a director that is presumed dead. That director can still announce if
-    /// only one of its
-    /// two links has failed.
+    /// only one of its two links has failed.
     pub fn on_silent_rival(&mut self) {
         if self.held && self.corrections > 0 {
             self.corrections -= 1;

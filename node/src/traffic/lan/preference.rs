@@ -1,11 +1,9 @@
 //! Adjusts this director's *offers*: the addresses that it is willing to hold, each with a metric. The adjustment keeps
-//! each address group together, and returns the group to its preferred holder. This
-//! module does no I/O.
+//! each address group together, and returns the group to its preferred holder. This module does no I/O.
 //!
 //! For each group, all directors rank the members in the same order. Each director adds its own rank to the metrics of
-//! its offers. Preferences
-//! affect only the offers and not the algorithm that assigns holders, so directors of a release without preferences
-//! reach the same result.
+//! its offers. Preferences affect only the offers and not the algorithm that assigns holders, so directors of a release
+//! without preferences reach the same result.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, MAX_LAN_DIRECTORS};
 use holdfast_schema::config::AddressGroup;

@@ -92,8 +92,7 @@ fn settings(
 }
 
 /// Reads the data interfaces. If a required interface has disappeared, its last known state is used. An extra interface
-/// is
-/// omitted if it is unusable.
+/// is omitted if it is unusable.
 fn read_interfaces(
     spec: &NodeSpec,
     network: &Network,

@@ -24,8 +24,7 @@ const COPY_MS: u64 = 10_000;
 /// The number of session records to recount in one call of `ShareExchange::turn`.
 const RECOUNT_BUDGET: u32 = 1 << 18;
 /// The number of passes over the session table after a change in which sessions this director counts. The second pass
-/// corrects the sessions that
-/// another thread was modifying at the time of the change.
+/// corrects the sessions that another thread was modifying at the time of the change.
 const RECOUNT_PASSES: u8 = 2;
 
 /// A director's report on its *share*: the sessions that it is responsible for counting.

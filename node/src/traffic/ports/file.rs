@@ -11,8 +11,7 @@ use std::path::Path;
 use super::ledger::Blocks;
 
 /// Reads which blocks of local ports may still be in use at startup. `incarnation` is the current boot count. Returns
-/// `None` if
-/// the file is missing, malformed or out of date.
+/// `None` if the file is missing, malformed or out of date.
 pub fn read(path: &Path, incarnation: u64) -> Option<Blocks> {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let word = |word: &str| u64::from_str_radix(word, 16).ok().filter(|_| word.len() == 16);

@@ -56,9 +56,8 @@ pub struct Record {
 
 impl Record {
     /// Yields each block of local ports in `blocks`, in allocation order. The order is reversed if the record is not
-    /// durable,
-    /// because a later run of the daemon may then not know which blocks this run used. Allocating from opposite ends
-    /// makes a collision between the two runs unlikely.
+    /// durable, because a later run of the daemon may then not know which blocks this run used. Allocating from
+    /// opposite ends makes a collision between the two runs unlikely.
     fn in_order(self, blocks: PortBlocks) -> impl Iterator<Item = PortBlocks> {
         let nth = move |n: u32| 1_u64 << if self.is_durable { n } else { PortBlocks::BITS - 1 - n };
         (0..PortBlocks::BITS).map(nth).filter(move |block| blocks & block != 0)
@@ -125,9 +124,8 @@ impl Ledger {
             let [tcp, udp] = &mut self.pools;
             (tcp.unknown, tcp.taken, tcp.review_ms) = (0, 0, Some(now_ms + period_ms));
             // Unlike TCP, UDP keeps allocating from its reserved port blocks until `review_ms`. Backends may still send
-            // to old flows that
-            // never reached the store. UDP has no sequence numbers, so a new client on the same port would accept those
-            // datagrams.
+            // to old flows that never reached the store. UDP has no sequence numbers, so a new client on the same port
+            // would accept those datagrams.
             udp.unknown = 0;
             udp.review_ms = Some(now_ms + period_ms.max(longest_udp_timeout_ms(cluster)));
         }
@@ -138,8 +136,7 @@ impl Ledger {
             let is_due = pool.review_ms.is_some_and(|at_ms| now_ms >= at_ms);
             if is_due {
                 // Stop recording a reserve block as used once it has no sessions. Keep any block that was usable until
-                // now,
-                // because a worker may still be allocating a port from it.
+                // now, because a worker may still be allocating a port from it.
                 if *used & !COMMON & !pool.wanted() != 0 {
                     *used = COMMON | pool.wanted() | occupied(inputs, self.me, protocol);
                 }

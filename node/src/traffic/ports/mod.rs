@@ -44,8 +44,7 @@ pub fn start(node: &Node, cluster: &ClusterState, me: DirectorId, mut known: Blo
     let (record, tcp) = (recorded(node), protocol_index(Protocol::Tcp));
     // If the store of a cluster's only director is offline, the director will never learn which ports are in use. If no
     // block of TCP ports is known to be free, use all blocks anyway. This is safe, because no other director can be
-    // forwarding
-    // the older connections.
+    // forwarding the older connections.
     let is_stranded = cluster.members.len() == 1 && node.store.offline_cause().is_some();
     if is_stranded && record.blocks[tcp] & !known[tcp] == ALL_BLOCKS {
         known[tcp] = ALL_BLOCKS;

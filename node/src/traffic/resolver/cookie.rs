@@ -56,8 +56,7 @@ impl Tally {
             Some(_) => WitnessTable::ranking(bucket, live(cluster)),
         };
         // To take over a cookie that an earlier claim has reserved, ask all running directors, not only the usual
-        // voters. Any of them may have made the
-        // reservation, and must get the chance to refuse.
+        // voters. Any of them may have made the reservation, and must get the chance to refuse.
         let takes_over = matches!(kind, MissKind::AbandonedCookie(_));
         let running = || live(cluster).filter(|id| takes_over && !peers.is_silent(*id));
         for id in arbiters.iter().copied().chain(running()) {
@@ -98,8 +97,8 @@ impl Tally {
             // are withdrawn, and the client's next segment claims the cookie again.
             () if cluster.format >= Format::TENTH => first == votes.len(),
             // If a rival has claimed the cookie too, decide nothing while one of the usual arbiters (voting directors)
-            // is declared down. That arbiter may still be
-            // running, and its vote may have given the rival claim a majority.
+            // is declared down. That arbiter may still be running, and its vote may have given the rival claim a
+            // majority.
             () if first < votes.len() && arbiters != regular => {
                 return Some(ClaimResult::Undecided);
             }

@@ -60,8 +60,7 @@ pub enum Request {
     /// request carries only one claim.
     Cookies(Vec<CookieClaim>),
     /// Withdraws an unsuccessful claim on a SYN cookie, so that the cookie can be claimed again. Holds the claim's ID
-    /// and the
-    /// cookie's fingerprint. There is no reply.
+    /// and the cookie's fingerprint. There is no reply.
     Withdrawal(u64, u64),
     /// A request to bind a client to a backend, with the request's ID.
     Binding(u64, ClaimRequest),

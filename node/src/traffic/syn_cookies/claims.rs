@@ -1,6 +1,5 @@
 //! Defines how directors vote on a *claim*, a request to open a session from a SYN cookie. Also detects when too few of
-//! the voting directors (*arbiters*) are available. This module
-//! does no I/O.
+//! the voting directors (*arbiters*) are available. This module does no I/O.
 
 use holdfast_director::core::tuning::HOLD_NS;
 use holdfast_director::core::{MissKind, MissQuery};

@@ -96,8 +96,7 @@ async fn host_is_not_blocked(site: &Site) {
     sql(site, "CREATE USER curve IDENTIFIED VIA ed25519 USING PASSWORD('x')");
     // These checks must not get the host blocked. With ed25519, MariaDB counts an empty authentication reply as an
     // incomplete handshake, and it blocks hosts after repeated incomplete handshakes. The check must send a non-empty
-    // reply, which counts as a wrong password and
-    // blocks only the account.
+    // reply, which counts as a wrong password and blocks only the account.
     for _ in 0..4 {
         let target = site.target("user = 'curve'");
         assert_reason(&repeat(&mut Checker::new(&target, &site.settings), 6).await, "error 1045");

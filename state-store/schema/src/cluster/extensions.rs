@@ -75,8 +75,7 @@ pub struct Choices {
     /// The groups that stay on their backup tier until their `failback-delay` has passed.
     pub on_backup: BTreeSet<GroupId>,
     /// For each group, the priority tier that it keeps using until its `failback-delay` has passed. Groups at priority
-    /// 0
-    /// are omitted.
+    /// 0 are omitted.
     pub on_priority: BTreeMap<GroupId, u16>,
     /// The amounts that SRV records add to the priorities of discovered backends.
     pub srv_ranks: BTreeMap<BackendId, u16>,

@@ -24,8 +24,7 @@ pub struct Scope<'c> {
 
 impl<'c> Scope<'c> {
     /// Selects the part of the configuration that must be validated after an edit. For `AdjustBackends`, an excerpt is
-    /// enough. Any other edit
-    /// can break a rule that involves any other item, so its scope is the whole configuration.
+    /// enough. Any other edit can break a rule that involves any other item, so its scope is the whole configuration.
     pub fn of(cluster: &'c ClusterState, edit: &Edit) -> Result<Scope<'c>, Refusal> {
         let old = match edit {
             Edit::AdjustBackends { group, backends } => {
@@ -127,8 +126,7 @@ pub fn stamp(cluster: &ClusterState, command: &mut ControlCommand) {
 }
 
 /// Returns the leader's reason, if any, for refusing to propose an edit. Returns `None` for an edit that the replicas
-/// will
-/// refuse anyway when they apply it.
+/// will refuse anyway when they apply it.
 pub(in crate::control) fn objection(cluster: &ClusterState, new: &NewEdit) -> Option<Refusal> {
     if new.validated != Some(cluster.revision) {
         return None;

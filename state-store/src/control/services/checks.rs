@@ -1,5 +1,5 @@
-//! Validates owners' services, and checks that a configuration is compatible with them.
-//! Only the leader runs these checks.
+//! Validates owners' services, and checks that a configuration is compatible with them. Only the leader runs these
+//! checks.
 
 use std::collections::HashSet;
 use std::net::IpAddr;

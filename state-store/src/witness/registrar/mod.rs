@@ -124,8 +124,7 @@ struct Queue {
     last_sent_ms: Option<u64>,
     last_synced_since: Option<u64>,
     /// The time at which the leaky bucket becomes empty. This bucket limits the rate of batches that may be delayed.
-    /// Each batch adds
-    /// `DEFERRED_INTERVAL_MS`.
+    /// Each batch adds `DEFERRED_INTERVAL_MS`.
     spent_until_ms: u64,
     /// Whether the batch must be sent without the usual delay. This is set for a session opened by a SYN cookie, which
     /// must be registered before the directors' final vote on that cookie (the *commit*).

@@ -1,8 +1,7 @@
 //! Stores other directors' young sessions in a bounded in-memory table.
 //!
 //! The forwarding director (the *owner*) repeatedly registers each session with the session's witnesses. A witness
-//! *hands over* an orphan by proposing it to
-//! its shard.
+//! *hands over* an orphan by proposing it to its shard.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;

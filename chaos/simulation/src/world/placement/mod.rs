@@ -126,8 +126,7 @@ impl World {
     }
 
     /// Injects a pending failure into a director while a shard's replicas are being moved. The shard's leader and the
-    /// directors that
-    /// gain or lose the shard are the most likely victims.
+    /// directors that gain or lose the shard are the most likely victims.
     fn fail_in_move(
         &mut self,
         observer: u32,

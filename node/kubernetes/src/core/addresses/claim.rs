@@ -43,8 +43,7 @@ pub struct AddressClaim {
     pub requested: Vec<IpAddr>,
     pub pool: Option<String>,
     /// The annotation that requests the addresses or the pool, if it belongs to another load balancer. The field is
-    /// `None` if
-    /// the Service also has `loadBalancerIP`, or Holdfast's annotation `vips` or `pool`.
+    /// `None` if the Service also has `loadBalancerIP`, or Holdfast's annotation `vips` or `pool`.
     pub foreign: Option<&'static str>,
     pub key: Option<String>,
     /// Whether Services with the same sharing key must share an address. Holdfast's annotation requires sharing,

@@ -138,8 +138,7 @@ impl Annotations {
     }
 
     /// Copies the values of the keys in `inherited` from a listener of the running service. That listener must have the
-    /// same protocol, because some
-    /// defaults depend on the protocol.
+    /// same protocol, because some defaults depend on the protocol.
     pub fn restore(&self, listener: &mut ListenerSpec, running: &ServiceSpec) {
         let Some(old) = running.listeners.iter().find(|old| old.protocol == listener.protocol)
         else {

@@ -183,8 +183,8 @@ impl<'t> Checker<'t> {
         } else if in_login && !self.patience.abandons(age) {
             last.awaited = true;
             // The server's greeting may have arrived after the timeout. If the greeting is all that the check requires,
-            // change the result to a pass. Otherwise
-            // the timeout would be reported repeatedly while the server delays the login.
+            // change the result to a pass. Otherwise the timeout would be reported repeatedly while the server delays
+            // the login.
             if last.timed_out && last.progress.lock().passes_if_late {
                 last.result = Ok(());
             }

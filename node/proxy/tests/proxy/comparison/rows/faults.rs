@@ -134,8 +134,7 @@ fn client() -> Vec<Row> {
             if has_request && fault == Close {
                 // HTTP/1.0 clients get a separate row with short timeouts. Such a client sends only one request per
                 // connection, so Holdfast treats a close after that request as a half-close. If the backend stays
-                // silent, only a timeout ends the
-                // exchange.
+                // silent, only a timeout ends the exchange.
                 let is_last = |route: &Route| route.client.version == Version::Http10;
                 let name = format!("client closes {stage} to its last request");
                 rows.push(Row::new(name, &steps).only(is_last).timing_out());
