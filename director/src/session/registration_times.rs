@@ -50,7 +50,7 @@ impl SessionTable {
         }
     }
 
-    /// Forgets that a flow key was registered. Called once it is clear that no director has the flow's session. The
+    /// Forgets that a flow key was registered. Called when a query has been answered without finding the session. The
     /// registration would otherwise cause further queries for the key.
     pub(crate) fn forget_registration(&self, key: &FlowKey) {
         self.registrations.fingerprints.remove(key);

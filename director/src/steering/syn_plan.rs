@@ -110,7 +110,7 @@ impl Plan {
             }
         }
         // A single-port listener takes precedence over a port range, so overwrite the entry of its port. Do so even for
-        // an undefended listener, because its SYNs would otherwise get the range's flood defence.
+        // a listener outside the plan, because its SYNs would otherwise get the range's flood defence.
         for (position, listener) in tables.listeners().iter().enumerate() {
             if listener.protocol == Protocol::Tcp
                 && listener.options.ports.is_none()

@@ -224,7 +224,8 @@ impl Core {
         if !(must_query || replicates && self.query_udp) {
             return self.open_udp(ctx, frame, key, meta, listener);
         }
-        // If the rate limiter refuses the query, the code below retries it with `Priority::Optional`, unless `is_flood`
+        // If the rate limiter refuses a required query, it is retried below with `Priority::Optional`, unless
+        // `is_flood`
         // is set. A fetch is retried even during a flood, because a replicated flow cannot continue here until its
         // session is fetched. The exception is a flood that coincides with overloaded replicas.
         let is_flood = match (is_fetch, self.table.has_flood_of_flows(listener.id)) {

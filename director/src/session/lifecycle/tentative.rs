@@ -56,7 +56,7 @@ impl ForgeableCounts {
         &self.listeners[listener.0 as usize % COUNTERS]
     }
 
-    /// Updates the listener's count of young sessions after a session's state word has changed from `old` to `new`.
+    /// Updates the listener's count of forgeable sessions after a state word has changed from `old` to `new`.
     pub(in crate::session) fn update(&self, record: Record<'_>, old: u64, new: u64) {
         let is_udp = is_udp(record);
         if !is_udp && record.mode() == ForwardingMode::FullNat {

@@ -129,7 +129,7 @@ impl SessionTable {
     }
 
     /// Whether this process created the half-open session `remote`, and has since replaced it with an established
-    /// session. The witnesses still report `remote` as the newer of the two sessions.
+    /// session that is not closing. The witnesses still report `remote` as the newer of the two sessions.
     fn has_yielded(&self, remote: &SessionRecord) -> bool {
         let Incarnation { creator, counter, isn, .. } = remote.incarnation;
         let is_replaced = || {

@@ -59,7 +59,7 @@ struct Pending {
 
 pub(in crate::session) struct Slab {
     words: SharedWords,
-    /// For each unused slot, the next slot in the same free list.
+    /// For each unused slot, the next slot in the same list (free or limbo).
     links: SharedWords,
     capacity: u32,
     /// The memory of all slots below this index has been touched.

@@ -47,7 +47,7 @@ pub(in crate::core) struct Flow {
     /// The number of queries for these packets, and the time of the last one.
     pub(in crate::core) queries: u8,
     pub(in crate::core) queried_ns: u64,
-    /// True until the query has been counted against the rate limit for queries.
+    /// Whether the query is charged to the query budget only if it finds nothing, rather than when it starts.
     pub(in crate::core) is_on_credit: bool,
     pub(in crate::core) claim: Option<CookieOutcome>,
     /// For a cookie session, the time at which to send the next SYN to the backend. `None` means that the SYN is sent
