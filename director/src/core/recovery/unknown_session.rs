@@ -225,9 +225,8 @@ impl Core {
             return self.open_udp(ctx, frame, key, meta, listener);
         }
         // If the rate limiter refuses a required query, it is retried below with `Priority::Optional`, unless
-        // `is_flood`
-        // is set. A fetch is retried even during a flood, because a replicated flow cannot continue here until its
-        // session is fetched. The exception is a flood that coincides with overloaded replicas.
+        // `is_flood` is set. A fetch is retried even during a flood, because a replicated flow cannot continue here
+        // until its session is fetched. The exception is a flood that coincides with overloaded replicas.
         let is_flood = match (is_fetch, self.table.has_flood_of_flows(listener.id)) {
             (true, flood) => {
                 self.limiter.is_overloaded(ctx.now_ns) && (flood || self.table.is_flooded())
