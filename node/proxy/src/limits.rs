@@ -58,7 +58,8 @@ pub(crate) const IDLE_PER_BACKEND: usize = 256;
 /// How long an unused connection to a backend is kept, unless the group or the backend sets a time.
 pub(crate) const POOL_TIME: Duration = Duration::from_secs(30);
 /// A request that cannot be retried reuses a pooled connection only if the connection has been idle for at most this
-/// long. Common servers close idle connections after as little as two seconds, without announcing that timeout.
+/// long. Common servers close idle connections after as little as two seconds, without announcing that timeout. A
+/// configured or announced keep-alive time replaces this limit.
 pub(crate) const SAFE_POOL_TIME: Duration = Duration::from_secs(1);
 /// How long a backend's machine may leave packets unacknowledged.
 pub(crate) const SILENCE_TIME: Duration = Duration::from_secs(8);

@@ -54,8 +54,8 @@ impl Heartbeat {
     }
 }
 
-/// Starts the thread for work that may block. Each time it is unparked, it calls `attend` and notifies the service
-/// manager's watchdog.
+/// Starts the thread for work that may block. Each time it is unparked, it calls `attend`. It then notifies the service
+/// manager's watchdog, unless the async runtime has stalled.
 fn start_attendant(
     stop_flag: Arc<AtomicBool>,
     attend: impl Fn() + Send + 'static,

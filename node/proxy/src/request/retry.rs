@@ -212,7 +212,7 @@ fn copy(original: &Parts, valid: &Valid, exchange: &Rc<Exchange>) -> Request<Upl
         request.headers_mut().insert(TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
     }
     // hyper sends status 100 to the client when the body is first read, so delay that read until the backend has sent
-    // status 100.
+    // status 100 or `CONTINUE_TIME` has passed.
     if valid.awaits_continue {
         request.headers_mut().insert(EXPECT, HeaderValue::from_static("100-continue"));
         let agreed = Arc::new(Notify::new());

@@ -164,7 +164,8 @@ fn groups<'l>(
         .collect()
 }
 
-/// Fails if the change would leave one of a listener's groups without a serving backend.
+/// Fails if the change would leave a group of a working listener without a serving backend. A group that the listener
+/// already uses without a serving backend does not count.
 pub fn require_service(forecast: &Forecast) -> Result<(), ApiError> {
     let losers = || forecast.listeners.iter().filter(|listener| listener.loses_service);
     let groups = BTreeSet::from_iter(losers().flat_map(|l| &l.unserved_groups).map(String::as_str));

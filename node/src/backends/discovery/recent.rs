@@ -12,7 +12,7 @@ use holdfast_schema::config::limits;
 
 use super::answer::{Answer, Entry, Family};
 
-/// An address is dropped only if it is missing from at least this many consecutive answers.
+/// An address is normally kept until it has been missing from at least this many consecutive answers.
 const MIN_MISSES: u32 = 3;
 
 /// An address is always dropped once this many answers in a row have lacked it.

@@ -68,7 +68,7 @@ pub(super) fn vanished(cluster: &ClusterState) -> BTreeSet<BackendId> {
 
 /// Whether a session may still carry data. With direct server return, even a closing session counts unless it was
 /// reset, because the backend may keep sending after the client's FIN. After the drain's deadline (`is_overdue`), a
-/// session counts only if it is established and has not been reset yet.
+/// session counts only if it is established and neither side has closed or reset it.
 fn needs_backend(mode: ForwardingMode, flags: SessionFlags, is_overdue: bool) -> bool {
     match is_overdue {
         true => flags.established() && !flags.ending(),

@@ -15,7 +15,7 @@ const GRANT_MS: u64 = LEASE_MS + 500;
 #[derive(Default)]
 struct Grants {
     serial: (u64, u64),
-    /// For each group, the leased backend and the time at which the lease expires.
+    /// For each group, the leased backend and the time at which the grant expires.
     groups: BTreeMap<GroupId, (BackendId, u64)>,
 }
 

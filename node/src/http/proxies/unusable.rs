@@ -1,5 +1,5 @@
 //! Evaluates the proxies' reports of backends that they cannot use. Such a backend may still pass the directors' health
-//! checks, because those checks do not verify certificates and take a different network path.
+//! checks, because those checks take a different network path, and verify certificates only if they have a `ca`.
 
 use std::collections::BTreeMap;
 

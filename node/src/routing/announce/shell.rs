@@ -270,8 +270,8 @@ impl Shell {
             .forwarder
             .get()
             .map_or(0, |f| f.interface_faults(&network, self.shared.bird.is_some()).len());
-        // In LAN mode, make the guard withdraw the routes if the interface was re-created. The guard is still bound to
-        // the old interface, so it could not broadcast the frame that reports a daemon failure.
+        // In LAN mode, command the guard to release if the interface was re-created. The guard is still bound to the
+        // old interface, so it could not broadcast the frame that reports a daemon failure.
         if let (Some(_), Some(guard), Some((_, first))) =
             (&self.shared.lan, &self.shared.guard, network.links.first())
             && guard.is_holding()

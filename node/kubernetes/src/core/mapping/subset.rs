@@ -13,8 +13,8 @@ use crate::core::objects::Node;
 const MAX_NODES: usize = 32;
 const MIN_NODES: usize = 3;
 
-/// The number of backends that each listener may have: an equal share of 90% of the owner's limit. The other 10% is
-/// reserved for the Services that need a backend for each pod.
+/// The number of backends that each listener may have: an equal share of 90% of the owner's limit, but at least
+/// `MIN_NODES`. The other 10% is left for the Services that need a backend for each pod.
 pub fn quota(inputs: &Inputs<'_>) -> usize {
     let room = inputs.grant.max_backends.map_or(limits::BACKENDS, |room| room as usize);
     (room * 9 / 10 / inputs.grant.max_listeners.max(1) as usize).max(MIN_NODES)
