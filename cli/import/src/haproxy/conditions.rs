@@ -324,8 +324,8 @@ fn sample(
     Ok(Test::Any(patterns.iter().map(test).collect()))
 }
 
-/// Reads the flags and patterns that follow the sample fetch at word `start`. Returns `None` if a flag is unsupported
-/// or a pattern file is unavailable.
+/// Reads the flags and patterns that follow the sample fetch at word `start`. Returns `None` if a flag is unsupported,
+/// a pattern file is unavailable, or a pattern contains a variable.
 fn patterns<'p>(
     context: &mut Context<'_>,
     statement: &'p Statement,

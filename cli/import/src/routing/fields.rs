@@ -14,7 +14,7 @@ use holdfast_schema::prefix::Prefix;
 
 use super::{Cell, Outcome, Test, Truth, is_valid, refuses};
 
-/// The maximum number of evaluations of one `Cell`. Once the limit is reached, any further condition counts as unknown.
+/// After this many evaluations of one `Cell`, any further condition counts as unknown.
 const MAX_DECISIONS: usize = 256;
 /// The amount that compiling a regular expression counts towards the import's work limit.
 const PATTERN_ITEMS: usize = 64;

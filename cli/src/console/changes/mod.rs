@@ -98,8 +98,8 @@ impl Plan {
         self
     }
 
-    /// Whether the director predicts that the change leaves a listener without a serving backend. `None` if the
-    /// director made no prediction.
+    /// Whether the director predicts that the change takes the last serving backend from any group of a working
+    /// listener, or gives such a listener a group without one. `None` if the director made no prediction.
     fn loses_service(&self) -> Option<bool> {
         Some(self.forecast.as_ref()?.listeners.iter().any(|listener| listener.loses_service))
     }

@@ -34,7 +34,7 @@ impl Core {
     }
 
     /// Whether a client's datagram should open a new session on another backend, because the current session has ended
-    /// or its backend has abandoned it.
+    /// or its backend has vanished and stayed silent.
     #[cold]
     pub(in crate::core) fn should_leave_draining_backend(
         &self,

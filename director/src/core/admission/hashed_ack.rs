@@ -140,9 +140,9 @@ impl Core {
             && self.hashed_backend(ctx, listener, key).is_some_and(|hashed| hashed.id == backend)
     }
 
-    /// Handles a segment when this director has no record of the connection's SYN. Opens the session if the sequence or
-    /// acknowledgement number has advanced since the flow's previous segment, and otherwise forwards the segment
-    /// without a session.
+    /// Handles a segment when this director has no record of the connection's SYN. Returns `None` unless the connection
+    /// counts as new and the directors agree on the hash. Opens the session if the sequence or acknowledgement number
+    /// has advanced since the flow's previous segment, and otherwise forwards the segment without a session.
     fn accept_unnoted(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -167,8 +167,8 @@ impl Core {
         }
     }
 
-    /// Probes the clients whose SYN cookies have no session yet. Resets a client whose handshake times out before the
-    /// listener admits it. Call this method once per worker iteration.
+    /// Probes the clients whose SYN cookies have no session yet. Resets a client if its cookie was granted but the
+    /// listener has refused it for too long. Call this method once per worker iteration.
     pub fn probe_pending(
         &mut self,
         tables: &ForwardingTables,

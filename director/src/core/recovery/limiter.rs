@@ -135,7 +135,7 @@ impl Limiter {
     ) -> Result<(), DropReason> {
         self.check(ctx, room, &flow.key, priority)?;
         // A fetch is a lookup in a shard that this director does not store. After a failover, every moved flow may need
-        // a fetch. A fetch therefore counts against the limits only once it has found nothing.
+        // a fetch. A fetch therefore counts against the budget only once it has found nothing, unless it is optional.
         flow.is_on_credit = flow.query.is_fetch && priority != Priority::Optional;
         let needs_token = priority == Priority::Unproven
             && !(flow.is_on_credit && self.finds_sessions(ctx, &flow.query));

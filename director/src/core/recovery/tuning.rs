@@ -17,7 +17,8 @@ pub const PATIENCE_NS: u64 = 250 * MS;
 /// its SYN.
 pub const LIFETIME_NS: u64 = 1_000 * MS;
 
-/// How long a worker holds a packet while it waits for a query's result or for a lock.
+/// How long a worker holds a packet while it waits for a query's result or for a lock. The worker then assumes that the
+/// result was lost or the lock is stuck. The claim of a SYN cookie may take `CLAIM_NS` longer.
 pub const HOLD_NS: u64 = 2 * LIFETIME_NS;
 
 /// How long a director waits for votes after claiming a SYN cookie. This is long enough to elect a leader and confirm a

@@ -42,7 +42,8 @@ pub(super) struct Cookies {
     rotation: Rotation,
     pub(super) ledger: Ledger,
     own_keys: OwnKeys,
-    /// The claims in progress, keyed by the cookie's fingerprint. Each value holds the flow and the voting directors.
+    /// The claims in progress, keyed by the cookie's fingerprint. Each value holds the flow and the directors that have
+    /// voted so far.
     pending: BTreeMap<u64, (FlowKey, BTreeSet<u32>)>,
     review_due_ms: u64,
     /// The listeners whose flood defence was active at the last call of `review_cookies`.

@@ -75,8 +75,8 @@ impl World {
     }
 
     /// Whether the shard of this key has lost its majority, and the cluster has not regained a quorum since then.
-    /// Directors need a second to notice the loss, so they may still report the old quorum. It is ignored during that
-    /// second.
+    /// Directors need up to a second to notice the loss, so they may still report the old quorum. It is ignored during
+    /// that second.
     pub(in crate::world) fn has_lost_majority(&self, key: &FlowKey) -> bool {
         let lost_us = self.shards.majority_lost_us.get(&self.shards.of(key));
         lost_us.is_some_and(|lost_us| match self.quorum_since_us {
