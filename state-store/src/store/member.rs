@@ -83,7 +83,7 @@ pub struct Member {
     pub last_change: Mutex<Instant>,
     /// Tasks that live as long as the member.
     pub tasks: Mutex<Vec<JoinHandle<()>>>,
-    /// This director's configuration revisions that were superseded by a take-over. They are kept here until the leader
+    /// This director's revisions and other changes that a take-over has superseded. They are kept here until the leader
     /// has archived them.
     pub superseded: Mutex<Vec<Superseded>>,
     /// The number of connections that the other director of a pair has opened since the two control logs were last

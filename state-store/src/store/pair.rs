@@ -98,7 +98,7 @@ impl Store {
         Ok(())
     }
 
-    /// The configuration revisions that this director lost when the other director took over.
+    /// The revisions and other changes that this director lost when the other director took over.
     pub fn superseded(&self) -> Vec<Superseded> {
         self.shared.member().map(|m| m.superseded.lock().clone()).unwrap_or_default()
     }

@@ -104,8 +104,8 @@ pub(super) async fn audit(
 
 impl Store {
     /// Returns whether a peer's control log diverges from the local log. Requests a restart if a majority of the
-    /// directors have divergent logs. Also connects to any new members that this director did not know about, because
-    /// one of them may be the control leader.
+    /// directors agree on another history. Also connects to any new members that this director did not know about,
+    /// because one of them may be the control leader.
     async fn audit_with(&self, member: &Member, peer: DirectorId) -> Option<bool> {
         let fetch = async |peer| match self.request(member, peer, &Request::Log, TIMEOUT).await {
             Ok(Response::Log { log, members, .. }) => Some((log, members)),

@@ -99,7 +99,8 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
     }
 }
 
-/// Stops this director if it was removed from the cluster, or if the cluster has recorded a newer incarnation of it.
+/// Stops this director if it was removed, or if the cluster has recorded a newer incarnation of it at another address.
+/// A newer incarnation at the same address means that the disk was reverted, and causes a restart.
 fn check_own_record(me: &Member, cluster: &ClusterState) {
     match cluster.control_member(me.me) {
         // Until the local control replica has caught up, its state may predate this director's join.

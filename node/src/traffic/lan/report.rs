@@ -91,8 +91,8 @@ pub fn unreachable_directors(lan: &Lan) -> Vec<String> {
     unreachable.map(|peer| describe(&peer.name)).collect()
 }
 
-/// Warns if a `preferred-holder` is not a member of the cluster. There is no warning while more directors are expected
-/// to join.
+/// Warns if a `preferred-holder` is not a member of the cluster. A cluster of one director gets no warning, because the
+/// others may have yet to join.
 pub fn unknown_holders(cluster: &ClusterState) -> Option<String> {
     let preferred = cluster.all_listeners().filter_map(|l| l.options.preferred_holder.as_deref());
     let unknown: BTreeSet<&str> =

@@ -12,7 +12,8 @@ use holdfast_schema::flow::Protocol;
 
 use super::confinement::{confinement_ms, is_confined};
 
-/// The blocks of local ports below 53,248. The twelve blocks above them are reserved for a director that is starting.
+/// The blocks of local ports below 53,248. The twelve blocks above them are reserved for a director that is starting or
+/// is short of ports.
 const COMMON: PortBlocks = ALL_BLOCKS & (PortBlocks::MAX >> 12);
 
 /// A starting director takes `1 / RESERVE_SHARE` of the reserved port blocks that are still free. The reserve therefore

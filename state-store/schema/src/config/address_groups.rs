@@ -8,7 +8,7 @@ use super::{ClusterSpec, ListenerSpec};
 /// The default of `return-after`.
 const RETURN_AFTER_MS: u32 = 30_000;
 
-/// VIPs that always move between directors together in LAN mode.
+/// VIPs that move between directors together in LAN mode.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AddressGroup {
     /// The VIPs.
@@ -20,7 +20,7 @@ pub struct AddressGroup {
 }
 
 /// Returns the listener's `address-group`, or its backend group if that key is not set. The boolean is true in the
-/// first case. If two listeners return the same value, the same director always holds their VIPs.
+/// first case. If two listeners return the same value, their VIPs belong to the same address group.
 fn bond(listener: &ListenerSpec) -> Option<(&str, bool)> {
     let by_default = (!listener.group.is_empty()).then_some((listener.group.as_str(), false));
     listener.options.address_group.as_deref().map(|name| (name, true)).or(by_default)
