@@ -1,5 +1,5 @@
-//! Compares the CPU cost of forwarding a packet with Holdfast, in every mode and address family, with that of a bare XDP
-//! program and of the kernel's load balancers. The forwarders are measured one after another on the same veth pair.
+//! Compares the CPU cost per forwarded packet of Holdfast, a bare XDP program and the kernel's load balancers. Holdfast
+//! is measured in every mode and address family. The forwarders are measured one after another on the same veth pair.
 //!
 //! ```text
 //! lab_rate [--flows N[,N...]] [--rounds MIN-MAX] [--seconds N] [--only SETUP,SETUP... | --syns]      (as root)

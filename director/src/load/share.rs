@@ -17,8 +17,8 @@ use crate::tables::ForwardingTables;
 
 /// The maximum number of directors in a cluster.
 const MAX_OWNERS: usize = 256;
-/// The range of the codes that identify client cells in reports (see `Subject::encode`). Listeners and backends have
-/// lower codes.
+/// The codes that `Subject::encode` produces for *client cells*, the session counters that clients share. Reports
+/// identify each counter by its code. Listeners and backends have lower codes.
 const CLIENT_CODES: Range<u64> =
     Subject::ClientCell(0).encode()..Subject::ClientCell(u32::MAX).encode();
 

@@ -87,7 +87,8 @@ pub struct Node {
     /// The cluster state that the previous run saved. It is used while the store has no state yet.
     saved_cluster: Option<Arc<ClusterState>>,
     notifications: watch::Sender<()>,
-    /// The time of the last change to the membership, the planned changes or this director's announcements.
+    /// The time of the last event that could move flows between directors, such as a change of the membership or of
+    /// this director's routes.
     changed_ms: AtomicU64,
     shutdown: AtomicU8,
 }

@@ -8,8 +8,8 @@ use holdfast_state_store::history::superseded::last_archived;
 use crate::lab::{Lab, Node};
 use crate::pair::{change, has_mark, restart};
 
-/// Stops the control leader, copies its data directory and restarts it. With `keeps_vote`, the leader is isolated
-/// first, so that it cannot hand its votes over. Returns the copy, and the index of the restarted director.
+/// Stops the control leader, copies its data directory and restarts the director. With `keeps_vote`, the leader is
+/// isolated first, so that it cannot hand its votes over. Returns the copy, and the index of the restarted director.
 async fn snapshot(lab: &mut Lab, keeps_vote: bool) -> (tempfile::TempDir, usize) {
     let (node, copy) = (lab.nodes.remove(lab.leader()), tempfile::tempdir().unwrap());
     if keeps_vote {

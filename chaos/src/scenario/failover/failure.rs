@@ -20,7 +20,7 @@ const PAUSE_MS: u64 = 1_000;
 /// The VIP in the added subnet.
 const NEW_VIP: Ipv4Addr = Ipv4Addr::new(10, 92, 0, 100);
 
-/// The rows of the table.
+/// The single failures that the failover scenario can inject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Failure {
     /// The first link loses its carrier

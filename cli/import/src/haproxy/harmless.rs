@@ -88,8 +88,8 @@ const PROXY: &[Explanation] = &[
     ("stick-table", Class::NotNeeded, "no imported rule uses this table"),
 ];
 
-/// The keywords that begin a haproxy rule. If its action is neither translated nor in [`ACTIONS`], the affected
-/// Holdfast listeners and rules deny all clients.
+/// The keywords that begin a haproxy rule. If the importer cannot translate a haproxy rule's action, the affected
+/// Holdfast listeners and rules deny all clients. The harmless actions in [`ACTIONS`] are exempt.
 const RULES: &str =
     "tcp-request http-request http-response http-after-response redirect block req* rsp*";
 

@@ -147,8 +147,8 @@ fn repeats_client(name: &str, value: &str) -> bool {
 ///
 /// A backend builds its redirects from the `Host` that it receives. nginx corrects these redirects by default, but a
 /// Holdfast rule without `rewrite` does not, so replacing `Host` would redirect clients to the upstream's name.
-/// Requests for other names still get the replaced `Host`, so that clients cannot choose a virtual host that the file
-/// does not name.
+/// If `server_name` does not list the client's `Host`, the upstream's name still replaces it. Otherwise clients could
+/// select any virtual host on the backend.
 pub fn keeps_named_hosts(
     context: &mut Context<'_>,
     levels: &Levels<'_>,

@@ -85,9 +85,9 @@ impl Core {
         Err(Verdict::Parked)
     }
 
-    /// Returns the method for choosing the backend, or holds a new `dnat` flow's first packet and starts a query. The
-    /// query is needed if the flow's reply key might already belong to a replicated session that this director does not
-    /// store.
+    /// Checks whether a new `dnat` flow needs a query. If a query starts, holds the flow's first packet. If none is
+    /// needed, returns `method` unchanged. The query is needed if the flow's reply key might already belong to a
+    /// replicated session that this director does not store.
     pub(super) fn check_reply_key(
         &mut self,
         ctx: &BatchContext<'_>,

@@ -27,10 +27,11 @@ impl Core {
         let (key, incarnation) = (session.key(), session.incarnation());
         let expected = session.seq_numbers(Side::Backend).map_or(ack, |(end, _)| end);
         let (first, own) = (incarnation.isn.wrapping_add(1), self.table.cookie_keys.own());
-        // An acknowledgement beyond the SYN-ACK shows that the cookie is already committed to some session. If another
-        // director created this session, it must be the committed session, so forward the segment. No other session can
-        // have taken over the cookie, because a takeover begins with a lookup that would have found this director's
-        // copy. The session's creator cannot draw this conclusion, because a lookup may miss the creator's copy.
+        // If the client acknowledges more than the SYN-ACK, a backend has sent data. The cookie is therefore already
+        // committed to some session. If another director created this session, it must be the committed session, so
+        // forward the segment. No other session can have taken over the cookie, because a takeover begins with a lookup
+        // that would have found this director's copy. The session's creator cannot draw this conclusion, because a
+        // lookup may miss the creator's copy.
         if ack != expected && incarnation.creator != self.table.me()
             || ctx.claim == Some(CookieOutcome::Committed(incarnation.stamp))
             || own.is_some_and(|keys| keys.verify(&key, first, expected).is_some())

@@ -110,8 +110,8 @@ impl Controller {
         }
     }
 
-    /// Returns the UID of the namespace kube-system. It also checks the permissions, so that an instance that could not
-    /// lead never becomes ready.
+    /// Returns the UID of the namespace kube-system. Fails if the service account lacks any of `PERMISSIONS`, so an
+    /// instance becomes ready only if it has the permissions that a leader needs.
     async fn identify_cluster(&self) -> Result<String, Error> {
         for (verb, group, resource, subresource) in PERMISSIONS {
             let attributes = json!({ "verb": verb, "group": group, "resource": resource, "subresource": subresource });

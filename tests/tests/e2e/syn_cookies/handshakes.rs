@@ -66,7 +66,7 @@ pub fn client_reuses_its_port(bed: &Testbed<'_>) -> Result<()> {
         }
         anyhow::Ok(server)
     };
-    // Keep the servers' sockets open. If a reset is lost, its session then remains established.
+    // Keep the servers' sockets open. A session therefore remains established if the client's reset is lost.
     let mut servers = Vec::new();
     for ending in ["FIN", "reset", "lost reset", "FIN"] {
         let server = connect_and_end(ending);

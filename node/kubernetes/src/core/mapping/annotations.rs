@@ -195,7 +195,8 @@ fn not_permitted(name: &str) -> String {
     format!("it is not a permitted key ({remedy})")
 }
 
-/// Parses the Service's source ranges. Like Kubernetes, accepts spaces around a range and non-zero host bits.
+/// Parses the Service's source ranges. As in Kubernetes, a range may have non-zero host bits and may be surrounded by
+/// spaces.
 fn source_ranges(service: &Service) -> Result<Vec<Prefix>, String> {
     let ranges = match (
         &service.spec.load_balancer_source_ranges[..],

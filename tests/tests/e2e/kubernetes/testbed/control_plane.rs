@@ -1,4 +1,4 @@
-//! Runs etcd, the API server and the controller manager, and kube-proxy on each node.
+//! Runs etcd, the API server and the controller manager. Also runs kube-proxy on each node.
 
 use std::fs::write;
 use std::sync::Mutex;
