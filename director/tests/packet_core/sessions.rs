@@ -98,6 +98,26 @@ fn backend_reset_for_another_connection_is_dropped() {
     assert_eq!(lab.table.session_of(client, vip).flags.state_name(), "established");
 }
 
+/// The last ACK of the previous connection with these ports was lost, so the backend retransmits its FIN.
+#[test]
+fn previous_connections_fin_does_not_close_a_half_open_session() {
+    for old_ack in [50, 1 << 30] {
+        let mut lab = Lab::new();
+        let (client, vip) = (at(CLIENT, 43_013), at(VIP, WEB));
+        let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
+        lab.process_one(&Packet::tcp(backend, local, ACK | FIN, 400, old_ack).bytes());
+        for query in lab.take_queries() {
+            lab.answer(MissAnswer::Unknown { id: query.id });
+        }
+        lab.sent(&Packet::tcp(client, vip, RST, old_ack, 0).bytes());
+        assert_eq!(lab.table.session_of(client, vip).flags.state_name(), "half-open");
+        lab.sent(&Packet::tcp(client, vip, SYN, 100, 0).bytes());
+        lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
+        lab.sent(&Packet::tcp(client, vip, ACK, 101, 501).bytes());
+        assert_eq!(lab.table.session_of(client, vip).flags.state_name(), "established");
+    }
+}
+
 #[test]
 fn retransmission_after_both_fins_prolongs_linger() {
     let mut lab = Lab::new();

@@ -128,7 +128,7 @@ impl Core {
         if half_open
             && side == Side::Backend
             && !reset
-            && !duplicate_session::belongs_to_handshake(after, isn, segment)
+            && !duplicate_session::belongs_to_handshake(flags, isn, segment)
         {
             return Ok(()); // The sequence numbers belong to an earlier connection and must not be recorded.
         }

@@ -14,7 +14,7 @@ use crate::wire::TcpFlags;
 ///
 /// An implausible reset is still forwarded. If the endpoint accepts the reset, the session ends by its idle timeout.
 /// Resets from another connection are not forwarded ([`denies_handshake`], and `resets_other_connection` in the
-/// revalidation module). A backend sends it when the client's segment belongs to a
+/// revalidation module). A backend sends such a reset when the client's segment belongs to a
 /// connection with a different backend. That reset has exactly the sequence number that the client expects, so it would
 /// end the client's connection with the other backend.
 #[cold]

@@ -105,13 +105,14 @@ fn is_presumed_connected(session: &Session<'_>, now_ms: u64, segment: &Segment) 
 
 /// Whether a backend's segment belongs to this half-open session. It does if the backend has sent a SYN-ACK, or if the
 /// segment acknowledges a number shortly after the client's SYN. The check is needed because a socket in TIME_WAIT
-/// answers a SYN with an acknowledgement that belongs to the previous connection.
+/// answers a SYN with an acknowledgement that belongs to the previous connection. That connection may also still
+/// retransmit its data or its FIN.
 pub(in crate::core) fn belongs_to_handshake(
-    after: SessionFlags,
+    flags: SessionFlags,
     isn: u32,
     segment: &Segment,
 ) -> bool {
-    after.has(SessionFlags::BACKEND_ANSWERED)
+    flags.has(SessionFlags::BACKEND_ANSWERED)
         || (1..MAX_ACK_LEAD).contains(&segment.ack.wrapping_sub(isn))
 }
 
