@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use holdfast_schema::format::Format;
 use tokio::sync::watch;
 
 use super::handover::{Evidence, Handover};
@@ -39,6 +40,11 @@ impl HandoverProbes {
 fn probe(node: &Node, sender: &watch::Sender<Handover>) -> io::Result<()> {
     let (mut prober, mut probed) = (Prober::open()?, None::<(_, Evidence, u64)>);
     while let (Some(cluster), Some(me), false) = (node.cluster(), node.me(), sender.is_closed()) {
+        // Releases before 0.3.0 (format 6) do not answer probes for a LIP, so a moved LIP would appear to be lost.
+        let mut summaries = cluster.members.keys().filter_map(|id| node.summaries.get(*id));
+        if summaries.any(|summary| summary.reads < Format::SIXTH) {
+            return Err(io::Error::other("a director of an older release does not answer probes"));
+        }
         let network = node.network.borrow().clone();
         let routers = prober.routers(&network, node.spec.announce.as_ref())?;
         let addresses = (cluster.vips(), Vec::from_iter(cluster.lips.keys().copied()));
