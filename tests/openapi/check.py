@@ -67,12 +67,13 @@ def blob(path):
 
 def read_configuration(token):
     for name in ["openApi", "identity", "status", "allStatuses", "traffic", "metrics", "machines", "discovery", "config",
-                 "history", "countSessions", "certificates", "proxies", "recoveryPlan"]:
+                 "history", "countSessions", "certificates", "proxies", "recoveryPlan", "listeners", "groups", "events"]:
         call(name, token=token)
     call("revision", revision=call("config")["revision"], token=token)
     for name in ["stream", "site"]:
         call("listener", name=name, token=token)
         call("group", group=name, token=token)
+        call("backends", group=name, token=token)
         call("backend", group=name, name="b1", token=token)
 
 
@@ -126,6 +127,8 @@ def change_configuration():
     document["spec"]["groups"][0]["backends"][0]["weight"] += 1
     change = {"expected_revision": document["revision"], "spec": document["spec"], "confirm_within_ms": 600_000}
     call("checkConfig", change)
+    call("compareConfig", {"spec": document["spec"]})
+    call("checkBackend", group="site", name="b1")
     revision = call("putConfig", change)["revision"]
     wait_until("the change is pending", lambda: "pending" in call("status")["cluster"] and "pending" in call("history"))
     call("confirm", {"revision": revision})
@@ -138,7 +141,8 @@ def change_certificates():
     call("addCertificate", {"name": "ca", "type": "ca", "certificates": blob(files["ca"])})
     acme = {"type": "acme", "hosts": ["lab.test"], "agree_terms": True, "directory": "https://192.0.2.1/directory"}
     call("addCertificate", acme | {"name": "acme"})
-    call("replaceCertificate", {"type": "uploaded", "chain": blob(files["chain"]), "key": blob(files["key"])}, name="lab")
+    for operation in ["checkCertificate", "replaceCertificate"]:
+        call(operation, {"type": "uploaded", "chain": blob(files["chain"]), "key": blob(files["key"])}, name="lab")
     wait_until("the certificates are listed", lambda: len(call("certificates")["certificates"]) == 3)
     for name in ["ca", "acme"]:
         call("removeCertificate", name=name)
