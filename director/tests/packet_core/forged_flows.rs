@@ -104,18 +104,23 @@ fn udp_flood_spares_table_witnesses_and_store() {
 }
 
 #[test]
-fn flooded_listeners_share_the_limit() {
-    let mut lab = replicating(ForwardingMode::DsrTunnel);
-    for n in 0..UNDETECTED as u32 * 2 / 3 {
-        lab.sent(&Packet::udp(forged(n), at(VIP, DNS)).bytes());
-        lab.sent(&Packet::tcp(forged(n), at(VIP, WEB), SYN, 1, 0).bytes());
-        lab.sent(&Packet::tcp(forged(n), at(VIP, WEB), ACK, 2, 1).bytes());
+fn listeners_share_the_limit_only_if_their_sum_exceeds_it() {
+    let limit = UNDETECTED as u32;
+    for (connections, expected) in [(limit * 2 / 3, 2), (limit / 6, 0)] {
+        let mut lab = replicating(ForwardingMode::DsrTunnel);
+        for n in 0..limit * 2 / 3 {
+            lab.sent(&Packet::udp(forged(n), at(VIP, DNS)).bytes());
+        }
+        for n in 0..connections {
+            lab.sent(&Packet::tcp(forged(n), at(VIP, WEB), SYN, 1, 0).bytes());
+            lab.sent(&Packet::tcp(forged(n), at(VIP, WEB), ACK, 2, 1).bytes());
+        }
+        let flooded =
+            || lab.tables.listeners().iter().filter(|l| lab.table.has_flood_of_flows(l.id)).count();
+        assert_eq!(flooded(), 0, "each listener is below the limit until the sweep divides it");
+        proposed(&lab, &SweepPolicy::STEADY);
+        assert_eq!(flooded(), expected);
     }
-    let flooded =
-        || lab.tables.listeners().iter().filter(|l| lab.table.has_flood_of_flows(l.id)).count();
-    assert_eq!(flooded(), 0, "each listener is below the limit until the sweep divides it");
-    proposed(&lab, &SweepPolicy::STEADY);
-    assert_eq!(flooded(), 2);
 }
 
 #[test]

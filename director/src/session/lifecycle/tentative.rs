@@ -42,7 +42,7 @@ pub(in crate::session) struct ForgeableCounts {
     /// The number of directors, all of which replicate their sessions into this table.
     directors: AtomicU32,
     /// The number of listeners with more than `young_limit() / SCARCITY_DIVISOR` forgeable sessions. These listeners
-    /// share one limit, because a flood may be spread over them.
+    /// share one limit, because a flood may be spread over them. The value is 0 while their sum is within the limit.
     busy: AtomicU32,
 }
 
@@ -85,14 +85,15 @@ impl SessionTable {
     /// Recounts the directors, and the busy listeners that share the limit on young sessions.
     pub(super) fn divide_young_limit(&self, tables: &ForwardingTables) {
         self.forgeable.directors.store(tables.directors() as u32, Ordering::Relaxed);
-        let lowest = (self.young_limit() / SCARCITY_DIVISOR).cast_signed();
-        let busy = tables
+        let limit = self.young_limit();
+        let (busy, total) = tables
             .listeners()
             .iter()
-            .filter(|l| self.forgeable.of(l.id).load(Ordering::Relaxed) > lowest);
-        self.forgeable
-            .busy
-            .store(busy.take(SCARCITY_DIVISOR as usize).count() as u32, Ordering::Relaxed);
+            .map(|l| i64::from(self.forgeable.of(l.id).load(Ordering::Relaxed)))
+            .filter(|count| *count > i64::from(limit / SCARCITY_DIVISOR))
+            .fold((0, 0), |(busy, total), count| (busy + 1, total + count));
+        let sharing = if total > i64::from(limit) { SCARCITY_DIVISOR.min(busy) } else { 0 };
+        self.forgeable.busy.store(sharing, Ordering::Relaxed);
     }
 
     /// Whether the new session in `record`, with the state word `bits`, must be tentative.
