@@ -12,6 +12,9 @@ use crate::flows::{self, BACKEND_PORT, Echo, FIRST_LISTENER_PORT, FLOWS_PER_LIST
 
 const BACKENDS: u32 = 3;
 
+/// The default of `session-copies`.
+const COPIES: f64 = 5.0;
+
 /// The time for the cluster's start to end as a planned change, and for the leaders to be spread.
 const SETTLING: Duration = Duration::from_secs(25);
 
@@ -156,17 +159,20 @@ fn configure(lab: &Lab, cluster: &Cluster<'_>, vip: IpAddr, sessions: u32) -> Re
     Ok(servers)
 }
 
-/// Waits until the replication has ended, and returns the lowest number of sessions that a director holds.
+/// Waits until the replication has ended, and estimates the number of replicated sessions from the directors' tables.
 fn wait_for_replication(cluster: &Cluster<'_>, sent: f64) -> Result<f64> {
+    // A director holds the sessions of its shards, and those that it forwards.
+    let directors = cluster.live().len() as f64;
+    let stored = (COPIES / directors).min(1.0);
+    let share = stored + (1.0 - stored) / directors;
     let mut before = -1.0;
     loop {
         std::thread::sleep(CHECK_INTERVAL);
-        let held =
-            cluster.values("holdfast_sessions_used", &[])?.into_iter().fold(f64::MAX, f64::min);
+        let held = mean(&cluster.values("holdfast_sessions_used", &[])?) / share;
         if held >= sent || held <= before {
             ensure!(
                 held >= 0.95 * sent,
-                "a director holds only {held} of {sent} sessions; is the machine overloaded?"
+                "the cluster holds only {held:.0} of {sent} sessions; is the machine overloaded?"
             );
             return Ok(held);
         }
