@@ -125,12 +125,14 @@ impl Core {
             }
             after = flags;
         }
-        if half_open
-            && side == Side::Backend
-            && !reset
-            && !duplicate_session::belongs_to_handshake(flags, isn, segment)
-        {
-            return Ok(()); // The sequence numbers belong to an earlier connection and must not be recorded.
+        if half_open && side == Side::Backend && !reset {
+            // Once the client has sent an ACK, the backend's data or FIN replaces a SYN-ACK that passed through another
+            // director. Before that, the data or FIN may be a retransmission of the previous connection.
+            let is_connected = session.seq_numbers(Side::Client).is_some_and(|(_, ack)| ack != 0);
+            let known = if is_connected { after } else { flags };
+            if !duplicate_session::belongs_to_handshake(known, isn, segment) {
+                return Ok(()); // The sequence numbers belong to an earlier connection and must not be recorded.
+            }
         }
         let (mut end, mut seen_ms) = (segment.seq.wrapping_add(segment.len), ctx.now_ms);
         if flags.has(SessionFlags::CLIENT_FIN) {

@@ -49,6 +49,18 @@ fn is_established(director: &Director, from: SocketAddrV4) -> bool {
 }
 
 #[test]
+fn first_reply_after_a_large_upload_establishes_the_session() {
+    let (mut one, from) = (Director::new((Dnat, Tcp), &[1], |_| {}), client(1, 2_000));
+    let (_, backend) = verified_endpoints(&one.send(&Packet::tcp(from, one.vip, SYN, 100, 0)).1);
+    for seq in [101, 2 << 20] {
+        one.send(&Packet::tcp(from, one.vip, ACK, seq, 901));
+    }
+    assert!(!is_established(&one, from));
+    one.send(&Packet::tcp(backend, from, ACK, 901, 2 << 20).payload(b"stored"));
+    assert!(is_established(&one, from));
+}
+
+#[test]
 fn silent_connection_outlives_half_open_timeout() {
     let from = client(1, 2_000);
     let mut directors = after_syn_ack(from);
