@@ -1,5 +1,6 @@
 //! Tests the check of type `mysql` against MariaDB.
 
+use std::io::Read;
 use std::net::TcpStream;
 
 use holdfast_node::backends::health::proxy::{HeaderPolicy, Version};
@@ -33,6 +34,20 @@ fn sql(site: &Site, statements: &str) {
     ));
 }
 
+/// Connects until the server sends its greeting. An earlier check may keep a slot for a moment after it has ended.
+fn occupy_slot(site: &Site) -> TcpStream {
+    const GREETING: u8 = 10;
+    retry(DEADLINE, || {
+        let mut stream = TcpStream::connect(("127.0.0.1", site.port)).unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        let mut start = [0; 5];
+        match stream.read_exact(&mut start) {
+            Ok(()) if start[4] == GREETING => Ok(stream),
+            result => Err(format!("no greeting: {result:?}, {start:?}")),
+        }
+    })
+}
+
 #[test]
 fn mariadb_passes_only_while_it_serves_and_is_not_harmed() {
     with_site("mysql", 3306, &["mariadbd"], async |site| {
@@ -60,11 +75,10 @@ fn mariadb_passes_only_while_it_serves_and_is_not_harmed() {
 
         // Fill all connection slots. The server still sends its greeting to one client beyond `max_connections`,
         // because that client may be an administrator.
-        let connect = || TcpStream::connect(("127.0.0.1", site.port)).unwrap();
-        let mut clients: Vec<TcpStream> = (0..10).map(|_| connect()).collect();
+        let mut clients: Vec<TcpStream> = (0..10).map(|_| occupy_slot(site)).collect();
         site.expect(LOGIN, "MySQL error 1040: too many connections").await;
         site.expect("user = 'open'", "MySQL error 1040").await;
-        clients.extend([connect(), connect()]);
+        clients.push(occupy_slot(site));
         site.expect("", "MySQL error 1040").await;
         drop(clients);
         site.expect(LOGIN, "").await;
