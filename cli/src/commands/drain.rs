@@ -170,7 +170,7 @@ fn line(status: &DrainStatus) -> String {
     let DrainStatus { name, unreplicated, owned, votes, .. } = status;
     let mut line = match status.state {
         // Omit the counts of sessions and votes for a drained director. The director's remaining sessions are idle and
-        // replicated. The last line of the output tells the operator whether it may be switched off.
+        // replicated. The last line of the output reports whether it may be switched off.
         MemberState::Drained => return format!("{name}: drained"),
         _ if ["proxy", DrainStatus::MOVING_REPLICAS].contains(&&*status.step) => {
             format!("{name}: {activity}")

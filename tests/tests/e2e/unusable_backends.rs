@@ -1,4 +1,4 @@
-//! Tests that operators are told when the proxies cannot use a backend that passes its health check.
+//! Tests that Holdfast reports when the proxies cannot use a backend that passes its health check.
 
 use holdfast_tests::prelude::*;
 

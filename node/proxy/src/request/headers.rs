@@ -36,7 +36,7 @@ pub(crate) fn address(address: IpAddr) -> HeaderValue {
         .expect("an IP address consists of visible characters")
 }
 
-/// Sets the header fields that tell a server the client's address, the scheme and the host.
+/// Sets the header fields that give a server the client's address, the scheme and the host.
 pub(super) fn describe_client(
     headers: &mut HeaderMap,
     valid: &Valid,

@@ -106,7 +106,7 @@ fn rate(
 }
 
 /// Whether the client offers TLS 1.2, but lacks a cipher suite or curve for using this certificate with TLS 1.2. The
-/// proxy cannot tell whether TLS 1.3 will be used instead: rustls does not expose the negotiated version, and some
+/// proxy cannot determine whether TLS 1.3 will be used instead: rustls does not expose the negotiated version, and some
 /// clients without TLS 1.3 still list TLS 1.3 suites.
 fn fails_in_tls12(
     certificate: &Certificate,

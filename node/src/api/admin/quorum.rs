@@ -29,7 +29,7 @@ pub fn is_current(node: &Node) -> bool {
     leader.is_some_and(is_up) && check_majority(node).is_ok()
 }
 
-/// The hint that tells the operator what to do while the voting director of a pair is down.
+/// The advice for the operator while the voting director of a pair is down.
 const PAIR_HINT: &str = "start the other director, or run `holdfast cluster take-over` on this one";
 
 /// The warning for a pair whose voting director is down.

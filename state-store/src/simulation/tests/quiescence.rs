@@ -1,5 +1,5 @@
 //! Tests that idle groups become quiescent, and that they wake up in time. There are no heartbeats between directors
-//! here. Instead, the tests tell each driver whether the cluster is *steady*, meaning that all members are up and in
+//! here. Instead, the tests report to each driver whether the cluster is *steady*, meaning that all members are up and in
 //! contact.
 
 use super::*;

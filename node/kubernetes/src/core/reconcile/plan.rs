@@ -55,7 +55,7 @@ impl Situation<'_> {
     }
 
     /// Removes the Service's status, then the Holdfast service, and then the finalizer. The status comes first, because
-    /// the Holdfast service is needed to tell which addresses in the status belong to Holdfast. If the status cannot be
+    /// the Holdfast service is needed to determine which addresses in the status belong to Holdfast. If the status cannot be
     /// written, the Holdfast service is deleted anyway.
     fn release(&self) -> Plan {
         let (service, running) = (
