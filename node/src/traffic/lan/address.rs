@@ -47,6 +47,8 @@ pub struct Address {
     /// Whether any director has held the address since the last call of `reset`.
     was_in_use: bool,
     announce_ms: u64,
+    /// The time beyond which `announce_once_at` may not postpone the next announcement.
+    latest_ms: Option<u64>,
     defend_ms: u64,
     takes: u8,
     claims: Vec<PeerUse>,
@@ -113,9 +115,10 @@ impl Address {
     }
 
     /// Replaces the scheduled announcements with a single announcement at `at_ms`. Does nothing if the next
-    /// announcement is urgent.
-    pub fn announce_once_at(&mut self, at_ms: u64) {
+    /// announcement is urgent. Further calls postpone the announcement by at most `max_delay_ms` in total.
+    pub fn announce_once_at(&mut self, at_ms: u64, max_delay_ms: u64) {
         if !self.urgent {
+            let at_ms = at_ms.min(*self.latest_ms.get_or_insert(at_ms + max_delay_ms));
             (self.announced, self.first_ms, self.announce_ms) =
                 (self.announced.max(1), None, at_ms);
         }
@@ -231,6 +234,7 @@ impl Address {
         let repeats = self.first_ms.into_iter().flat_map(|first| REPEATS_MS.map(|ms| first + ms));
         self.announce_ms = repeats.filter(|ms| *ms > now_ms).fold(now_ms + refresh_ms, u64::min);
         (self.announced, self.urgent) = (self.announced.saturating_add(1), false);
+        self.latest_ms = None;
         Some(form)
     }
 
@@ -238,5 +242,21 @@ impl Address {
     pub fn due_ms(&self) -> u64 {
         let probe_ms = if self.is_watched_by_rival() { u64::MAX } else { self.probe_ms };
         if self.held { probe_ms.min(self.announce_ms) } else { probe_ms }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeated_postponement_does_not_stop_announcements() {
+        let mut address = Address::default();
+        address.take();
+        let announced = (0..2_000).step_by(100).filter(|now_ms| {
+            address.announce_once_at(now_ms + 200, 500);
+            address.poll_announcement(*now_ms, 500).is_some()
+        });
+        assert_eq!(announced.collect::<Vec<_>>(), [700, 1_500]);
     }
 }

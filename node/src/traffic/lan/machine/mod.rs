@@ -524,7 +524,7 @@ impl Machine {
                 && out.iter().any(|o| matches!(o, Output::Announce(ip, _) if !is_defended(ip)))
             {
                 for (_, lip) in self.addresses.iter_mut().filter(|(ip, _)| is_defended(ip)) {
-                    lip.announce_once_at(now_ms + OWN_LIP_DELAY_MS);
+                    lip.announce_once_at(now_ms + OWN_LIP_DELAY_MS, OWN_LIP_MS);
                 }
             }
         }
