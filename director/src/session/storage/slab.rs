@@ -25,6 +25,7 @@ pub(in crate::session) const WORDS: usize = 32;
 pub(in crate::session) const HEADER_WORDS: usize = 8;
 
 /// Indexes of the header's words.
+#[cfg_attr(feature = "loom", allow(dead_code, reason = "the models recover no memory"))]
 pub(in crate::session) mod header {
     /// The high-water mark. Every slot below this index has been used at some time.
     pub const HIGH_WATER: usize = 0;
