@@ -191,6 +191,20 @@ pub struct DirectionState {
     pub ack: u32,
 }
 
+impl DirectionState {
+    /// Whether the sequence numbers come from a packet. They are zero if the reporting director had seen none.
+    pub fn has_numbers(&self) -> bool {
+        (self.seq, self.ack) != (0, 0)
+    }
+
+    /// Takes the sequence numbers from `earlier` if this state has none. An age excludes the time that the report spent
+    /// in transit, so a delayed report from before the first packet can seem more recent than that packet.
+    #[must_use]
+    pub fn or_numbers_of(self, earlier: DirectionState) -> DirectionState {
+        if self.has_numbers() { self } else { DirectionState { age_ms: self.age_ms, ..earlier } }
+    }
+}
+
 /// How packets reach the backend.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -276,7 +290,7 @@ impl SessionRecord {
     /// recent client packet. If no packet of a side has been seen, that side's sequence and acknowledgement numbers
     /// are zero.
     pub fn merge(&mut self, other: &SessionRecord) {
-        let seen = |half: &DirectionState| (half.seq, half.ack) != (0, 0);
+        let seen = DirectionState::has_numbers;
         let later =
             |new: &DirectionState, existing: &DirectionState| match (seen(new), seen(existing)) {
                 (true, false) => true,

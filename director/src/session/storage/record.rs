@@ -486,6 +486,7 @@ impl Record<'_> {
     pub(in crate::session) fn store_report(&self, first: usize, seen: &DirectionState, now: u64) {
         let seen_at = now.saturating_sub(u64::from(seen.age_ms)).max(1);
         if seen_at >= self.get(first + half::REMOTE) {
+            let seen = seen.or_numbers_of(self.half_seen(first, now));
             self.put(first + half::REMOTE_SEQ_ACK, pack(seen.seq, seen.ack));
             self.put(first + half::REMOTE, seen_at);
         }

@@ -171,6 +171,18 @@ fn unseen_backend_has_no_sequence_numbers() {
     assert_eq!(table.session(slot).seq_numbers(Side::Backend), Some((501, 101)));
 }
 
+/// Without sequence numbers, the ends of an idle connection could not be probed.
+#[test]
+fn delayed_report_without_numbers_does_not_hide_local_numbers() {
+    let (table, _handle) = table(8);
+    let session = table.session(table.open(new_session(1, 1, OPENED), 1_000).unwrap());
+    let early = session.describe(1_000);
+    session.touch(Side::Backend, 1_001, 501, 101);
+    table.tick(1_020);
+    table.created(&SessionRecord { flags: established(), ..early });
+    assert_eq!(session.seq_numbers(Side::Backend), Some((501, 101)));
+}
+
 #[test]
 fn reply_key_conflict_favours_established_then_newer_session() {
     let (table, _handle) = table(8);

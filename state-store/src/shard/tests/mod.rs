@@ -266,6 +266,19 @@ fn later_report_replaces_whole_direction_state() {
     assert_eq!(shard.find(&key(1)).unwrap().client.ack, 77, "the later report wins a tie");
 }
 
+/// During a planned change, a session can be proposed before its backend has answered.
+#[test]
+fn delayed_report_without_numbers_does_not_hide_known_numbers() {
+    let unseen = DirectionState { age_ms: 0, seq: 0, ack: 0 };
+    let early = SessionRecord { backend_seen: unseen, ..record(1, 5, 0) };
+    for reports in [[early.clone(), record(1, 5, 20)], [record(1, 5, 20), early]] {
+        let mut shard = shard();
+        shard.apply(&entry(0, reports.map(SessionChange::Create).into()), None).unwrap();
+        let kept = shard.find(&key(1)).unwrap().backend_seen;
+        assert_eq!(kept, DirectionState { age_ms: 0, seq: 1, ack: 1 });
+    }
+}
+
 #[test]
 fn refresh_cancels_a_proposed_expiry() {
     let (mut shard, sink) = (shard(), RecordingSink::default());
