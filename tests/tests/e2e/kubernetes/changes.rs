@@ -28,20 +28,22 @@ pub fn type_change_adds_and_removes_load_balancer(bed: &Testbed) -> Result<()> {
 pub fn port_changes_keep_address(bed: &Testbed) -> Result<()> {
     let _pod = bed.pod("ports", 1)?;
     // These fixed node ports are free, because Kubernetes allocates the lowest node ports last.
-    concurrently([(Policy::Cluster, 30001), (Policy::Local, 30002)], |(policy, node_port)| {
+    concurrently([(Policy::Cluster, 30001), (Policy::Local, 30003)], |(policy, first)| {
         let service = bed.service("ports", policy)?;
         let before = service.wait_until_served()?;
         let old_node_port =
             format!("10.73.1.2:{}", service.object()?["spec"]["ports"][0]["nodePort"]);
-        let set_port = |port| {
+        let set_port = |port, node_port| {
             let list = [0, 1]
                 .map(|index| merged(ports(port)[index].take(), json!({"nodePort": node_port})));
             service.patch(json!({"spec": {"ports": list}}))
         };
-        set_port(80)?;
+        // The API server occasionally refuses an unused port as already allocated, so each Service has a spare port.
+        let move_to = |node_port: u16| set_port(80, node_port).map(|()| node_port);
+        let node_port = move_to(first).or_else(|_| move_to(first + 1))?;
         service.wait_until_unreachable(&bed.client, old_node_port.parse()?)?;
         ensure!(service.wait_until_served()? == before, "the address has changed");
-        set_port(81)?;
+        set_port(81, node_port)?;
         ensure!(
             service.wait_until_served()? == (before.ip(), 81).into(),
             "the address has changed"
