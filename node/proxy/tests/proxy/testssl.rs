@@ -1,5 +1,6 @@
 //! Scans an `https` listener with testssl.sh.
 
+use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
 use holdfast_schema::config::ListenerProtocol;
@@ -16,6 +17,13 @@ use tokio::process::Command;
 use crate::support::*;
 
 const HOST: &str = "www.example.test";
+
+/// Keeps `openssl s_client` connected until it has saved a session. testssl.sh disconnects right after the handshake,
+/// so its resumption check would otherwise race with the ticket, which TLS 1.3 sends after the handshake.
+const OPENSSL: &str = r#"#!/bin/bash
+[[ $* =~ -sess_out\ ([^ ]+) ]] || exec openssl "$@"
+until [ -s "${BASH_REMATCH[1]}" ] || ((SECONDS > 30)); do sleep 0.1; done | openssl "$@"
+"#;
 
 fn params(name: &str, days: i64) -> CertificateParams {
     let mut params = CertificateParams::default();
@@ -86,8 +94,12 @@ async fn testssl_finds_nothing_of_medium_severity() {
 
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("root.pem"), root.pem()).unwrap();
+    let openssl = directory.path().join("openssl");
+    std::fs::write(&openssl, OPENSSL).unwrap();
+    std::fs::set_permissions(&openssl, PermissionsExt::from_mode(0o755)).unwrap();
     let mut testssl = Command::new("testssl");
     testssl
+        .env("OPENSSL", openssl)
         .args([
             "--ip",
             "127.0.0.1",
@@ -115,6 +127,8 @@ async fn testssl_finds_nothing_of_medium_severity() {
     for id in ["TLS1_2", "TLS1_3", "heartbleed", "cert_chain_of_trust <cert#2>"] {
         assert!(findings.iter().any(|f| f["id"] == id && f["severity"] == "OK"), "{id} is not OK");
     }
+    let resumption = findings.iter().find(|f| f["id"] == "sessionresumption_ticket").unwrap();
+    assert_eq!(resumption["finding"], "supported");
     for finding in findings.iter().filter(|f| f["severity"] != "OK" && f["severity"] != "INFO") {
         println!("{} {}: {}", finding["severity"], finding["id"], finding["finding"]);
     }
