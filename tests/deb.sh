@@ -77,6 +77,15 @@ DPKG_ROOT=$tree scripts/postinst configure >/dev/null
 DPKG_ROOT=$tree scripts/postrm purge
 ! find "$tree/etc" ! -type d | grep . || fail "a purge of the controller left these files"
 
+# The director's package must replace each unit of an earlier installation, because that unit would override its own.
+tree=$work/holdfast-director
+dpkg-deb --control holdfast-director_*.deb director-scripts
+for unit in "$tree/$units"/*.service; do
+    install -D -t "$tree/etc/systemd/system" "$root/deploy/systemd/${unit##*/}"
+done
+DPKG_ROOT=$tree director-scripts/postinst configure >/dev/null
+! find "$tree/etc" -type f -name '*.service' | grep . || fail "these units override those of the director's package"
+
 # The guests follow the quick start, so the README must show the same file and the same commands.
 # shellcheck source=tests/kernels/quickstart/page.sh
 . "$root/tests/kernels/quickstart/page.sh"

@@ -54,7 +54,7 @@ cp -a holdfast*/* %{buildroot}
 %files director -f holdfast-director.files
 %preun director -f %{_builddir}/director.preun
 %post director
-%restart try-restart holdfastd.service
+%restart try-restart holdfastd.service holdfast-tie-breaker.service
 
 %files proxy -f holdfast-proxy.files
 %preun proxy -f %{_builddir}/proxy.preun
