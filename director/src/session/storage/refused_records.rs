@@ -208,9 +208,11 @@ impl RefusedRecords {
         for (existing, seen) in
             [(&mut record.client, &update.client), (&mut record.backend_seen, &update.backend_seen)]
         {
-            if let Some(seen) = seen.filter(|seen| seen.age_ms < existing.age_ms) {
-                *existing = seen;
-            }
+            let Some(seen) = *seen else { continue };
+            *existing = match seen.age_ms < existing.age_ms {
+                true => seen.or_numbers_of(*existing),
+                false => existing.or_numbers_of(seen),
+            };
         }
         entry.record = record;
         entry.as_of = now;

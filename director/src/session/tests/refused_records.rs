@@ -72,6 +72,30 @@ fn refused_record_is_findable_and_inserted_later() {
     assert_eq!(table.find(&remote.key), SessionLookup::NotFound);
 }
 
+/// Without sequence numbers, the ends of an idle connection could not be probed.
+#[test]
+fn refused_record_keeps_known_numbers_in_either_order_of_reports() {
+    let known = DirectionState { age_ms: 20, seq: 501, ack: 101 };
+    let delayed = DirectionState { age_ms: 5, seq: 0, ack: 0 };
+    for (first, second) in [(known, delayed), (delayed, known)] {
+        let (table, _handle) = full_table(8);
+        let mut remote = record(100, 100, 1_000, established());
+        remote.backend_seen = first;
+        table.created(&remote);
+        table.updated(&SessionUpdate {
+            key: remote.key,
+            incarnation: remote.incarnation,
+            from: remote.owner,
+            owner: remote.owner,
+            flags: established(),
+            client: None,
+            backend_seen: Some(second),
+        });
+        let merged = table.find(&remote.key).session().unwrap().backend_seen;
+        assert_eq!(merged, DirectionState { age_ms: 5, ..known });
+    }
+}
+
 #[test]
 fn expired_or_replaced_record_is_not_retried() {
     let (table, handle) = full_table(8);
