@@ -171,11 +171,14 @@ impl Bench {
         }
         // The XDP program takes over the forwarding of a flow (the fast lane) after the flow's second packet.
         self.traffic.send(3 * self.flows as u64)?;
+        // Opening the sessions at full speed can overload the worker, which then drops first packets.
+        let before = director.counters()?.packets;
         let rate = self.warm_up_and_measure(|| director.fast_lane().0.to_backend_packets)?;
         let (counters, sessions) = (director.counters()?.packets, director.sessions().sessions());
+        let dropped = counters.dropped_packets() - before.dropped_packets();
+        let forwarded = counters.forwarded_packets() - before.forwarded_packets();
         ensure!(
-            sessions as usize == self.flows
-                && counters.dropped_packets() * 100 < counters.forwarded_packets(),
+            sessions as usize == self.flows && dropped * 100 < forwarded,
             "invalid measurement (wrong session count or too many drops): {sessions} sessions, {counters:?}"
         );
         director.stop();
