@@ -28,9 +28,8 @@ fn figures(cell: &str) -> [f64; 3] {
     }
 }
 
-/// Draws one row of a table. The bars start at zero, and the largest figure sets their scale.
-fn panel(heading: &[&str], row: &[&str]) -> String {
-    let largest = row[1..].iter().flat_map(|cell| figures(cell)).fold(f64::EPSILON, f64::max);
+/// Draws one row of a table. The bars start at zero, and `largest` is the figure that gets the longest bar.
+fn panel(heading: &[&str], row: &[&str], largest: f64) -> String {
     let mut svg = format!(r#"<text class="panel">{}</text>"#, row[0]);
     for (line, (name, cell)) in heading.iter().zip(row).enumerate().skip(1) {
         let [width, low, high] = figures(cell).map(|figure| figure / largest * LONGEST_BAR);
@@ -52,12 +51,15 @@ fn chart(page: &str) -> String {
     for section in page.split("<!-- chart: ").skip(1) {
         let (title, table) = section.split_once(" -->\n\n").unwrap();
         let rows: Vec<_> = table.lines().take_while(|line| !line.is_empty()).map(cells).collect();
+        // A table's panels share one scale, so that noise in a row of small figures does not look like a difference.
+        let all = rows[2..].iter().flat_map(|row| &row[1..]).flat_map(|cell| figures(cell));
+        let largest = all.fold(f64::EPSILON, f64::max);
         y += LINE_HEIGHT * 3 / 2;
         writeln!(body, r#"<text class="title" x="10" y="{y}">{title}</text>"#).unwrap();
         for panels in rows[2..].chunks(PANELS_IN_ROW) {
             y += LINE_HEIGHT * 4 / 3;
             for (column, row) in panels.iter().enumerate() {
-                let (x, panel) = (10 + column * PANEL_WIDTH, panel(&rows[0], row));
+                let (x, panel) = (10 + column * PANEL_WIDTH, panel(&rows[0], row, largest));
                 writeln!(body, r#"<g transform="translate({x} {y})">{panel}</g>"#).unwrap();
             }
             y += rows[0].len() * LINE_HEIGHT - LINE_HEIGHT / 2;
@@ -72,7 +74,10 @@ fn chart(page: &str) -> String {
 
 #[test]
 fn bars_and_ranges_share_one_scale() {
-    let svg = panel(&["", "Holdfast", "nginx"], &["time", "1,000 (500 to 2,300)", "200 ms"]);
+    let svg = chart(
+        "<!-- chart: Times -->\n\n| | Holdfast | nginx |\n|---|---|---|\n\
+         | long | 1,000 (500 to 2,300) | 400 |\n| short | 0 | 200 ms |",
+    );
     for part in [r#""own" y="-11" width="50.0""#, "M25.0 -4.5H115.0", r#"width="10.0""#, ">1,000<"]
     {
         assert!(svg.contains(part), "{part}: {svg}");
