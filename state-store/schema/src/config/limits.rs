@@ -53,6 +53,8 @@ pub const RESET_DEAD_MS: RangeInclusive<u32> = 0..=604_800_000;
 /// The range of `mss`. The minimum is the segment size that every host must accept (RFC 9293 section 3.7.1), and the
 /// maximum is the MSS of jumbo frames.
 pub const MSS: RangeInclusive<u32> = 536..=8_960;
+/// `udp-replies` of a listener.
+pub const UDP_REPLIES: RangeInclusive<u32> = 0..=100;
 /// The range of a backend's weight.
 pub const WEIGHT: RangeInclusive<u32> = 0..=1_000;
 /// The range of the interval between health checks (ms).

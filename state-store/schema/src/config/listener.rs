@@ -208,6 +208,11 @@ settings! {
         /// session instead. See docs/how-to/floods.md.
         "syn-cookies" syn_cookies: SynCookies => Kind::OneOf(SynCookies::WORDS), only(&[OVER_TCP]);
     }
+    since 8 {
+        /// The number of replies that the backend sends for each datagram. The flow ends when all have arrived.
+        "udp-replies" udp_replies: Option<u8> => Kind::Integer(limits::UDP_REPLIES),
+            only(&[Only::Is("protocol", &["udp"])]), absent("flows end after `idle-timeout`");
+    }
     nested {
         /// The keys that proxies apply.
         #[serde(flatten)]
