@@ -1,5 +1,6 @@
 //! Connects this director to the cluster: the replicated state, messages between directors, and the leader's duties.
 
+pub mod absence;
 pub mod broadcast;
 pub mod certificates;
 pub mod confirmation;

@@ -172,6 +172,15 @@ impl Node {
                 && self.store.groups().first().is_some_and(|control| control.leader.is_some())
     }
 
+    /// Whether a planned change may still move traffic.
+    pub fn is_change_under_way(&self, cluster: &ClusterState) -> bool {
+        super::absence::is_change_under_way(
+            cluster,
+            || self.store.has_majority(),
+            || self.store.peers(),
+        )
+    }
+
     /// Records a change that can move flows or session ownership between directors.
     pub fn record_change(&self) {
         self.changed_ms.store(mono_ms(), Ordering::Relaxed);
@@ -181,7 +190,7 @@ impl Node {
     /// Returns the milliseconds since the last change that could move flows or session ownership. Returns 0 during a
     /// planned change.
     pub fn stable_for_ms(&self) -> u64 {
-        let planned = self.cluster().is_some_and(|c| c.change_planned());
+        let planned = self.cluster().is_some_and(|c| self.is_change_under_way(&c));
         let since = self.changed_ms.load(Ordering::Relaxed);
         if planned { 0 } else { mono_ms().saturating_sub(since) }
     }

@@ -14,6 +14,8 @@ use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use serde::{Deserialize, Serialize};
 
+use crate::cluster::absence::ABSENT_MS;
+
 /// An unchanged report is repeated after this time. An idle director calls `turn` once a second, so a value just under
 /// a second makes every call send a report.
 const REPEAT_MS: u64 = 900;
@@ -58,7 +60,7 @@ pub struct ShareExchange {
     /// every shard.
     until_ms: u64,
     rule: ShareRule,
-    /// The directors that were declared down and have sent no report since.
+    /// The directors that were declared down or were silent for `ABSENT_MS`, and have sent no report since.
     absent: Vec<DirectorId>,
     peers: BTreeMap<DirectorId, Peer>,
     passes_left: u8,
@@ -119,6 +121,8 @@ impl ShareExchange {
             self.sent = None;
             return None;
         }
+        let silent = self.peers.iter().filter(|(_, peer)| now_ms >= peer.at_ms + ABSENT_MS);
+        self.absent.extend(silent.map(|(id, _)| *id));
         let rule = self.next_rule(cluster, table.me(), stored);
         self.recount(table, rule);
         self.drop_replaced_shares(table.load(), cluster, now_ms);
@@ -213,8 +217,8 @@ impl ShareExchange {
         Some(report)
     }
 
-    /// Applies another director's report. The counts do not expire, because the sender's sessions survive if it
-    /// restarts or is cut off.
+    /// Applies another director's report. The counts stay until other directors count the sender's sessions, which
+    /// survive if it restarts or is cut off.
     pub fn apply(
         &mut self,
         load: &Load,

@@ -196,3 +196,12 @@ fn restarted_director_waits_for_the_other_shares() {
     }
     assert!(!lab.directors[5].exchange.is_copying());
 }
+
+#[test]
+fn replicas_take_over_a_share_without_a_leader() {
+    let mut lab = Lab::new();
+    lab.directors.remove(0);
+    assert_eq!(lab.run(610).0, SESSIONS);
+    let shares = lab.directors.iter().filter_map(|d| d.table.load().backend_share(lab.backend));
+    assert_eq!(shares.map(i64::from).sum::<i64>(), i64::from(SESSIONS));
+}

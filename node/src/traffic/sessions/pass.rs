@@ -12,9 +12,11 @@ use holdfast_director::tables::ForwardingTables;
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState};
 use holdfast_schema::session::SessionChange;
+use holdfast_state_store::PeerStatus;
 use parking_lot::Mutex;
 
 use super::flushes::Flushes;
+use crate::cluster::absence;
 
 /// The minimum number of slots that one step covers during a planned change. This minimum speeds up each pass, so
 /// that new sessions do not have to wait for the rest of a slow pass before they are replicated.
@@ -49,6 +51,8 @@ pub struct StepInputs<'a> {
     pub quorum: ShardSet,
     /// The shards whose Raft leader is this director.
     pub leads: &'a [ShardId],
+    /// Returns the other members, as the transport sees them.
+    pub peers: &'a dyn Fn() -> Vec<PeerStatus>,
     /// The progress of the flushes.
     pub flushes: &'a Mutex<Flushes>,
 }
@@ -69,6 +73,7 @@ pub struct Pass {
     pending: PendingChanges,
     behind: bool,
     last_resync_ms: u64,
+    started_ms: Option<u64>,
 }
 
 impl Pass {
@@ -80,6 +85,7 @@ impl Pass {
             pending: PendingChanges::default(),
             behind: false,
             last_resync_ms: 0,
+            started_ms: None,
         }
     }
 
@@ -99,7 +105,12 @@ impl Pass {
         table.set_shards_with_quorum(inputs.quorum);
         let full = self.pending.propose(now_ms, &mut propose);
         inputs.flushes.lock().begin(&cluster.planned, now_ms);
-        let departed = self.departed.get(cluster);
+        // While all shards have leaders, the cluster declares a silent member down, from the views of all members.
+        let has_leaders =
+            (0..cluster.shard_count).all(|shard| inputs.quorum.contains(ShardId(shard)));
+        let peers = if has_leaders { Vec::new() } else { (inputs.peers)() };
+        let up_ms = now_ms - *self.started_ms.get_or_insert(now_ms);
+        let departed = self.departed.get(cluster, absence::missing(&peers, up_ms).collect());
         let policy =
             SweepPolicy { flush, quorum: inputs.quorum, full, departed, led_shards: inputs.leads };
         let usual = Sweeper::budget(table, inputs.interval_ms);
@@ -127,18 +138,21 @@ impl Pass {
 }
 
 /// Caches the list of directors that are not serving. Other directors may take over the sessions of these directors
-/// immediately. The list is recomputed when the cluster state changes. While the local director drains, it is itself
+/// immediately. The list is recomputed when its inputs change. While the local director drains, it is itself
 /// in the list and takes over no sessions.
 #[derive(Default)]
 pub struct Departed {
     computed_for: Option<Arc<ClusterState>>,
+    missing: Vec<DirectorId>,
     list: Vec<DirectorId>,
 }
 
 impl Departed {
-    /// Returns the IDs of all present and former directors that are not serving.
-    pub fn get(&mut self, cluster: &Arc<ClusterState>) -> &[DirectorId] {
-        if !self.computed_for.as_ref().is_some_and(|c| Arc::ptr_eq(c, cluster)) {
+    /// Returns the IDs of all present and former directors that are not serving, or are `missing`.
+    pub fn get(&mut self, cluster: &Arc<ClusterState>, missing: Vec<DirectorId>) -> &[DirectorId] {
+        if missing != self.missing
+            || !self.computed_for.as_ref().is_some_and(|c| Arc::ptr_eq(c, cluster))
+        {
             let serves = |id: &DirectorId| {
                 cluster.members.get(id).is_some_and(|m| {
                     !m.down && matches!(m.state, MemberState::Active | MemberState::Joining)
@@ -146,7 +160,8 @@ impl Departed {
             };
             // IDs start at 1. The list is ascending because the sweep uses binary search on it.
             let all = (1..cluster.next.director).map(DirectorId);
-            self.list = all.filter(|id| !serves(id)).collect();
+            self.list = all.filter(|id| !serves(id) || missing.contains(id)).collect();
+            self.missing = missing;
             self.computed_for = Some(cluster.clone());
         }
         &self.list
@@ -227,12 +242,24 @@ mod tests {
         let mut cluster = cluster();
         cluster.next.director = 4;
         cluster.members = (1..4).map(|id| (DirectorId(id), member(id, false))).collect();
-        let departed =
-            |cluster: &ClusterState| Departed::default().get(&Arc::new(cluster.clone())).to_vec();
+        let departed = |cluster: &ClusterState| {
+            Departed::default().get(&Arc::new(cluster.clone()), Vec::new()).to_vec()
+        };
         assert_eq!(departed(&cluster), []);
         cluster.members.insert(DirectorId(2), member(2, true));
         cluster.members.remove(&DirectorId(3));
         assert_eq!(departed(&cluster), [DirectorId(2), DirectorId(3)]);
+    }
+
+    #[test]
+    fn missing_peer_is_departed_until_it_returns() {
+        let mut cluster = cluster();
+        cluster.next.director = 3;
+        cluster.members = (1..3).map(|id| (DirectorId(id), member(id, false))).collect();
+        let (cluster, mut departed) = (Arc::new(cluster), Departed::default());
+        for missing in [vec![], vec![DirectorId(2)], vec![]] {
+            assert_eq!(departed.get(&cluster, missing.clone()), missing);
+        }
     }
 
     #[test]

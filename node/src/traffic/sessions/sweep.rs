@@ -52,9 +52,10 @@ pub fn run(sessions: &Sessions, runtime: &tokio::runtime::Handle) {
             interval_ms: STEP.as_millis() as u64,
             cluster: &cluster,
             tables: &forwarder.tables(),
-            flush: cluster.change_planned() || node.has_begun(Shutdown::Leaving),
+            flush: node.is_change_under_way(&cluster) || node.has_begun(Shutdown::Leaving),
             quorum: node.store.shards_with_quorum(),
             leads: &node.store.shards_led(),
+            peers: &|| node.store.peers(),
             flushes: &sessions.flushes,
         };
         if table.sessions() > 0 || inputs.flush || pass.behind() {

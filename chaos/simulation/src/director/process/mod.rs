@@ -15,12 +15,13 @@ pub use cookies::{ClaimEvent, ClaimStep};
 use holdfast_director::core::{Counters, MissKind};
 use holdfast_director::session::{PreviousSlab, SessionTable};
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
+use holdfast_node::cluster::absence;
 use holdfast_node::cluster::planned::Watch;
 use holdfast_node::cluster::summary::Summary;
 use holdfast_node::routing::announce::desired::DesiredLevels;
 use holdfast_node::routing::announce::flush::Flush;
 use holdfast_node::traffic::precautions::RevisionAge;
-use holdfast_node::traffic::resolver::Resolver;
+use holdfast_node::traffic::resolver::{Resolver, View};
 use holdfast_node::traffic::sessions::flushes::Flushes;
 use holdfast_node::traffic::sessions::pass::{self, Pass};
 use holdfast_schema::bucket::{ShardId, ShardSet};
@@ -32,6 +33,7 @@ use holdfast_state_store::control::format::FormatSwitch;
 use holdfast_state_store::liveness::{Liveness, Timing};
 use parking_lot::Mutex;
 use ports::Ports;
+use queries::At;
 use scheduling::Exchanges;
 pub use scheduling::SchedulingMessage;
 
@@ -453,9 +455,14 @@ impl Process {
         }
     }
 
+    fn is_change_under_way(&self, now_ms: u64) -> bool {
+        let has_majority = || self.store.has_majority(&self.cluster);
+        absence::is_change_under_way(&self.cluster, has_majority, || At(self, now_ms).peers())
+    }
+
     /// Milliseconds since the last change that could have moved flows or sessions to other directors.
     fn stable_for_ms(&self, now_ms: u64) -> u64 {
-        match self.cluster.change_planned() {
+        match self.is_change_under_way(now_ms) {
             true => 0,
             false => now_ms.saturating_sub(self.changed_ms),
         }
@@ -528,6 +535,8 @@ impl Process {
     }
 
     fn sweep(&mut self, now_us: u64, out: &mut Effects) {
+        let peers = At(self, now_us / 1_000).peers();
+        let is_planned = self.is_change_under_way(now_us / 1_000);
         let Process { store, without, young, cluster, .. } = self;
         let skip_proposals = *without == Some(Without::Replication);
         for orphan in young.orphans(now_us / 1_000) {
@@ -546,7 +555,8 @@ impl Process {
             tables: &self.tables,
             quorum: store.shards_with_quorum(),
             leads: &leads,
-            flush: cluster.change_planned() && *without != Some(Without::Flush),
+            peers: &|| peers.clone(),
+            flush: is_planned && *without != Some(Without::Flush),
             flushes: &self.flushes,
         };
         let requests = self.sweep_pass.step(&self.table, &context, |shard, changes| {

@@ -58,7 +58,8 @@ pub struct SweepPolicy<'a> {
     /// changes for other shards.
     pub full: ShardSet,
     /// The departed directors, which are those that are down, draining, drained or removed. Their sessions may be
-    /// adopted at once. The list is sorted, and includes the IDs of directors that were removed long ago.
+    /// adopted at once. The list is sorted, and includes the IDs of directors that were removed long ago. While a shard
+    /// has no quorum, it also includes the silent peers, which may be serving behind a partition.
     pub departed: &'a [DirectorId],
     /// The shards that this director leads. The leader probes a shard's timed-out sessions when their owner cannot.
     pub led_shards: &'a [ShardId],
