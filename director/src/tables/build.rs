@@ -326,7 +326,7 @@ fn fill_order(
 
 fn listener_entry(
     cluster: &ClusterState,
-    Listener { id, spec }: &Listener,
+    listener @ Listener { id, spec }: &Listener,
     own_id: DirectorId,
     groups: &HashMap<GroupId, GroupEntry>,
     previous: Option<&ForwardingTables>,
@@ -356,6 +356,7 @@ fn listener_entry(
         unknown_session: spec.unknown_session,
         new_udp: spec.new_udp,
         options: options.clone(),
+        reset_dead_after_ms: cluster.reset_dead_after_ms(listener),
         group: group_id,
         affinity: Affinity::of(spec),
         has_limits: limits.iter().any(Option::is_some),

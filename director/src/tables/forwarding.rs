@@ -66,6 +66,8 @@ pub struct ListenerEntry {
     pub affinity: Option<Affinity>,
     /// Whether the listener limits its open or new sessions.
     pub has_limits: bool,
+    /// The `reset-dead-after` in force, which differs from the value in `options` for proxies.
+    pub(super) reset_dead_after_ms: Option<u32>,
     /// Whether a backend of the group has a connection limit.
     pub limits_backends: bool,
     /// Whether two directors, or one director at two times, may choose different backends for the same flow.
@@ -280,7 +282,7 @@ impl ForwardingTables {
         now_ms: u64,
     ) -> Option<u64> {
         let since = *self.dead_since.get(&backend)?;
-        let delay_ms = self.listener_by_id(listener)?.options.reset_dead_after_ms?;
+        let delay_ms = self.listener_by_id(listener)?.reset_dead_after_ms?;
         now_ms.checked_sub(since + u64::from(delay_ms))
     }
 

@@ -6,7 +6,9 @@
 use holdfast_director::core::Verdict;
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_director::tables::ForwardingTables;
+use holdfast_schema::bucket::ShardSet;
 use holdfast_schema::cluster::BackendId;
+use holdfast_schema::session::{SessionRecord, SessionSink};
 
 use super::support::packet::*;
 use super::support::*;
@@ -168,4 +170,35 @@ fn sessions_keep_their_backend_when_no_backend_is_healthy() {
         let (verdict, bytes) = lab.process_one(&first.bytes());
         assert_eq!((verdict, verified_endpoints(&bytes).1), (Verdict::Transmit, backend));
     }
+}
+
+/// The session's owner has died with the backend, whose last data did not reach the client.
+#[test]
+fn survivor_keeps_probing_clients_without_a_leader() {
+    let (client, vip) = (at(CLIENT, 40_000), at(VIP, WEB));
+    let (mut owner, local, dead, id) = open_session(&Packet::tcp(client, vip, SYN, 100, 0));
+    owner.sent(&Packet::tcp(dead, local, SYN | ACK, 7, 101).bytes());
+    owner.sent(&Packet::tcp(client, vip, ACK, 101, 8).bytes());
+    owner.sent(&Packet::tcp(dead, local, ACK, 8, 101).payload(b"lost").bytes());
+    let (mut lab, mut cluster) = (Lab::new(), cluster());
+    lab.table.tick(lab.now_ns / MS);
+    lab.table.created(&SessionRecord { owner: OTHER, ..owner.table.session_of(client, vip) });
+    cluster.listeners.get_mut("web").unwrap().spec.options.reset_dead_after_ms = Some(0);
+    lab.tables = ForwardingTables::build(&cluster, ME, &|backend| backend != id, next_hops(), None)
+        .with_dead_since(lab.now_ns / MS, |_| true, None);
+    let policy = SweepPolicy { quorum: ShardSet::NONE, departed: &[OTHER], ..SweepPolicy::STEADY };
+    let expected = Packet::tcp(vip, client, ACK, 7, 101).generated_by_director(true).bytes();
+    let (mut sweeper, mut seconds) = (Sweeper::new(&lab.table), Vec::new());
+    for second in 0..60 {
+        sweeper.step(&lab.table, &lab.tables, lab.now_ns / MS, &policy, 64, &mut Vec::new());
+        for probe in sweeper.take_probes() {
+            lab.core.probe(&lab.tables, lab.now_ns, &probe, &mut |frame, _| {
+                assert_eq!(frame.packet(), expected);
+                seconds.push(second);
+            });
+        }
+        lab.advance_ms(1_000);
+    }
+    assert!(seconds.starts_with(&[0, 1, 2]) && seconds.last() > Some(&50), "{seconds:?}");
+    assert!(seconds.len() < 15, "{seconds:?}");
 }

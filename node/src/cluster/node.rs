@@ -172,6 +172,16 @@ impl Node {
                 && self.store.groups().first().is_some_and(|control| control.leader.is_some())
     }
 
+    /// Whether this director reaches enough voters of the control group for an election.
+    pub fn expects_leader(&self) -> bool {
+        let peers = self.store.control_peers();
+        let is_up = |id: &&DirectorId| {
+            Some(**id) == self.me() || peers.iter().any(|p| p.id == **id && p.up)
+        };
+        let control = self.store.groups().into_iter().next();
+        control.is_some_and(|c| 2 * c.voters.iter().filter(is_up).count() > c.voters.len())
+    }
+
     /// Whether a planned change may still move traffic.
     pub fn is_change_under_way(&self, cluster: &ClusterState) -> bool {
         super::absence::is_change_under_way(

@@ -175,7 +175,16 @@ impl Core {
                 continue;
             }
             let segment = self.table.session_to_probe(probe).and_then(|session| {
-                let segment = build_probe(&session, side, None)?;
+                let mut segment = build_probe(&session, side, None)?;
+                // If a dead backend's last data were lost, their end lies inside the client's window, where a probe
+                // gets no reply.
+                if side == Side::Client
+                    && !probe.is_for_expiry()
+                    && session.flags().established()
+                    && let [_, Some(acknowledged)] = idle_numbers(&session, side).expected
+                {
+                    segment.seq = acknowledged.wrapping_sub(1);
+                }
                 let key = if side == Side::Client { session.key() } else { session.reply() };
                 Some((segment, tables.reply_hop(&key)?))
             });

@@ -10,25 +10,33 @@ use crate::session::storage::record::{TIME_BASE_MS, state};
 use crate::session::{Side, Slot};
 use crate::tables::Fence;
 
-/// The time for which clients are probed once their backend has been dead for the listener's `reset-dead-after`. The
-/// probing lasts longer if the table holds many sessions.
+/// The time for which clients are probed every second once their backend has been dead for the listener's
+/// `reset-dead-after`. The time is longer if the table holds many sessions.
 const DEAD_BACKEND_PROBE_MS: u64 = 5 * PROBE_INTERVAL_MS;
 
 /// How long a draining backend's client must be idle before it is probed. An earlier probe would only restart the
 /// client's TIME_WAIT timer. The extra eighth is added because that timer can fire this much late in Linux.
 const DRAIN_IDLE_MS: u64 = TIME_WAIT_LINGER_MS as u64 * 9 / 8;
 
-/// The probes for a draining backend's clients are spread over this many passes of the sweep.
-const DRAIN_PASSES: u32 = 8;
+/// Probes that are not urgent are spread over this many passes of the sweep.
+const SLOW_PASSES: u32 = 8;
 
 impl Step<'_> {
     /// Whether this director sends a session's probes. Normally the owner sends them. If the owner has departed, the
-    /// shard's leader does, because an idle session gets no new owner.
+    /// shard's leader does, because an idle session gets no new owner. Without a leader, every director does.
+    /// A surplus probe is harmless, because the director that receives the reply decides what follows.
     fn is_responsible(&self, slot: Slot, bits: u64) -> bool {
         let record = self.table.record(slot);
         bits & state::OWNED != 0
             || self.has_departed(record.owner())
-                && self.policy.led_shards.contains(&self.forwarding.shard(record.bucket()))
+                && (!self.has_quorum(record)
+                    || self.policy.led_shards.contains(&self.forwarding.shard(record.bucket())))
+    }
+
+    /// Whether this pass may send a session's probe that is not urgent.
+    fn is_slow_probe_due(&self, slot: Slot) -> bool {
+        slot.0 % SLOW_PASSES == self.probing_passes % SLOW_PASSES
+            && self.probe_budget.is_half_full()
     }
 
     /// Whether a session is an open, unexpired connection for which this director is responsible.
@@ -56,8 +64,10 @@ impl Step<'_> {
         let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
         let abandoned_ms =
             self.forwarding.resetting_for_ms(session.listener(), session.backend(), now_ms);
-        let window = self.probe_window_ms();
-        if abandoned_ms.is_some_and(|for_ms| for_ms < window) && self.probe_budget.take(1) {
+        // The probes never stop, because the client may be unreachable for a while, or may have just become this
+        // director's responsibility.
+        let is_due = |for_ms| for_ms < self.probe_window_ms() || self.is_slow_probe_due(slot);
+        if abandoned_ms.is_some_and(is_due) && self.probe_budget.take(1) {
             self.probes.push(Probe::unexpired(slot, version, [true, false]));
         }
     }
@@ -119,7 +129,7 @@ impl Step<'_> {
     pub(super) fn probe_client_of_draining_backend(&mut self, slot: Slot, version: u64, bits: u64) {
         let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
         let draining_ms = || self.forwarding.draining_for_ms(session.backend(), now_ms);
-        if slot.0 % DRAIN_PASSES != self.probing_passes % DRAIN_PASSES
+        if !self.is_slow_probe_due(slot)
             || draining_ms().is_none_or(|ms| ms >= session.idle_timeout_ms().into())
             || !self.probes_connection(slot, bits)
         {
@@ -127,11 +137,7 @@ impl Step<'_> {
         }
         self.table.collect_activity(session.record);
         let is_idle = |side| session.cluster_idle_ms(side, now_ms) >= DRAIN_IDLE_MS;
-        if is_idle(Side::Client)
-            && is_idle(Side::Backend)
-            && self.probe_budget.is_half_full()
-            && self.probe_budget.take(1)
-        {
+        if is_idle(Side::Client) && is_idle(Side::Backend) && self.probe_budget.take(1) {
             self.probes.push(Probe::unexpired(slot, version, [true, false]));
         }
     }

@@ -203,7 +203,8 @@ impl Health {
         // Ignore the proxies, because a proxy on this machine passes its check even without a network.
         let remote = groups
             .filter(|g| g.spec.health.check.kind != CheckType::None && g.spec.name != PROXY_GROUP);
-        !remote.flat_map(|g| g.backends.values()).any(|b| report.healthy.get(&b.id) == Some(&true))
+        let mut checked = remote.flat_map(|g| g.backends.values()).peekable();
+        checked.peek().is_some() && !checked.any(|b| report.healthy.get(&b.id) == Some(&true))
     }
 
     /// The VIPs that have a healthy backend according to this director's own checks.

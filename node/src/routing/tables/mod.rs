@@ -17,7 +17,7 @@ use holdfast_director::tables::{ForwardingTables, Leases, NextHops, TableInputs}
 use holdfast_schema::cluster::{ClusterState, DirectorId, PROXY_GROUP};
 use holdfast_schema::config::NodeSpec;
 
-use crate::backends::health::aggregate::HealthVersion;
+use crate::backends::health::aggregate::{HealthReport, HealthVersion};
 use crate::backends::health::service::Health;
 use crate::backends::single_active::SingleActive;
 use crate::cluster::Node;
@@ -33,7 +33,8 @@ const REBUILD_DELAY: Duration = Duration::from_millis(2);
 /// How soon the tables' inputs are checked again if there is no leader, or if installing the tables has failed.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// After this many milliseconds without a leader, the results of this director's own health checks are used.
+/// After this many milliseconds without a leader, the results of this director's own health checks are used. They are
+/// used at once if no election is possible.
 const LEADERLESS_MS: u64 = 2_500;
 
 /// The inputs from which the tables were built.
@@ -106,6 +107,23 @@ fn without_stopping_proxies<'c>(
     cluster
 }
 
+/// Removes the result of each unhealthy proxy that passes this director's own check. Such a proxy gets no new sessions,
+/// but its clients are not reset. The result may come from a leader that had lost its network.
+fn without_disputed_proxies(
+    cluster: &ClusterState,
+    mut health: Arc<HealthVersion>,
+    own: &HealthReport,
+) -> Arc<HealthVersion> {
+    for proxy in cluster.groups.get(PROXY_GROUP).iter().flat_map(|group| group.backends.values()) {
+        if (health.healthy.get(&proxy.id), own.healthy.get(&proxy.id))
+            == (Some(&false), Some(&true))
+        {
+            Arc::make_mut(&mut health).healthy.remove(&proxy.id);
+        }
+    }
+    health
+}
+
 /// Marks LIPs as quarantined, so that they keep their sessions but get no new ones.
 fn without_lips<'c>(cluster: &'c ClusterState, lips: &BTreeSet<IpAddr>) -> Cow<'c, ClusterState> {
     let mut cluster = Cow::Borrowed(cluster);
@@ -132,10 +150,15 @@ pub async fn run(
         leader_lost_ms = leader_lost_ms.or(Some(mono_ms())).filter(|_| !node.has_leader());
         let mut retry = leader_lost_ms.is_some();
         if let (Some(cluster), Some(me)) = (node.cluster(), node.me()) {
-            let leaderless = leader_lost_ms.is_some_and(|at_ms| mono_ms() >= at_ms + LEADERLESS_MS);
+            let leaderless = leader_lost_ms
+                .is_some_and(|at_ms| mono_ms() >= at_ms + LEADERLESS_MS || !node.expects_leader());
             let inputs = Inputs {
                 network: node.network.borrow().clone(),
-                health: health.view_for(leaderless),
+                health: without_disputed_proxies(
+                    &cluster,
+                    health.view_for(leaderless),
+                    &health.runner.report(),
+                ),
                 leases: single_active.leases(),
                 conflicting_lips: lan.iter().flat_map(|l| l.view().conflicting_lips()).collect(),
             };
@@ -234,5 +257,28 @@ mod tests {
         let changed = without_stopping_proxies(&cluster, &health);
         let draining = changed.groups[PROXY_GROUP].backends.values().map(|b| b.spec.draining);
         assert_eq!(draining.collect::<Vec<_>>(), [false, true]);
+    }
+
+    #[test]
+    fn dead_proxy_is_reset_at_once_unless_reachable() {
+        let cluster = cluster();
+        let (mut health, proxy) = (all_healthy(&cluster), id(&cluster, PROXY_GROUP, "p2"));
+        health.healthy.insert(proxy, false);
+        for passes in [false, true] {
+            let own = HealthReport { healthy: [(proxy, passes)].into() };
+            let health = without_disputed_proxies(&cluster, health.clone().into(), &own);
+            let tables = build_with(
+                &cluster,
+                (DirectorId(1), 1),
+                (&health, &Leases::new()),
+                NextHops::default(),
+                None,
+            );
+            assert!(!tables.backend(proxy).unwrap().eligible());
+            assert_eq!(
+                tables.resets_dead_backend(cluster.listeners["site"].id, proxy, mono_ms()),
+                !passes
+            );
+        }
     }
 }

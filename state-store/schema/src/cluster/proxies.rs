@@ -24,7 +24,8 @@ pub const PROXY_GROUP: &str = "@proxies";
 
 /// The time by which a session's idle timeout exceeds the proxy's, so that the proxy closes idle connections.
 const IDLE_MARGIN_MS: u32 = 60_000;
-/// The default of the time for which a proxy may be unhealthy before its clients are reset.
+/// The default `reset-dead-after` of releases up to 0.5.0. Lowered listeners keep it, because all releases must derive
+/// the same state. [`ClusterState::reset_dead_after_ms`] returns the value in force.
 const RESET_DEAD_AFTER_MS: u32 = 5_000;
 
 /// The proxies of a cluster.
@@ -190,6 +191,13 @@ impl ClusterState {
             return lowered;
         }
         self.proxied_listeners().find(|written| written.name == lowered.name).unwrap_or(lowered)
+    }
+
+    /// The time for which a listener's backend may be unhealthy before its clients are reset. By default, the clients
+    /// of a proxy are reset at once, because a proxy passes its check for as long as it serves connections.
+    pub fn reset_dead_after_ms(&self, listener: &Listener) -> Option<u32> {
+        let written = self.as_written(listener);
+        written.options.reset_dead_after_ms.or(written.protocol.is_proxied().then_some(0))
     }
 
     /// The position of this state, as proxies compare it.

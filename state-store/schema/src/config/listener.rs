@@ -128,7 +128,7 @@ settings! {
         /// connections of an unhealthy proxy.
         "reset-dead-after" reset_dead_after_ms: Option<u32> = None
             => Kind::MillisOrNever(limits::RESET_DEAD_MS), since(3), only(&[OVER_TCP]),
-            absent("`\"never\"` for `tcp`, otherwise `\"5s\"`");
+            absent("`\"never\"` for `tcp`, otherwise `0`");
         /// Whether the XDP program may forward packets of established sessions by itself.
         "fast-lane" fast_lane: bool = true => Kind::Bool, since(3);
     }

@@ -1,5 +1,6 @@
 //! Keeps connections open while a machine, with its director and its proxy, is lost.
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, TcpStream};
 use std::process::Command;
 
@@ -49,4 +50,31 @@ pub fn connections_of_other_proxies_survive(lab: &Lab, cluster: &Cluster) -> Res
     eventually("all new connections reach the remaining proxies", TIMEOUT, || {
         (0..CONNECTIONS).try_for_each(|_| request(&open()?).map(drop))
     })
+}
+
+#[test]
+fn waiting_clients_are_reset_when_the_voter_dies() -> Result<()> {
+    let lab = Lab::serving(2, 1, 1, &["--proxies"])?;
+    let cluster = Cluster::of(&lab);
+    let (vip, server) = (lab.front(PLAIN_PORT).ip(), lab.server(0, 8081));
+    cluster.extend_configuration(&format!(
+        "[[listener]]\nname = 'plain'\nvip = '{vip}'\nport = {PLAIN_PORT}\nprotocol = 'http'\ngroup = 'plain'\n\
+         [[group]]\nname = 'plain'\nbackend = [{{ name = 'b1', address = '{server}' }}]\n"
+    ))?;
+    cluster.wait_until_applied(&[])?;
+    lab.settle()?;
+    let open = || -> Result<_> {
+        let connection = net::connect(lab.client(), lab.front(PLAIN_PORT), TIMEOUT / 3)?;
+        Ok((request(&connection)?, connection))
+    };
+    let connections: Vec<_> =
+        eventually("both proxies serve", TIMEOUT, || (0..CONNECTIONS).map(|_| open()).collect())?;
+    cluster.wait_until_replicated("plain")?;
+    let voter = lab.director(&cluster.leader()?)?;
+    let (lost, kept): (Vec<_>, _) = connections.iter().partition(|(proxy, _)| *proxy == voter.addr);
+    ensure!(!lost.is_empty(), "no connection uses the voter's proxy");
+    lose(voter)?;
+    lost.iter().try_for_each(|(_, stream)| net::expect_end(stream, ErrorKind::ConnectionReset))?;
+    kept.iter().try_for_each(|(_, stream)| request(stream).map(drop))?;
+    lab.down()
 }
