@@ -25,7 +25,7 @@ use super::repeats::LastReceived;
 use super::runner::Runner;
 use super::selection::select;
 use super::target::have_same_targets;
-use super::timers::Timers;
+use super::timers::{Interim, Timers};
 use crate::backends::proxy_reports::Registry;
 use crate::cluster::{Node, broadcast};
 use crate::os::clock::{TICK, mono_ms, until_next_tick};
@@ -65,6 +65,8 @@ pub struct Health {
     pub runner: Arc<Runner>,
     aggregator: Mutex<Aggregator>,
     version: ArcSwap<HealthVersion>,
+    /// Present while the control group has no leader.
+    interim: Mutex<Option<Interim>>,
     last_reports: Mutex<LastReceived<HealthReport>>,
     last_versions: Mutex<LastReceived<HealthVersion>>,
     served: Mutex<Option<ServedVips>>,
@@ -94,6 +96,7 @@ impl Health {
             runner: Runner::new(sys::file_limit() / 2),
             aggregator: Mutex::default(),
             version: ArcSwap::default(),
+            interim: Mutex::default(),
             last_reports: Mutex::default(),
             last_versions: Mutex::default(),
             served: Mutex::default(),
@@ -188,6 +191,9 @@ impl Health {
         let mut version = self.view(leaderless);
         if leaderless && !self.may_be_cut_off() {
             Arc::make_mut(&mut version).healthy.extend(&self.runner.report().healthy);
+        }
+        if leaderless && let Some(interim) = &*self.interim.lock() {
+            Arc::make_mut(&mut version).transitions = interim.version.transitions.clone();
         }
         version
     }
@@ -306,6 +312,9 @@ impl Health {
                     self.last_versions.lock().retain(|id| state.members.contains_key(&id));
                     self.node.notify();
                 }
+                if self.step_without_leader(&state, proxies) {
+                    pause = Some(until_next_tick(BUSY_INTERVAL));
+                }
                 if let Some(term) = self.node.control_term().filter(|_| is_current) {
                     let stopping = proxies.stopping(&state, mono_ms());
                     let is_busy = !stopping.is_empty()
@@ -318,6 +327,26 @@ impl Health {
             choices.send_replace(unstored);
             changes.wait(pause).await;
         }
+    }
+
+    /// Runs the leader's timers for this director alone while there is no leader. Returns whether a timer is running.
+    fn step_without_leader(&self, state: &ClusterState, proxies: &Registry) -> bool {
+        if self.node.store.groups().first().is_some_and(|control| control.leader.is_some()) {
+            if self.interim.lock().take().is_some() {
+                self.node.notify();
+            }
+            return false;
+        }
+        let (own, now_ms) = (Arc::unwrap_or_clone(self.view_for(true)), mono_ms());
+        let (stopping, srv_ranks) =
+            (proxies.stopping(state, now_ms), self.next_srv_ranks(state, &own));
+        let mut interim = self.interim.lock();
+        let interim =
+            interim.get_or_insert_with(|| Interim::new(Arc::unwrap_or_clone(self.view(true))));
+        if interim.advance(state, own.healthy, stopping, srv_ranks, now_ms) {
+            self.node.notify();
+        }
+        interim.is_running()
     }
 
     fn next_srv_ranks(

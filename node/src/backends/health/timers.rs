@@ -1,10 +1,10 @@
-//! Keeps the timers of failback delays and slow starts. Only the leader of the cluster runs them. The leader publishes
+//! Keeps the timers of failback delays and slow starts. The leader of the cluster runs them. The leader publishes
 //! their effects in the versioned health state, so that all directors switch at once. A new leader continues from the
-//! last published version. This module does no I/O.
+//! last published version, and so does each director while there is no leader. This module does no I/O.
 //!
 //! A backend is *available* if it is healthy, not draining and has a weight above 0.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_schema::availability::{RAMP_STEPS, Tier, Transitions};
 use holdfast_schema::cluster::{BackendId, ClusterState, Group, GroupId};
@@ -149,6 +149,42 @@ impl Timers {
         }
         self.recovered.insert(group.id, (best, since_ms));
         Some(serving)
+    }
+}
+
+/// A director's own continuation of the last health version, for a period without a leader.
+pub struct Interim {
+    timers: Timers,
+    /// The latest result, which is never published.
+    pub version: HealthVersion,
+}
+
+impl Interim {
+    /// Continues from the leader's last version.
+    pub fn new(version: HealthVersion) -> Interim {
+        Interim { timers: Timers::default(), version }
+    }
+
+    /// Whether the passage of time alone can change the version.
+    pub fn is_running(&self) -> bool {
+        self.timers.is_running() || !self.version.transitions.stopping.is_empty()
+    }
+
+    /// Applies this director's own observations, and returns whether the transitions have changed. The active backends
+    /// stay the same, because all directors must agree on them.
+    pub fn advance(
+        &mut self,
+        cluster: &ClusterState,
+        healthy: BTreeMap<BackendId, bool>,
+        stopping: BTreeSet<BackendId>,
+        srv_ranks: BTreeMap<BackendId, u16>,
+        now_ms: u64,
+    ) -> bool {
+        let timed = self.timers.advance(cluster, &self.version, &healthy, now_ms);
+        let active = self.version.transitions.active.clone();
+        let next = Transitions { stopping, srv_ranks, active, ..timed };
+        self.version.healthy = healthy;
+        std::mem::replace(&mut self.version.transitions, next) != self.version.transitions
     }
 }
 
@@ -312,5 +348,26 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn failback_and_slow_start_end_without_a_leader() {
+        let mut leader = Leader::new(GroupSpec {
+            failback_delay_ms: 1_000,
+            slow_start_ms: 900,
+            ..Default::default()
+        });
+        assert_eq!(leader.at(0, "--+"), (true, Some(1)));
+        let active = BTreeMap::from([(GroupId(2), BackendId(9))]);
+        leader.version.transitions.active = active.clone();
+        leader.version.transitions.stopping.insert(BackendId(8));
+        let mut interim = Interim::new(leader.version);
+        let on_backup = [5_000, 5_999, 6_000].map(|now_ms| {
+            let healthy = (1..=3).map(|id| (BackendId(id), true)).collect();
+            assert!(interim.advance(&leader.cluster, healthy, [].into(), [].into(), now_ms));
+            interim.version.transitions.on_backup.len()
+        });
+        assert_eq!((on_backup, interim.is_running()), ([1, 1, 0], false));
+        assert_eq!(interim.version.transitions, Transitions { active, ..Default::default() });
     }
 }
