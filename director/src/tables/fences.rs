@@ -118,6 +118,11 @@ impl ForwardingTables {
             .filter_map(|deadline| Some((deadline.stored?, deadline.at_ms)))
     }
 
+    /// Whether a group with `single-active` has no valid lease, so that its packets are dropped.
+    pub fn lacks_lease(&self, now_ms: u64) -> bool {
+        self.fences.leases.values().any(|lease| lease.as_ref().is_none_or(|l| !l.is_valid(now_ms)))
+    }
+
     /// Whether any session can be fenced.
     #[inline]
     pub(crate) fn has_fences(&self) -> bool {

@@ -98,6 +98,16 @@ pub fn demote_standby(routes: &mut DesiredRoutes) {
         .for_each(|metric| *metric = METRIC_DRAINING);
 }
 
+/// Ranks all LIPs below the standby routes of a serving director. A director does this when it is cut off and has lost
+/// a lease, because it would drop the replies of sessions that the majority can continue. If all directors do so, each
+/// LIP stays with its owner.
+pub fn yield_lips(routes: &mut DesiredRoutes, cluster: &ClusterState, me: DirectorId) {
+    for (lip, assignment) in &cluster.lips {
+        let lowered = if assignment.owner == Some(me) { METRIC_WORSE } else { METRIC_DRAINING };
+        routes.entry(*lip).and_modify(|metric| *metric = lowered.max(*metric));
+    }
+}
+
 /// Lowers the preference of a director's routes by one step for each unusable data interface, up to four steps. One
 /// step outweighs the preference for a LIP's owner, so a LIP's traffic moves to a director with fewer unusable
 /// interfaces. The metric never exceeds that of a draining director.
@@ -157,5 +167,16 @@ mod tests {
         let levels = DesiredLevels { vips: Level::Normal, lips: Level::Nothing };
         let withheld = ["203.0.113.10".parse().unwrap()].into();
         assert!(levels.routes(&cluster(), DirectorId(1), &withheld).is_empty());
+    }
+
+    #[test]
+    fn yielded_lip_moves_only_to_a_serving_director() {
+        let levels = DesiredLevels { vips: Level::Worse, lips: Level::Normal };
+        let [owner, other] = [1, 2].map(DirectorId).map(|me| {
+            let mut routes = levels.routes(&cluster(), me, &BTreeSet::new());
+            yield_lips(&mut routes, &cluster(), me);
+            routes[&IpAddr::from([198, 51, 100, 1])]
+        });
+        assert!(METRIC_OTHERS < owner && owner < other);
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::desired::{
     DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
-    demote_standby, demoted,
+    demote_standby, demoted, yield_lips,
 };
 use super::flush_job::FlushJob;
 use super::machine::{ClusterRequest, Inputs, Machine, Stage};
@@ -403,11 +403,28 @@ impl Shell {
         }
     }
 
+    fn routes(
+        &self,
+        desired: DesiredLevels,
+        cluster: &ClusterState,
+        me: DirectorId,
+        withheld: &BTreeSet<IpAddr>,
+    ) -> DesiredRoutes {
+        let mut routes = desired.routes(cluster, me, withheld);
+        if desired.vips == Level::Worse
+            && !self.node.store.has_majority()
+            && self.shared.forwarder.get().is_some_and(|f| f.tables().lacks_lease(mono_ms()))
+        {
+            yield_lips(&mut routes, cluster, me);
+        }
+        routes
+    }
+
     async fn apply_routes(&mut self, desired: DesiredLevels, withheld: &BTreeSet<IpAddr>) {
         if let Some(lan) = &self.shared.lan {
             let mut routes = DesiredRoutes::new();
             if let (Some(cluster), Some(me)) = (self.node.cluster(), self.node.me()) {
-                routes = demoted(desired.routes(&cluster, me, withheld), self.lacking);
+                routes = demoted(self.routes(desired, &cluster, me, withheld), self.lacking);
                 lan.demote_without_lips(&mut routes, &cluster, me);
                 if !self.address_groups.as_ref().is_some_and(|(of, _)| Arc::ptr_eq(of, &cluster)) {
                     self.address_groups =
@@ -437,7 +454,7 @@ impl Shell {
         let ifindex = guard.page().ifindex.load(Ordering::Relaxed) as u32;
         let routes = match (self.node.cluster(), self.node.me()) {
             (Some(cluster), Some(me)) => {
-                let mut routes = desired.routes(&cluster, me, withheld);
+                let mut routes = self.routes(desired, &cluster, me, withheld);
                 if desired.lips == Level::Normal {
                     let standby = standby::addresses(&cluster, &self.node.spec);
                     routes.extend(standby.into_iter().map(|ip| (ip, METRIC_OTHERS)));

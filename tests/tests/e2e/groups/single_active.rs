@@ -109,6 +109,10 @@ fn isolate_leader(lab: &Lab, cluster: &Cluster) -> Result<Director> {
     for route in ip("-oneline route show proto bird")?.lines() {
         ip(&format!("route add {}", route.replace('\\', " ").replace("metric 32", "metric 1")))?;
     }
+    cut_off_leader(lab, cluster)
+}
+
+fn cut_off_leader(lab: &Lab, cluster: &Cluster) -> Result<Director> {
     let leader = lab.director(&cluster.leader()?)?;
     for director in &lab.directors {
         let cut =
@@ -256,5 +260,19 @@ fn tie_breaker_lets_either_director_continue() -> Result<()> {
     }
     cluster.holdfast("node remove third")?;
     lab.settle()?;
+    lab.down()
+}
+
+#[test]
+fn connections_leave_a_director_without_a_lease() -> Result<()> {
+    let lab = Lab::serving(3, 3, 1, &[])?;
+    let cluster = Cluster::of(&lab);
+    let _servers = start(&lab, &cluster)?;
+    wait_until_active(&cluster, 1)?;
+    lab.settle()?;
+    let streams = (0..30).map(|_| connect(&lab)).collect::<Result<Vec<_>>>()?;
+    cluster.wait_until_replicated("db")?;
+    wait_for_status(&cut_off_leader(&lab, &cluster)?, "a majority of the directors")?;
+    streams.iter().try_for_each(|stream| write(stream).map(drop))?;
     lab.down()
 }
