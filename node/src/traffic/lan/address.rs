@@ -114,6 +114,14 @@ impl Address {
         self.restart_announcements();
     }
 
+    /// Begins the series of announcements again, unless it is still running.
+    pub fn announce_again(&mut self, now_ms: u64) {
+        let [.., last_ms] = REPEATS_MS;
+        if self.first_ms.is_some_and(|first_ms| now_ms >= first_ms + last_ms) {
+            self.restart_announcements();
+        }
+    }
+
     /// Replaces the scheduled announcements with a single announcement at `at_ms`. Does nothing if the next
     /// announcement is urgent. Further calls postpone the announcement by at most `max_delay_ms` in total.
     pub fn announce_once_at(&mut self, at_ms: u64, max_delay_ms: u64) {

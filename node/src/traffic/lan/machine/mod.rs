@@ -181,6 +181,11 @@ impl Machine {
             self.addresses.values_mut().for_each(Address::announce_now);
             self.table_requested = true;
         }
+        // A peer that only the store could reach has held the same addresses, so hosts may still be sending to it.
+        let mut unlinked = self.config.linked.difference(&config.linked);
+        if unlinked.any(|lost| self.peers.alive().all(|(id, _)| id != *lost)) {
+            self.addresses.values_mut().for_each(|address| address.announce_again(self.stepped_ms));
+        }
         self.peers.slack_ms = config.slack_ms;
         self.peers.retain(|id| config.others.contains(id));
         (self.config, self.dirty) = (config, true);

@@ -601,3 +601,16 @@ fn boot_count_of_a_clone_is_forgotten() {
     lan.run(5_000);
     lan.assert_settled("after the clone");
 }
+
+#[test]
+fn survivor_announces_when_a_separated_holder_dies() {
+    let mut lan = Lan::settled(2, 1);
+    (lan.hosts_reach_all, lan.directors[1].segment) = (true, 1);
+    lan.run(12_000);
+    assert_eq!(lan.holders(0), [0, 1]);
+    let used = lan.caches[&vip(0)];
+    lan.directors[used].frozen = true;
+    lan.reconfigure(1 - used, |config| config.linked.clear());
+    lan.run(100);
+    assert_eq!(lan.caches[&vip(0)], 1 - used);
+}
