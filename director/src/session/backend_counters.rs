@@ -27,7 +27,7 @@ struct Gauges {
 
 impl Gauges {
     fn from_state(bits: u64) -> Gauges {
-        let open = bits & (state::DETACHED | state::DEAD | state::EXPIRING) == 0
+        let open = bits & (state::DETACHED | state::DEAD | state::EXPIRING | state::OVERDUE) == 0
             && !SessionFlags((bits & state::FLAGS) as u16).closing();
         let owned = open && bits & state::OWNED != 0;
         let replicated = open && bits & state::ACKED != 0;

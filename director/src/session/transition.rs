@@ -65,7 +65,9 @@ pub(super) enum Transition {
     Closed,
     /// The owner of an expiring session has departed.
     Orphaned,
-    /// The ends of an expiring session were probed.
+    /// Sets whether the session has timed out while it cannot expire.
+    Overdue(bool),
+    /// The ends of an expiring or overdue session were probed.
     EndsProbed,
     /// A reset was sent to the given end of the connection.
     Reset(Side),
@@ -118,6 +120,9 @@ impl Transition {
             }
             Transition::Closed => bits & !state::EXPIRY_BITS,
             Transition::Orphaned => bits | state::ORPHANED,
+            Transition::Overdue(_) if bits & state::EXPIRING != 0 => bits,
+            Transition::Overdue(true) => bits | state::OVERDUE,
+            Transition::Overdue(false) => bits & !(state::OVERDUE | 3 << state::PROBES_SHIFT),
             Transition::EndsProbed => bits + (1 << state::PROBES_SHIFT),
             Transition::Reset(Side::Client) => bits | state::CLIENT_RESET,
             Transition::Reset(Side::Backend) => bits | state::BACKEND_RESET,

@@ -51,7 +51,7 @@ pub(super) const PROBE_INTERVAL_MS: u64 = 1_000;
 const LEADER_DELAY_MS: u64 = 2 * PROBE_INTERVAL_MS;
 
 /// The maximum number of probes per end.
-const MAX_PROBES: u64 = 3;
+pub(super) const MAX_PROBES: u64 = 3;
 
 /// The unit in which the time of an idle end's probe reply is stored.
 const REPLY_TIME_UNIT_MS: u64 = 64;
@@ -83,7 +83,7 @@ pub struct Probe {
     /// Whether to probe the backend.
     pub backend: bool,
     /// Set if the reason for the probe is not expiry, but a backend that is dead, draining, fenced (no longer allowed
-    /// to receive traffic) or not yet connected.
+    /// to receive traffic) or not yet connected, or a session that is overdue.
     is_unexpired: bool,
 }
 
@@ -368,13 +368,12 @@ impl Step<'_> {
         if bits & state::ORPHANED == 0 && self.has_departed(record.owner()) {
             bits = self.table.apply_transition(record, Transition::Orphaned);
         }
-        let never_replicated = bits & state::NEVER_REPLICATE != 0;
         // A partitioned director does not learn that an expiry was cancelled. So the wait for cancellations starts
         // again when the quorum returns.
         let since = record.get(word::REFRESHED);
         let since = match self.quorum_since(record) {
             Some(quorum) => since.max(quorum),
-            None if never_replicated => since,
+            None if self.expires_alone(record, bits) => since,
             None => return self.now + PROBE_INTERVAL_MS,
         };
         let probes_sent = bits >> state::PROBES_SHIFT & 3;

@@ -8,6 +8,7 @@ mod holding;
 pub(super) mod idle_expiry;
 pub(super) mod linger;
 pub(super) mod open;
+mod outage;
 pub(super) mod port_reuse;
 mod proposals;
 mod split_handshake;

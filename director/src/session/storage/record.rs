@@ -115,6 +115,9 @@ pub(in crate::session) mod state {
     pub const PROBES_SHIFT: u32 = 29;
     /// The session's owner stopped serving while the session was expiring.
     pub const ORPHANED: u64 = 1 << 31;
+    /// The session has timed out, but cannot expire without a quorum (`lifecycle/outage.rs`). Such a session is not
+    /// expiring, so the bit is shared with `ORPHANED`.
+    pub const OVERDUE: u64 = ORPHANED;
     /// The session is eligible for the fast lane, so its packets may be forwarded without a worker. The bit is derived
     /// in `transition.rs`.
     pub const FAST_LANE_ELIGIBLE: u64 = 1 << 32;

@@ -14,10 +14,10 @@ const IDLE: u64 = 900_000;
 const END: u64 = IDLE + 10_000;
 
 impl Bench {
-    /// Runs one pass of the sweep and returns the probes that it requests.
+    /// Runs one pass of the sweep and returns the probes of expired sessions.
     fn probes(&mut self, now_ms: u64, policy: SweepPolicy<'_>) -> Vec<Probe> {
         assert_eq!(self.pass(now_ms, policy), [], "no change is proposed");
-        self.sweeper.take_probes().collect()
+        self.sweeper.take_probes().filter(Probe::is_for_expiry).collect()
     }
 
     /// Opens a replicated session that is never used, and that the store expires at `END`.

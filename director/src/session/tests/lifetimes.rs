@@ -265,7 +265,11 @@ fn sessions_awaiting_quorum_are_evicted_for_new_sessions() {
     bench.pass(2_000_001, NO_QUORUM);
     assert_eq!(bench.table.class_used(&reply(64)), 503, "there is room");
     bench.open(504 * 64, established(), 2_000_000);
-    bench.pass(2_000_002, NO_QUORUM);
+    // A connection is probed before it yields its port.
+    for second in 1..=3 {
+        assert_eq!(bench.table.class_used(&reply(64)), 504);
+        bench.pass(2_000_001 + second * 1_000, NO_QUORUM);
+    }
     assert_eq!(bench.table.class_used(&reply(64)), 503);
 
     // Half-open sessions approach their limit for the table in the first case, and for one port class in the second.

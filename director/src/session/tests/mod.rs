@@ -9,6 +9,7 @@ mod idle_expiry;
 mod lifetimes;
 #[cfg(feature = "loom")]
 pub(super) mod loom_models;
+mod outage;
 mod port_reuse;
 mod reference_model;
 mod refused_records;

@@ -126,7 +126,7 @@ impl Pass {
         self.behind = self.pending.propose(now_ms, &mut propose) != ShardSet::NONE;
         let resync = progress.pass_complete
             && now_ms >= self.last_resync_ms + RESYNC_INTERVAL_MS
-            && table.needs_resync();
+            && (self.sweeper.take_resync() || table.needs_resync());
         if resync {
             self.last_resync_ms = now_ms;
         }

@@ -19,6 +19,7 @@ use holdfast_schema::session::{SessionChange, SessionFlags};
 use self::schedule::Schedule;
 use super::idle_expiry::{Probe, ProbeBudget};
 use super::linger::Linger;
+use super::outage::Outage;
 use super::split_handshake;
 use crate::rate_limit::TokenBucket;
 use crate::session::Slot;
@@ -50,9 +51,8 @@ const CONCURRENT_BITS: u64 =
 pub struct SweepPolicy<'a> {
     /// Set during a flush. Every session is then proposed at once, including half-open sessions.
     pub flush: bool,
-    /// The shards that have a quorum. Nothing is proposed to a shard without a quorum. An expired session of such a
-    /// shard is freed locally in two cases: the store has recorded its close, or it is not an open connection and new
-    /// sessions need the room. A shard without a quorum does not affect the other shards.
+    /// The shards that have a quorum. Nothing is proposed to a shard without a quorum. Its sessions end locally
+    /// (`outage.rs`). A shard without a quorum does not affect the other shards.
     pub quorum: ShardSet,
     /// The shards whose proposal queue is full. Changes for those shards wait for a later pass, and do not delay
     /// changes for other shards.
@@ -102,6 +102,10 @@ pub struct Sweeper {
     schedule: Schedule,
     /// For each shard, the time at which it last gained a quorum. `None` while the shard has no quorum.
     quorum_since: [Option<u64>; BUCKETS],
+    /// Present while any shard has no quorum.
+    outage: Option<Outage>,
+    /// Whether an open session that the store still has was freed during an outage.
+    lacks_stored: bool,
     probes: Vec<Probe>,
     probe_budget: ProbeBudget,
     /// Limits the replication of half-open sessions during a flood.
@@ -122,6 +126,8 @@ pub(in crate::session) struct Step<'s> {
     quorum_since: &'s [Option<u64>; BUCKETS],
     /// Whether every shard has a quorum. If so, the sweep need not look up each session's shard.
     quorum_everywhere: bool,
+    pub(super) outage: Option<Outage>,
+    pub(super) lacks_stored: &'s mut bool,
     pub(in crate::session) probes: &'s mut Vec<Probe>,
     pub(in crate::session) probe_budget: &'s mut ProbeBudget,
     pub(super) share_budget: &'s mut TokenBucket,
@@ -143,6 +149,8 @@ impl Sweeper {
             cursor: 0,
             schedule: Schedule::default(),
             quorum_since: [None; BUCKETS],
+            outage: None,
+            lacks_stored: false,
             probes: Vec::new(),
             probe_budget: ProbeBudget::default(),
             share_budget: TokenBucket::default(),
@@ -157,6 +165,11 @@ impl Sweeper {
     /// requested again later.
     pub fn take_probes(&mut self) -> std::vec::Drain<'_, Probe> {
         self.probes.drain(..)
+    }
+
+    /// Returns true once after the quorum has returned, if sessions must be reloaded from the store.
+    pub fn take_resync(&mut self) -> bool {
+        self.outage.is_none() && std::mem::take(&mut self.lacks_stored)
     }
 
     /// Makes every slot due, so that the next step skips none of them.
@@ -193,6 +206,8 @@ impl Sweeper {
             *since = has_quorum.then(|| since.unwrap_or(now));
         }
         let quorum_everywhere = Bucket::all().all(|b| policy.quorum.contains(shards.shard(b)));
+        let opened = || table.counts.opened.load(Ordering::Relaxed);
+        self.outage = (!quorum_everywhere).then(|| Outage::observe(self.outage, opened(), now));
         let progress = SweepProgress::default();
         self.probes.clear();
         self.probe_budget.refill(now);
@@ -210,6 +225,8 @@ impl Sweeper {
             now,
             quorum_since: &self.quorum_since,
             quorum_everywhere,
+            outage: self.outage,
+            lacks_stored: &mut self.lacks_stored,
             probes,
             probe_budget,
             share_budget: &mut self.share_budget,
@@ -338,6 +355,9 @@ impl Step<'_> {
             session.queue_confirmation(self.forwarding, session.incarnation().stamp);
             return 0;
         }
+        if let Some(next) = self.review_overdue(slot, version, bits, due) {
+            return next;
+        }
         let mut due = due;
         if bits & (state::OWNED | state::DETACHED) == 0 && self.adopt(slot, record, due) {
             due = self.now + self.adoption_delay(slot, record);
@@ -350,9 +370,7 @@ impl Step<'_> {
             return recheck_at;
         }
         if self.now >= expires && self.should_end(record, bits, expires) {
-            if !self.can_confirm_expiry(record, bits)
-                || !self.table.begin_expiring(record, self.now)
-            {
+            if !self.table.begin_expiring(record, self.now) {
                 self.free(slot, version);
             }
             return 0;
@@ -377,12 +395,6 @@ impl Step<'_> {
         } else {
             expires + UNCONFIRMED_MS
         }
-    }
-
-    /// Whether this director can be sure that a session has expired on all directors. It can if the session's shard has
-    /// a quorum, or if the session is never replicated.
-    fn can_confirm_expiry(&self, record: Record<'_>, bits: u64) -> bool {
-        bits & state::NEVER_REPLICATE != 0 || self.has_quorum(record)
     }
 
     /// Returns the time at which the session's shard last gained a quorum, or `None` if the shard has no quorum now.
@@ -431,10 +443,6 @@ impl Step<'_> {
                             && self.forwarding.members().all(|id| self.has_departed(id)))
                 }
             }
-        } else if open && !self.has_quorum(record) {
-            // Another director may have taken the session over, and cannot report that without a quorum. Keep the
-            // session until the quorum returns, unless new sessions need its table slot or local port.
-            self.table.blocks_new_sessions(record)
         } else {
             // A proposal to create the session may be in flight. If the proposal succeeds, the store is responsible for
             // expiring the session, and this director must not end the session first.
