@@ -111,6 +111,8 @@ pub struct Core {
     pending: PendingCookies,
     young: Vec<Slot>,
     denials: DenialCache,
+    /// The flows whose session exists at most on an unreachable director.
+    unreachable: DenialCache,
     limiter: Limiter,
     /// Limits how many SYN cookies are verified for flow keys that already have an open session.
     guess_budget: PrefixBudget,
@@ -162,6 +164,7 @@ impl Core {
             pending: PendingCookies::new(config.pending_cookies as usize, hasher(9)),
             young: Vec::with_capacity(MAX_PENDING_YOUNG),
             denials: DenialCache::new(hasher(2)),
+            unreachable: DenialCache::new(hasher(2)),
             limiter: Limiter::new(&config, hasher(3)),
             guess_budget: PrefixBudget::new(query_rate, Rate::new(100, 1_000), hasher(6)),
             too_big_budget: PrefixBudget::new(too_big_rate, icmp_rate, hasher(5)),

@@ -588,3 +588,22 @@ fn number_of_parked_packets_is_limited() {
     assert_eq!(lab.time_out().len(), 6);
     assert_eq!(lab.core.parked(), 0);
 }
+
+#[test]
+fn client_is_reset_once_its_session_stays_unreachable() {
+    let (mut lab, client, vip) = (Lab::new(), at(CLIENT, 44_007), at(VIP, WEB));
+    let packet = Packet::tcp(client, vip, ACK, 1, 9).bytes();
+    let dropped = (Verdict::Drop(DropReason::MissUnknown), packet.clone());
+    let reset = Packet::tcp(vip, client, RST, 9, 0).generated_by_director(true).bytes();
+    for (pause_ms, kind, expected) in [
+        (0, MissKind::Tcp, dropped.clone()),
+        (16_000, MissKind::Reset, dropped),
+        (4_000, MissKind::Reset, (Verdict::Transmit, reset)),
+    ] {
+        lab.advance_ms(pause_ms);
+        lab.process_one(&packet);
+        let query = lab.take_queries()[0];
+        assert_eq!(query.kind, kind);
+        assert_eq!(lab.answer(MissAnswer::Unreachable { id: query.id }), [expected]);
+    }
+}

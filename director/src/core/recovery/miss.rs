@@ -123,6 +123,8 @@ pub enum MissAnswer {
     Unknown { id: u64 },
     /// A director that may have the session has not replied in time.
     Unanswered { id: u64 },
+    /// No reachable director has the session, and the other directors have been silent for a long time.
+    Unreachable { id: u64 },
 }
 
 /// The result of a *claim*: a request to use a SYN cookie, or to create a client's persistence entry.
@@ -168,10 +170,14 @@ impl Resolution {
 
     /// The query's ID.
     pub fn id(&self) -> u64 {
-        use MissAnswer::{Denied, Found, Unanswered, Unknown};
+        use MissAnswer::{Denied, Found, Unanswered, Unknown, Unreachable};
         match self {
             Resolution::Lookup(
-                Found { id, .. } | Denied { id } | Unknown { id } | Unanswered { id },
+                Found { id, .. }
+                | Denied { id }
+                | Unknown { id }
+                | Unanswered { id }
+                | Unreachable { id },
             )
             | Resolution::Claim(id, _) => *id,
         }

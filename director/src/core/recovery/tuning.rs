@@ -49,6 +49,10 @@ pub const BACKOFF_NS: u64 = 3_000 * MS;
 /// later segments are answered with a reset.
 pub const FIRST_SEGMENT_NS: u64 = 4_000 * MS;
 
+/// A client is reset once its session has been unreachable for this long. A director that has just regained its network
+/// must reach its peers within this time, because it would otherwise reset their clients.
+pub const UNREACHABLE_NS: u64 = 20_000 * MS;
+
 /// The maximum number of queries for one packet: one each to look up the session, claim a backend and check the reply's
 /// flow key, plus one retry.
 pub const QUERIES_PER_PACKET: u8 = 4;

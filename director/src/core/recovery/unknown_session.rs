@@ -6,7 +6,7 @@ use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
 use super::limiter::Priority;
 use super::miss::MissQuery;
-use super::tuning::{FIRST_SEGMENT_NS, RETRANSMISSION_NS};
+use super::tuning::{FIRST_SEGMENT_NS, RETRANSMISSION_NS, UNREACHABLE_NS};
 use super::waiting_release::Outcome;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
@@ -147,15 +147,25 @@ impl Core {
         {
             return verdict;
         }
+        let may_reset =
+            listener.unknown_session == UnknownSession::Reset && !segment.flags.has(TcpFlags::RST);
+        let numbers = (segment.seq, segment.ack);
+        // A failed director cannot deny a session. Even if it is only cut off, it cannot serve a client whose
+        // retransmissions keep arriving here.
+        if may_reset
+            && ctx.outcome == Some(Outcome::Unreachable)
+            && self.unreachable.confirm(key, numbers, ctx.now_ns, UNREACHABLE_NS)
+        {
+            return self.reset_unknown(ctx, frame, key, listener);
+        }
         if !denied {
             return self.query_unknown(ctx, frame, key, meta);
         }
-        if listener.unknown_session == UnknownSession::Drop || segment.flags.has(TcpFlags::RST) {
+        if !may_reset {
             return self.drop(DropReason::SessionDenied);
         }
         // Do not reset the client after a single denial, because the session's registration may not have reached its
         // witnesses yet. The client will retransmit the dropped segment.
-        let numbers = (segment.seq, segment.ack);
         let delay_ns = match listener.expects_stateless_handshakes(ctx.now_ms) {
             true => FIRST_SEGMENT_NS,
             false => RETRANSMISSION_NS * 3 / 2,
@@ -163,6 +173,16 @@ impl Core {
         if !self.denials.confirm(key, numbers, ctx.now_ns, delay_ns) {
             return self.drop(DropReason::DeniedOnce);
         }
+        self.reset_unknown(ctx, frame, key, listener)
+    }
+
+    fn reset_unknown(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &mut Frame<'_>,
+        key: &FlowKey,
+        listener: &ListenerEntry,
+    ) -> Verdict {
         let Some(hop) = ctx.tables.reply_hop(key) else {
             return self.drop(DropReason::NoRoute);
         };

@@ -31,7 +31,9 @@ impl Core {
         meta: &Meta,
     ) -> MissQuery {
         let kind = match (&meta.content, key.protocol) {
-            _ if self.denials.has_refusal(key) => MissKind::Reset,
+            _ if self.denials.has_refusal(key) || self.unreachable.has_refusal(key) => {
+                MissKind::Reset
+            }
             (Content::Error, _) => MissKind::IcmpError,
             _ if ctx.tables.is_lip(&key.dst) => MissKind::LipReply,
             _ if !ctx.tables.is_vip(&key.dst) => MissKind::DnatReply,

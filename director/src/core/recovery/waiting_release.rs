@@ -19,7 +19,7 @@ use crate::drop_reason::DropReason;
 use crate::session::Lookup;
 use crate::tables::ForwardingTables;
 
-/// The result of the query that a released packet has waited for. The first four variants correspond to the variants of
+/// The result of the query that a released packet has waited for. The first five variants correspond to the variants of
 /// [`MissAnswer`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::core) enum Outcome {
@@ -27,6 +27,7 @@ pub(in crate::core) enum Outcome {
     Denied,
     Unknown,
     Unanswered,
+    Unreachable,
     /// The packet has waited for the choice of its backend.
     Placed(Placed),
 }
@@ -47,7 +48,7 @@ impl BatchContext<'_> {
     /// The reason to drop the packet if its lookup was inconclusive.
     pub(in crate::core) fn failure(&self) -> Option<DropReason> {
         match self.outcome? {
-            Outcome::Unknown => Some(DropReason::MissUnknown),
+            Outcome::Unknown | Outcome::Unreachable => Some(DropReason::MissUnknown),
             Outcome::Unanswered => Some(DropReason::MissTimeout),
             _ => None,
         }
@@ -108,6 +109,7 @@ impl Core {
             Resolution::Claim(_, result) => return self.finish_claim(ctx, flow, *result, release),
             Resolution::Lookup(MissAnswer::Found { record, .. }) => {
                 self.denials.remove(key);
+                self.unreachable.remove(key);
                 if key.is_fragment() {
                     self.table.learn_fragment(key, record);
                 }
@@ -176,6 +178,10 @@ impl Core {
         }
         if !matches!(answer, MissAnswer::Denied { .. }) {
             self.counters.add(Count::AnswersUnknown, 1);
+            if matches!(answer, MissAnswer::Unreachable { .. }) && !is_outdated {
+                self.unreachable.insert(&flow.key, ctx.now_ns);
+                return Some(Outcome::Unreachable);
+            }
             return Some(if is_unanswered { Outcome::Unanswered } else { Outcome::Unknown });
         }
         self.counters.add(Count::AnswersDenied, 1);

@@ -28,6 +28,7 @@ impl ClaimRequest {
         query: &MissQuery,
         tables: &ForwardingTables,
         cluster: &ClusterState,
+        is_absent: impl Fn(DirectorId) -> bool,
     ) -> Option<(ClaimRequest, DirectorId)> {
         let (MissKind::Claim(backend), key) = (query.kind, &query.key) else { return None };
         let listener = tables.listener(&key.dst, key.dst_port, key.protocol)?;
@@ -36,7 +37,7 @@ impl ClaimRequest {
         let bucket = tables.bucket(holdfast_schema::flow::Protocol::Tcp, &prefix.into(), 0);
         let arbiter = WitnessTable::first(
             bucket,
-            cluster.members.values().filter(|m| !m.down).map(|m| m.id),
+            cluster.members.values().filter(|m| !m.down && !is_absent(m.id)).map(|m| m.id),
         )?;
         Some((ClaimRequest { listener: listener.id, client: key.src.to_ip(), backend }, arbiter))
     }

@@ -31,6 +31,8 @@ pub(super) struct Lookup {
     recipients: Recipients,
     states: Vec<(DirectorId, State)>,
     best: Option<Box<SessionRecord>>,
+    /// The age of the session that this director already has.
+    known_age_ms: Option<u64>,
 }
 
 impl Lookup {
@@ -55,7 +57,7 @@ impl Lookup {
         let mut states: Vec<_> = ids.map(|id| (id, State::Pending)).collect();
         states.sort_unstable_by_key(|(id, _)| *id);
         states.dedup();
-        Lookup { query, recipients, states, best: None }
+        Lookup { query, recipients, states, best: None, known_age_ms: None }
     }
 
     /// The message for the recipients.
@@ -86,6 +88,7 @@ impl Lookup {
         *state = match answer {
             // Do not count this director's own copy as a confirmation, because it is the record being revalidated.
             Answer::Found(record) if from == me && known == Some(record.incarnation) => {
+                self.known_age_ms = Some(record.created_age_ms.into());
                 State::Unknown
             }
             Answer::Found(record) => {
@@ -163,9 +166,25 @@ impl Lookup {
     }
 
     /// The lookup's result, given the answers so far. `is_stable` is true if no flows can have moved recently.
-    pub(super) fn result(&self, cluster: &ClusterState, is_stable: bool) -> MissAnswer {
+    pub(super) fn result(
+        &self,
+        cluster: &ClusterState,
+        peers: &Peers,
+        is_stable: bool,
+    ) -> MissAnswer {
         let MissQuery { id, kind, is_fetch, .. } = self.query;
-        let is_complete = self.pending().next().is_none();
+        // An expiry needs no answer from a peer that has been silent for the session's whole life, because that peer
+        // cannot be forwarding the session.
+        let age_ms = self.known_age_ms.filter(|_| kind == MissKind::Expiry);
+        let is_complete =
+            self.pending().all(|id| age_ms.is_some_and(|ms| peers.is_silent_for(id, ms)));
+        let is_unreachable = || {
+            matches!(kind, MissKind::Tcp | MissKind::Reset)
+                && is_stable
+                && !(self.query.has_record() || is_fetch && self.lacks_replica())
+                && peers.has_lasting_failure(cluster)
+                && self.pending().all(|id| peers.is_absent(id))
+        };
         let all = |holds: fn(&State) -> bool| {
             !self.states.is_empty() && self.states.iter().all(|(_, s)| holds(s))
         };
@@ -203,6 +222,7 @@ impl Lookup {
                 MissAnswer::Found { id, record: (**best).clone() }
             }
             None if is_denied => MissAnswer::Denied { id },
+            None if is_unreachable() => MissAnswer::Unreachable { id },
             None if is_complete || is_fetch && !self.lacks_replica() => MissAnswer::Unknown { id },
             _ => MissAnswer::Unanswered { id },
         }

@@ -44,7 +44,11 @@ pub trait View {
     /// Returns the directors that store or forward the session that `query` is looking for.
     fn holders(&self, query: &MissQuery) -> Recipients;
     /// Returns a request to bind the query's client to a backend, and the director that decides on that request.
-    fn arbiter(&self, query: &MissQuery) -> Option<(ClaimRequest, DirectorId)>;
+    fn arbiter(
+        &self,
+        query: &MissQuery,
+        is_absent: impl Fn(DirectorId) -> bool,
+    ) -> Option<(ClaimRequest, DirectorId)>;
     /// Whether the membership and the members' announcements have both been unchanged for a while.
     fn is_stable(&self) -> bool;
 }
@@ -224,7 +228,7 @@ impl Resolver {
     /// Advances the queries that are due.
     pub fn poll(&mut self, now_ns: u64, view: &impl View) -> Actions {
         if now_ns >= self.peers_due_ns {
-            self.peers.update(&view.peers());
+            self.peers.update(now_ns, &view.peers());
             self.peers_due_ns = now_ns + MARGIN_NS;
         }
         while let Some(&(_, id)) = self.timers.first().filter(|timer| timer.0 <= now_ns)
@@ -251,20 +255,21 @@ impl Resolver {
     /// Starts a query. A claim of a SYN cookie or a backend is handled separately, whereas a session lookup joins the
     /// next batch. The batch is sent at once, unless the previous batch was sent recently.
     fn start(&mut self, now_ns: u64, id: u64, mut query: Box<Query>, view: &impl View) {
-        query.task = match (query.miss.kind, view.arbiter(&query.miss)) {
-            (kind, _) if kind.cookie().is_some() => Task::Cookie(Tally::default()),
-            (MissKind::Claim(_), Some((request, arbiter))) => {
-                self.actions.requests.push((arbiter, Request::Binding(id, request)));
-                Task::Binding(arbiter, None)
-            }
-            (MissKind::Claim(_), None) => Task::Binding(self.me, Some(ClaimResult::Refused)),
-            _ => {
-                let due_ns =
-                    self.batch_sent_ns + if query.miss.is_bulk { BULK_NS } else { BATCH_NS };
-                self.batch_due_ns = Some(due_ns.min(self.batch_due_ns.unwrap_or(u64::MAX)));
-                return self.batch.push(query);
-            }
-        };
+        query.task =
+            match (query.miss.kind, view.arbiter(&query.miss, |id| self.peers.is_absent(id))) {
+                (kind, _) if kind.cookie().is_some() => Task::Cookie(Tally::default()),
+                (MissKind::Claim(_), Some((request, arbiter))) => {
+                    self.actions.requests.push((arbiter, Request::Binding(id, request)));
+                    Task::Binding(arbiter, None)
+                }
+                (MissKind::Claim(_), None) => Task::Binding(self.me, Some(ClaimResult::Refused)),
+                _ => {
+                    let due_ns =
+                        self.batch_sent_ns + if query.miss.is_bulk { BULK_NS } else { BATCH_NS };
+                    self.batch_due_ns = Some(due_ns.min(self.batch_due_ns.unwrap_or(u64::MAX)));
+                    return self.batch.push(query);
+                }
+            };
         self.advance(now_ns, id, query, view);
     }
 
@@ -331,13 +336,20 @@ impl Resolver {
             Task::Lookup(lookup) => {
                 let patience_ns =
                     |to| lookup.patience_ns(peers.timeout_ns(now_ns, to), peers.is_silent(to));
-                let patience_ns =
-                    lookup.pending().map(patience_ns).max().unwrap_or(0).min(LIFETIME_NS);
+                let patience_ns = lookup
+                    .pending()
+                    .filter(|to| !peers.is_absent(*to))
+                    .map(patience_ns)
+                    .max()
+                    .unwrap_or(0)
+                    .min(LIFETIME_NS);
                 if age_ns >= patience_ns {
                     let registered_ns = query.submitted_ns + REGISTRATION_NS + peers.farthest_ns();
                     return match query.sent_ns < registered_ns && lookup.may_be_early(cluster) {
                         true => Step::NextRound,
-                        false => Step::Resolve(lookup.result(cluster, view.is_stable()).into()),
+                        false => {
+                            Step::Resolve(lookup.result(cluster, peers, view.is_stable()).into())
+                        }
                     };
                 }
                 for to in lookup.pending() {

@@ -31,6 +31,7 @@ struct Site {
     replies: Vec<(u64, Reply)>,
     path_ms: u64,
     silent: Vec<u32>,
+    silent_ms: u64,
     is_stable: bool,
     /// The requests of the last run, each with its time and its recipient.
     sent: Vec<(u64, u32, Request)>,
@@ -46,7 +47,7 @@ impl View for Site {
             id: *id,
             name: String::new(),
             up: true,
-            heartbeat_age_ms: Some(0),
+            heartbeat_age_ms: Some(if self.silent.contains(&id.0) { self.silent_ms } else { 0 }),
             is_silent: self.silent.contains(&id.0),
             rtt_us: Some(self.path_ms * 1_000),
         };
@@ -57,14 +58,18 @@ impl View for Site {
         self.holders.clone()
     }
 
-    fn arbiter(&self, query: &MissQuery) -> Option<(ClaimRequest, DirectorId)> {
+    fn arbiter(
+        &self,
+        query: &MissQuery,
+        is_absent: impl Fn(DirectorId) -> bool,
+    ) -> Option<(ClaimRequest, DirectorId)> {
         Some((
             ClaimRequest {
                 listener: ListenerId(1),
                 client: query.key.src.to_ip(),
                 backend: BackendId(1),
             },
-            DirectorId(2),
+            [2, 1].map(DirectorId).into_iter().find(|id| !is_absent(*id))?,
         ))
     }
 
@@ -82,6 +87,7 @@ fn site<const N: usize>(replies: [(u64, Reply); N]) -> Site {
         replies: replies.into(),
         path_ms: 0,
         silent: Vec::new(),
+        silent_ms: 0,
         is_stable: true,
         sent: Vec::new(),
     }
@@ -94,7 +100,7 @@ impl Site {
             (Resolver::new(DirectorId(1), 1), Vec::new(), Vec::new());
         self.sent.clear();
         for ms in 0..6_000 {
-            let now_ns = (1_000 + ms) * MS;
+            let now_ns = (100_000 + ms) * MS;
             queries
                 .iter()
                 .filter(|query| query.0 == ms)
@@ -528,5 +534,43 @@ fn owner_is_queried_while_both_witnesses_are_silent() {
     for (silent, expected) in [(vec![2], UNANSWERED), (vec![2, 3], found)] {
         site.silent = silent;
         assert_eq!(site.run(query(Tcp))[0].1, expected);
+    }
+}
+
+/// A pair whose voter has been silent for `silent_ms`. `own` is the survivor's reply.
+fn survivor(silent_ms: u64, own: Reply) -> Site {
+    let holders = Recipients { witnesses: [1, 2].map(DirectorId).into(), ..Recipients::default() };
+    Site { holders, silent: vec![2], silent_ms, ..site([(0, own), (NEVER, ABSENT)]) }
+}
+
+#[test]
+fn no_query_waits_for_an_absent_peer() {
+    assert_eq!(survivor(29_000, ABSENT).run(query(Udp)), [(5, UNANSWERED)]);
+    assert_eq!(survivor(31_000, ABSENT).run(query(Udp)), [(0, UNANSWERED)]);
+    let claim = |ms| survivor(ms, Reply::Binding(true)).run(query(MissKind::Claim(BackendId(1))));
+    assert_eq!(claim(29_000), [(5, Resolution::Claim(0, Undecided))]);
+    assert_eq!(claim(31_000), [(0, Resolution::Claim(0, Granted))]);
+}
+
+#[test]
+fn session_is_unreachable_only_in_a_lasting_failure() {
+    let unreachable = [(0, MissAnswer::Unreachable { id: 0 }.into())];
+    assert_eq!(survivor(31_000, ABSENT).run(query(Tcp)), unreachable);
+    assert_eq!(survivor(31_000, ABSENT).with_down(2).run(query(Reset)), unreachable);
+    assert_eq!(survivor(29_000, ABSENT).run(query(Reset)), [(5, UNANSWERED)]);
+    let mut changing = Site { is_stable: false, ..survivor(31_000, ABSENT) };
+    assert_eq!(changing.run(query(Reset)), [(0, UNANSWERED)]);
+    let slow = site([(0, ABSENT), (NEVER, ABSENT), (NEVER, ABSENT)]);
+    assert_eq!(
+        Site { silent: vec![2], silent_ms: 31_000, ..slow }.run(query(Reset)),
+        [(250, UNANSWERED)]
+    );
+}
+
+#[test]
+fn expiry_ignores_peer_that_never_knew_the_session() {
+    for (created_age_ms, result) in [(59_000, UNKNOWN), (61_000, UNANSWERED)] {
+        let own = has(SessionRecord { created_age_ms, ..session(1) });
+        assert_eq!(survivor(60_000, own).run(revalidation(Expiry)), [(0, result)]);
     }
 }

@@ -60,8 +60,12 @@ impl View for (&Misses, &ClusterState) {
         node.store.recipients(&query.key, local.as_ref()).unwrap_or_default()
     }
 
-    fn arbiter(&self, query: &MissQuery) -> Option<(ClaimRequest, DirectorId)> {
-        ClaimRequest::of(query, &self.0.sessions.forwarder.get()?.tables(), self.1)
+    fn arbiter(
+        &self,
+        query: &MissQuery,
+        is_absent: impl Fn(DirectorId) -> bool,
+    ) -> Option<(ClaimRequest, DirectorId)> {
+        ClaimRequest::of(query, &self.0.sessions.forwarder.get()?.tables(), self.1, is_absent)
     }
 
     fn is_stable(&self) -> bool {
@@ -103,6 +107,8 @@ impl Misses {
         let Sessions { node, counters, .. } = &*self.sessions;
         let mut resolver = Resolver::new(node.me()?, node.store.incarnation());
         let (started, mut events) = (Instant::now(), Vec::new());
+        // Begin to measure the silence of peers that never send a heartbeat.
+        resolver.poll(0, &(&*self, &*node.cluster()?));
         loop {
             let received = queue.recv_many(&mut events, MAX_QUERIES);
             match resolver.wake_ns() {

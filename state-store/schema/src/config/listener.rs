@@ -84,7 +84,8 @@ settings! {
             absent("`\"15m\"` for TCP, `\"2m\"` for UDP, `\"5m\"` for the others");
         /// The action for a TCP packet whose session exists on no director: send a RST, or drop the packet silently.
         /// The RST is sent only after all directors have denied the session twice, at least 150 ms apart, because the
-        /// record of a new session may still be in transit.
+        /// record of a new session may still be in transit. Once a director has been unreachable for 30 s, the RST is
+        /// sent to a client that then retransmits for 20 s.
         "unknown-session" unknown_session: UnknownSession = UnknownSession::Reset
             => Kind::OneOf(UnknownSession::WORDS), absent("`\"reset\"` for TCP; UDP supports only `\"drop\"`");
         /// The action for the first datagram of an unknown UDP flow. `schedule`: select a backend immediately. `ask`:

@@ -66,8 +66,13 @@ impl View for At<'_> {
         recipients
     }
 
-    fn arbiter(&self, query: &MissQuery) -> Option<(ClaimRequest, DirectorId)> {
-        let (request, arbiter) = ClaimRequest::of(query, &self.0.tables, self.cluster())?;
+    fn arbiter(
+        &self,
+        query: &MissQuery,
+        is_absent: impl Fn(DirectorId) -> bool,
+    ) -> Option<(ClaimRequest, DirectorId)> {
+        let (request, arbiter) =
+            ClaimRequest::of(query, &self.0.tables, self.cluster(), is_absent)?;
         Some((request, if self.0.without == Some(Without::Arbiter) { self.0.me } else { arbiter }))
     }
 
