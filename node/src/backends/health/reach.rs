@@ -15,7 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use holdfast_director::reach::{ReachCheck, ReachResult};
 use holdfast_director::session::SessionTable;
 use holdfast_schema::admin::Announcement;
-use holdfast_schema::cluster::BackendId;
+use holdfast_schema::cluster::{BackendId, MemberState};
 use holdfast_schema::config::ListenerSpec;
 use holdfast_schema::flow::Protocol;
 use serde::{Deserialize, Serialize};
@@ -24,6 +24,8 @@ use tokio::time::Instant;
 use super::failure::Failure;
 use crate::cluster::Node;
 use crate::cluster::node::Call;
+use crate::cluster::summary::Summary;
+use crate::os::clock::mono_ms;
 use crate::traffic::forward::{Forwarder, ForwarderCell};
 
 /// Polling interval while waiting for the reply.
@@ -138,6 +140,16 @@ impl Call for Request {
     type Response = Option<bool>;
 }
 
+/// Whether routers prefer this director for its own LIPs. The summary gives the preference of the VIPs. `keeps_lips`
+/// returns whether the director has lost its majority, but has not given up its LIPs.
+fn receives_replies(own: &Summary, state: MemberState, keeps_lips: impl FnOnce() -> bool) -> bool {
+    match own.announcement {
+        Some(Announcement::Announced) => true,
+        Some(Announcement::Worse) => own.ready && state == MemberState::Active && keeps_lips(),
+        _ => false,
+    }
+}
+
 impl Sender {
     /// Returns the result of a check whose reply has reached another director.
     async fn remote_result(&self, check: ReachCheck, limit: Duration) -> Option<ReachResult> {
@@ -160,9 +172,12 @@ impl Sender {
 
     /// Returns the packet forwarder, or `None` if replies to checks might currently not reach this director.
     fn receiving_forwarder(&self) -> Option<&Forwarder> {
-        let announced =
-            self.node.summaries.own.load().announcement == Some(Announcement::Announced);
-        self.forwarder.get().filter(|_| announced && self.node.denial_is_authoritative())
+        let (node, forwarder) = (&self.node, self.forwarder.get()?);
+        let state = node.cluster()?.members.get(&node.me()?)?.state;
+        let keeps_lips =
+            || !node.store.has_majority() && !forwarder.tables().lacks_lease(mono_ms());
+        let receives = receives_replies(&node.summaries.own.load(), state, keeps_lips);
+        (receives && node.denial_is_authoritative()).then_some(forwarder)
     }
 }
 
@@ -222,5 +237,14 @@ mod tests {
         assert_eq!(classify(vec![Ok(()), silent("b"), silent("c")]), Some(partial));
         let unreachable = Reachability::Unreachable(Failure::Backend("silent at a".to_owned()));
         assert_eq!(classify(vec![silent("a"), silent("b")]), Some(unreachable));
+    }
+
+    #[test]
+    fn survivor_without_majority_still_checks_the_path() {
+        let own =
+            Summary { ready: true, announcement: Some(Announcement::Worse), ..Summary::default() };
+        assert!(receives_replies(&own, MemberState::Active, || true));
+        assert!(!receives_replies(&own, MemberState::Active, || false));
+        assert!(!receives_replies(&own, MemberState::Draining, || true));
     }
 }
