@@ -440,6 +440,20 @@ fn young_sessions_have_no_witness_while_the_log_stalls() {
     .reach(&[CoveragePoint::WitnessesStalled]);
 }
 
+/// A pair's survivor expires sessions and stops waiting for its partner. That must break no rule, whether the partner is
+/// dead or serves behind a partition.
+#[test]
+fn lasting_failure_of_a_pair_breaks_no_rule() {
+    for fault in [Crash(1), Partition(vec![1])] {
+        schedule_seeds(2, |seed| {
+            let lan =
+                (seed == 1).then_some(Wiring { two_interfaces: false, shared_peer_link: false });
+            let plan = Plan::scheduled(seed, 2, 200, 5_000..80_000);
+            Plan { lan, ..plan.during(20_000..80_000, fault.clone()) }
+        });
+    }
+}
+
 /// In a two-director cluster, the voting director accepts a change while its link is down. The other director takes
 /// over.
 #[test]
