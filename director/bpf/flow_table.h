@@ -92,7 +92,7 @@ struct hop {
 
 /* The control block, written by the daemon. */
 struct control {
-	__u64 generation; /* current version of the next hops; changes when a next hop changes */
+	__u64 generation; /* current version of the next hops; changes when their IDs run out */
 	__u64 lease;      /* time (ms) until which packets may be forwarded here; a hung daemon stops renewing it */
 	__u64 unused[6];
 };

@@ -245,8 +245,8 @@ impl Director {
     }
 
     /// Installs new tables. First each worker switches to them, between two batches of packets. Then the session table
-    /// ends the sessions of removed listeners and backends. The XDP program is updated last, so that it never steers a
-    /// packet to a worker whose tables lack the packet's address.
+    /// ends the sessions of removed listeners and backends, and removes outdated flow entries. The XDP program is updated
+    /// last, so that it never steers a packet to a worker whose tables lack the packet's address.
     ///
     /// After an error the workers have the new tables, but the XDP program may lack new addresses or access lists.
     pub fn install(&self, tables: Arc<ForwardingTables>) -> Result<(), DirectorError> {
@@ -256,6 +256,7 @@ impl Director {
         self.fast_lane.activate(&tables);
         self.update_syn_maps();
         log_ended_sessions(self.sessions.configure(tables.configured()), tables.revision);
+        self.sessions.revalidate_flow_entries(&tables);
         self.pool.set_addresses(vips, lips)?;
         self.pool.set_sources(tables.dnat_sources())?;
         self.pool.set_access(tables.access())

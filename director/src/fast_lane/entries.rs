@@ -383,6 +383,16 @@ impl FastLane {
         }
     }
 
+    /// Whether the flow entry of `key` agrees with `new` in everything that depends on the forwarding tables.
+    pub(crate) fn has_rewrite(&self, index: u32, key: &FlowKey, new: &Rewrite) -> bool {
+        let Some(words) = self.entry(index) else { return false };
+        let found = (index, words[word::STATE].load(Ordering::Acquire));
+        self.read::<false>(found, key).is_some_and(|FlowEntry { rewrite: old, .. }| {
+            (old.action, old.hop) == (new.action, new.hop)
+                && (new.action == Action::Keep || (old.src, old.dst) == (new.src, new.dst))
+        })
+    }
+
     /// Whether a flow entry uses the next hops of this generation.
     pub(crate) fn has_generation(&self, index: u32, generation: u32) -> bool {
         self.entry(index).is_some_and(|entry| {

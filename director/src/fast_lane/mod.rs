@@ -8,7 +8,7 @@
 //!
 //! - A thread becomes the only owner of a flow entry by a compare-and-swap on the entry's state word. A reuse counter
 //!   in that word lets readers detect that the entry changed while they read it.
-//! - Next hops are in a separate array, whose version is called its *generation*. When a next hop changes, the
+//! - Next hops are in a separate array, whose version is called its *generation*. When that array is full, the
 //!   generation changes. A session's packets are then passed to the worker until the worker adds the session again.
 //! - Packet order is preserved. A packet that is passed to the worker carries a serial number, its *ticket*. Later
 //!   packets of the same direction also go to the worker, until the worker reports that it has finished that ticket.

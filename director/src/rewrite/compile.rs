@@ -68,7 +68,7 @@ impl Rewrite {
     /// Compiles the rewrite for one direction of a session. `route` returns the next hop towards a flow's source. The
     /// error is the reason why the direction's packets must be dropped.
     ///
-    /// The fast lane caches the result. `ForwardingTables::changes_rewrites` must therefore compare every value that
+    /// The fast lane caches the result. `tables/entry_version.rs` must therefore compare every value that
     /// this function reads from `tables`.
     #[inline]
     pub(crate) fn compile(

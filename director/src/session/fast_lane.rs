@@ -61,18 +61,24 @@ impl SessionTable {
         protocol == Protocol::Tcp || self.record(slot).note_eligible_packet()
     }
 
-    /// Adds a session to the fast lane. `rewrites` holds the rewrite for each side whose packets pass through the
-    /// director. `silent` names a side that cannot have sent anything yet. Only workers may call this method, because a
-    /// slot is not reused while a worker is using it.
+    /// Adds a session to the fast lane, if the tables permit that. `silent` names a side that cannot have sent anything
+    /// yet. Only workers may call this method, because a slot is not reused while a worker is using it.
     #[cold]
     pub(crate) fn enter_fast_lane(
         &self,
         slot: Slot,
-        rewrites: &[Option<StoredRewrite>; 2],
+        tables: &ForwardingTables,
+        now_ms: u64,
         silent: Option<Side>,
     ) {
         let (record, Some(fast_lane)) = (self.record(slot), self.fast_lane()) else { return };
-        if !record.mark_in_fast_lane() {
+        let session = self.session(slot);
+        if !session.may_use_fast_lane(tables, now_ms) {
+            return;
+        }
+        let Some(rewrites) = session.stored_rewrites(tables) else { return };
+        let Some(oldest) = self.entry_version.try_read() else { return };
+        if tables.entry_version < *oldest || !record.mark_in_fast_lane() {
             return;
         }
         let enter = |at: usize| {
@@ -104,6 +110,19 @@ impl SessionTable {
         if record.get(word::STATE) & state::IN_FAST_LANE == 0 {
             self.leave_fast_lane(record);
         }
+    }
+
+    /// Whether a session's flow entries have the same effect as `rewrites`.
+    pub(super) fn has_rewrites(&self, slot: Slot, rewrites: &[Option<StoredRewrite>; 2]) -> bool {
+        let (record, Some(fast_lane)) = (self.record(slot), self.fast_lane()) else { return true };
+        let entries = record.0[word::FLOW_ENTRIES].load(Ordering::Acquire);
+        [high(entries), low(entries)].into_iter().zip(SIDES).zip(rewrites).all(
+            |((entry, side), new)| {
+                entry.checked_sub(1).zip(new.as_ref()).is_none_or(|(entry, new)| {
+                    fast_lane.has_rewrite(entry, &record.key(side).unpack(), &new.rewrite)
+                })
+            },
+        )
     }
 
     /// Allows a session's next packets in the fast lane to overtake earlier packets that still wait for a worker.

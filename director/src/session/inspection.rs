@@ -8,11 +8,12 @@ use super::{Session, Slot};
 
 impl SessionTable {
     /// Takes the selected sessions out of the fast lane, so that workers receive their packets.
-    pub(crate) fn pause_fast_lane_where(&self, selected: impl Fn(&Session<'_>) -> bool) {
+    pub(crate) fn pause_fast_lane_where(&self, selected: impl Fn(Slot, &Session<'_>) -> bool) {
         for slot in (0..self.slab.high_water()).map(Slot) {
             if self.fast_lane_status(slot).1 {
                 let _guest = self.slab.epochs.guest();
-                if self.record(slot).live_version().is_some() && selected(&self.session(slot)) {
+                if self.record(slot).live_version().is_some() && selected(slot, &self.session(slot))
+                {
                     self.pause_fast_lane(slot);
                 }
             }

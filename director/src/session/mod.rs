@@ -45,6 +45,7 @@
 mod backend_counters;
 mod fast_lane;
 mod flow_cache;
+mod flow_entries;
 mod fragment_table;
 mod handle;
 mod inspection;

@@ -35,7 +35,7 @@ use crate::session::storage::refused_records::RefusedRecords;
 use crate::session::storage::slab::Slab;
 use crate::session::storage::sync::fence;
 use crate::syn_cookie::KeyRing;
-use crate::tables::ConfiguredIds;
+use crate::tables::{ConfiguredIds, EntryVersion};
 
 /// The placeholder for a shard that is not known yet.
 const NO_SHARD: u16 = u16::MAX;
@@ -93,6 +93,8 @@ pub struct SessionTable {
     pub(super) me: DirectorId,
     pub(super) max_half_open: u32,
     pub(super) next_counter: AtomicU64,
+    /// The oldest tables from which a worker may still insert flow entries. A worker holds the lock while it inserts.
+    pub(super) entry_version: RwLock<EntryVersion>,
     pub(super) fast_lane: OnceLock<Arc<FastLane>>,
     /// The number of random samples drawn so far to choose half-open sessions for eviction.
     pub(super) samples_drawn: AtomicU64,
@@ -170,6 +172,7 @@ impl SessionTable {
             me,
             max_half_open,
             next_counter: AtomicU64::new(boot_count << 32),
+            entry_version: RwLock::default(),
             fast_lane: OnceLock::new(),
             samples_drawn: AtomicU64::new(0),
             now: AtomicU64::new(TIME_BASE_MS),

@@ -176,11 +176,11 @@ fn rebuild_compiles_only_changed_lists() {
     };
     let ids = |tables: &ForwardingTables| {
         let (_, filter) = tables.access().filters().next().unwrap();
-        [filter.id, filter.ranges[0].list.id, tables.hop_ids().generation()]
+        [filter.id, filter.ranges[0].list.id]
     };
     let first = build(&with_list("10.0.0.0/8"), None);
     let same = build(&with_list("10.0.0.0/8"), Some(&first));
-    assert_eq!(ids(&same), ids(&first));
+    assert_eq!((ids(&same), same.entry_version), (ids(&first), first.entry_version));
     let changed = build(&with_list("10.0.0.0/9"), Some(&same));
     assert!(ids(&changed).iter().zip(ids(&same)).all(|(new, old)| *new != old));
 }

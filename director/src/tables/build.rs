@@ -19,6 +19,7 @@ use super::access::AccessLists;
 use super::affinity::Affinity;
 use super::configured::ConfiguredIds;
 use super::dnat_sources::DnatSources;
+use super::entry_version::EntryVersion;
 use super::fences::{Fences, Leases};
 use super::forwarding::{BackendEntry, ForwardingTables, ListenerEntry};
 use super::hash::{content_hash, newer_keys_digest};
@@ -129,16 +130,8 @@ impl ForwardingTables {
         let own =
             cluster.lips.iter().filter(|(_, lip)| lip.owner == Some(own_id) && !lip.quarantined);
         let access = AccessLists::new(cluster, previous.map(|p| &p.access));
-        // Start a new generation of next hops if the new tables may invalidate a flow entry. A new generation suspends
-        // all flow entries of the fast lane. The workers then add each session again, unless its client is now denied
-        // or its backend is fenced (no longer allowed to receive traffic).
         let own_lips: Vec<Addr> = own.map(|(ip, _)| Addr::from(*ip)).collect();
-        let unchanged = previous.filter(|p| {
-            !access.may_deny_more_than(&p.access)
-                && !fences.revokes_since(&p.fences)
-                && !p.changes_rewrites(&listeners, &backends, &own_lips)
-        });
-        let hop_ids = NextHopIds::new(&next_hops, unchanged.map(|p| (&*p.next_hops, &p.hop_ids)));
+        let hop_ids = NextHopIds::new(&next_hops, previous.map(|p| &p.hop_ids));
         let table_groups: HashSet<_, RandomState> =
             listeners.iter().filter_map(|l| Some((l.affinity?.table, l.group?))).collect();
         let shortest_persistence_ms =
@@ -186,36 +179,14 @@ impl ForwardingTables {
             backends,
             schedules: groups.into_iter().map(|(id, group)| (id, group.schedule)).collect(),
             next_hops,
+            entry_version: EntryVersion::default(),
             hop_ids,
             ports,
         };
+        tables.entry_version = EntryVersion::of(&tables, previous);
         tables.prepare_hashing(cluster, previous);
         tables.hash = content_hash(&tables, cluster.format);
         tables
-    }
-
-    /// Whether a rewrite that was compiled from these tables may be wrong with the given parts of newer tables. Only
-    /// direct server return takes more than next hops from the tables: the backend's address, the kind of tunnel, and
-    /// the tunnel's source. The stored rewrites of a listener that has disabled the fast lane must not be used either.
-    fn changes_rewrites(
-        &self,
-        listeners: &[ListenerEntry],
-        backends: &HashMap<BackendId, BackendEntry, RandomState>,
-        own_lips: &[Addr],
-    ) -> bool {
-        let source_changed = [true, false].into_iter().any(|is_v4| {
-            let first = |lips: &[Addr]| lips.iter().find(|lip| lip.is_v4() == is_v4).copied();
-            first(&self.own_lips).is_some_and(|old| first(own_lips) != Some(old))
-        });
-        let listener_changed = |new: &ListenerEntry| {
-            self.listener_by_id(new.id).is_some_and(|old| {
-                old.options.tunnel != new.options.tunnel
-                    || old.options.fast_lane && !new.options.fast_lane
-            })
-        };
-        let moved =
-            |new: &BackendEntry| self.backend(new.id).is_some_and(|old| old.addr != new.addr);
-        source_changed || listeners.iter().any(listener_changed) || backends.values().any(moved)
     }
 }
 

@@ -20,6 +20,7 @@ use super::affinity::Affinity;
 use super::configured::ConfiguredIds;
 use super::dnat_replies::DnatReplies;
 use super::dnat_sources::DnatSources;
+use super::entry_version::EntryVersion;
 use super::fences::Fences;
 use super::hashed_syns::Hashing;
 use super::listener_index::ListenerIndex;
@@ -210,6 +211,7 @@ pub struct ForwardingTables {
     pub(super) bindings: Option<Arc<Bindings>>,
     pub(super) syn_copies: Option<Arc<SynCopies>>,
     pub(super) next_hops: Arc<NextHops>,
+    pub(crate) entry_version: EntryVersion,
     pub(super) hop_ids: Arc<NextHopIds>,
     pub(super) ports: Arc<PortCursors>,
 }

@@ -10,6 +10,7 @@ mod build;
 mod configured;
 mod dnat_replies;
 mod dnat_sources;
+mod entry_version;
 mod fences;
 #[cfg(test)]
 pub(crate) mod fixture;
@@ -36,6 +37,7 @@ pub use affinity::{Affinity, Bound};
 pub use build::TableInputs;
 pub use configured::ConfiguredIds;
 pub use dnat_sources::DnatSources;
+pub(crate) use entry_version::EntryVersion;
 pub(crate) use fences::Fence;
 pub use fences::{Lease, Leases};
 pub use forwarding::{BackendEntry, ForwardingTables, ListenerEntry, PortsFree};

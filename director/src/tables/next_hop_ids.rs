@@ -1,8 +1,7 @@
 //! Assigns the IDs by which the fast lane refers to next hops.
 //!
-//! A generation is one assignment of IDs. When an address's next hop changes, a new generation starts, and the IDs of
-//! the old generation become invalid. A change of a listener's `allow` or `deny` list also starts a new generation, and
-//! so does any other change that makes a compiled rewrite invalid.
+//! A generation is one assignment of IDs. A next hop keeps its ID even after its last route has gone, because
+//! flow entries may still refer to it. Only when the IDs run out does a new generation start, which suspends all entries.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +13,7 @@ use super::next_hops::{NextHop, NextHops};
 
 pub(crate) const MAX_NEXT_HOP_IDS: usize = 32_768;
 
-/// One generation of next-hop IDs. The IDs stay valid until the resolved next hop of some address changes.
+/// One generation of next-hop IDs.
 #[derive(Debug)]
 pub(crate) struct NextHopIds {
     generation: u32,
@@ -23,12 +22,8 @@ pub(crate) struct NextHopIds {
 }
 
 impl NextHopIds {
-    /// Assigns IDs to `hops`. `before` holds the previous next hops and their IDs, which are kept if possible.
-    pub(super) fn new(
-        hops: &NextHops,
-        before: Option<(&NextHops, &Arc<NextHopIds>)>,
-    ) -> Arc<NextHopIds> {
-        let before = before.filter(|(old, _)| hops.preserves(old)).map(|(_, hop_ids)| hop_ids);
+    /// Assigns IDs to `hops`. The IDs of `before` are kept if possible.
+    pub(super) fn new(hops: &NextHops, before: Option<&Arc<NextHopIds>>) -> Arc<NextHopIds> {
         let (mut all, generation) = match before {
             Some(hop_ids) => (hop_ids.hops.clone(), hop_ids.generation),
             None => {
@@ -37,15 +32,15 @@ impl NextHopIds {
                 (Vec::new(), NEXT.fetch_add(1, Ordering::Relaxed))
             }
         };
-        let known: HashMap<NextHop, (), RandomState> = all.iter().map(|hop| (*hop, ())).collect();
-        let mut new: Vec<NextHop> =
-            hops.resolved_hops().filter(|hop| !known.contains_key(hop)).collect();
+        let mut new: Vec<NextHop> = hops.resolved_hops().collect();
         new.sort_unstable();
         new.dedup();
+        let all_fit = new.len() <= MAX_NEXT_HOP_IDS;
+        new.retain(|hop| before.is_none_or(|before| !before.ids.contains_key(hop)));
         match before {
             Some(hop_ids) if new.is_empty() => return hop_ids.clone(),
             // There are not enough IDs. Start a new generation, which frees the IDs of next hops that no longer exist.
-            Some(_) if all.len() + new.len() > MAX_NEXT_HOP_IDS && known.len() > new.len() => {
+            Some(_) if all.len() + new.len() > MAX_NEXT_HOP_IDS && all_fit => {
                 return NextHopIds::new(hops, None);
             }
             _ => all.extend(new),
@@ -83,13 +78,20 @@ mod tests {
     }
 
     #[test]
-    fn changed_ipv6_router_starts_a_new_generation() {
-        let [before, after] = [1, 2].map(|n| hops(&[("2001:db8::/32", Some(n))]));
-        let hop_ids = NextHopIds::new(&before, None);
-        assert_ne!(
-            NextHopIds::new(&after, Some((&before, &hop_ids))).generation(),
-            hop_ids.generation()
-        );
+    fn generation_changes_only_when_ids_run_out() {
+        let mut hop_ids = NextHopIds::new(&hops(&[]), None);
+        for (mtu, is_kept) in [(1_400, true), (1_401, true), (1_402, false)] {
+            let route = |n: u16| {
+                let [high, low] = n.to_be_bytes();
+                let hop = NextHop { src_mac: [0; 6], dst_mac: [2, 0, 0, 0, high, low], mtu };
+                (format!("10.0.{high}.{low}/32").parse().unwrap(), Some(hop))
+            };
+            let hops = NextHops::new((0..12_000).map(route).collect());
+            let next = NextHopIds::new(&hops, Some(&hop_ids));
+            assert_eq!(next.generation() == hop_ids.generation(), is_kept);
+            assert!(hops.resolved_hops().all(|hop| next.id(&hop).is_some()));
+            hop_ids = next;
+        }
     }
 
     #[test]
@@ -109,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_next_hop_starts_a_new_generation() {
+    fn changed_routes_are_detected_and_keep_the_ids() {
         let before =
             hops(&[("0.0.0.0/0", Some(1)), ("10.0.0.0/8", None), ("10.0.0.1/32", Some(2))]);
         let hop_ids = NextHopIds::new(&before, None);
@@ -158,12 +160,13 @@ mod tests {
             ),
         ] {
             let after = hops(after);
-            let next = NextHopIds::new(&after, Some((&before, &hop_ids)));
-            assert_eq!(next.generation() == hop_ids.generation(), same, "{case}");
+            let next = NextHopIds::new(&after, Some(&hop_ids));
+            assert_eq!(after.preserves(&before), same, "{case}");
+            assert_eq!(next.generation(), hop_ids.generation(), "{case}");
             for hop in after.resolved_hops() {
                 let (id, _) = next.id(&hop).unwrap();
                 assert_eq!(next.hops()[usize::from(id)], hop, "{case}");
-                assert!(!same || hop_ids.id(&hop).is_none_or(|(old, _)| old == id), "{case}");
+                assert!(hop_ids.id(&hop).is_none_or(|(old, _)| old == id), "{case}");
             }
         }
     }

@@ -29,6 +29,7 @@ fn deny(lab: &mut Lab, mut cluster: ClusterState, prefixes: &[Prefix]) {
     let fast_lane = lab.table.fast_lane().unwrap();
     fast_lane.prepare(&lab.tables);
     fast_lane.activate(&lab.tables);
+    lab.table.revalidate_flow_entries(&lab.tables);
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use holdfast_director::core::{DropReason, Verdict};
 use holdfast_director::fast_lane::XdpOutcome;
-use holdfast_director::tables::ForwardingTables;
+use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
 use holdfast_schema::cluster::{ClusterState, LipAssignment};
 use holdfast_schema::config::{ListenerOptions, Tunnel};
 use holdfast_schema::flow::Protocol::{self, Tcp, Udp};
@@ -57,6 +57,7 @@ fn reconfigure(case: &mut Case, change: impl FnOnce(&mut ClusterState)) {
     change(&mut case.cluster);
     case.lab.tables =
         ForwardingTables::build(&case.cluster, ME, &|_| true, next_hops(), Some(&case.lab.tables));
+    case.lab.table.revalidate_flow_entries(&case.lab.tables);
 }
 
 #[test]
@@ -276,4 +277,50 @@ fn tunnel_entries_follow_the_configuration() {
     });
     assert_eq!(xdp(&mut case, &packet), None);
     assert_eq!(case.lab.process_one(&packet).0, Verdict::Drop(DropReason::ClientDenied));
+}
+
+#[test]
+fn unrelated_changes_keep_flow_entries() {
+    for mode in [FullNat, Dnat, DsrL2, DsrTunnel] {
+        for ipv6 in family_pairs().filter(|(a, b)| a == b || matches!(mode, FullNat | DsrTunnel)) {
+            let mut case = Case::new(mode, ipv6, ListenerOptions::default());
+            case.cluster.listeners.insert("other".into(), cluster().listeners["dark"].clone());
+            reconfigure(&mut case, |_| ());
+            let packets = establish(&mut case, mode, Tcp);
+            reconfigure(&mut case, |cluster| {
+                for listener in cluster.listeners.values_mut() {
+                    listener.spec.options.deny = vec![Prefix::host(ip("192.0.2.9"))].into();
+                }
+                for other in cluster.listeners.values_mut().filter(|l| l.spec.name == "dark") {
+                    (other.spec.options.fast_lane, other.spec.options.tunnel) =
+                        (false, Tunnel::Gre);
+                }
+                cluster.groups.get_mut("dark").unwrap().spec.single_active = true;
+            });
+            assert!(packets.iter().all(|p| xdp(&mut case, p).is_some()), "{mode:?} {ipv6:?}");
+        }
+    }
+}
+
+#[test]
+fn new_router_removes_only_the_entries_that_use_it() {
+    let mut case = Case::new(FullNat, (false, false), ListenerOptions::default());
+    let moved = establish(&mut case, FullNat, Tcp).remove(1);
+    let route = |to, dst_mac| (to, Some(NextHop { src_mac: MAC_ME, dst_mac, mtu: 1_500 }));
+    let hops = NextHops::new(vec![
+        route("0.0.0.0/0".parse().unwrap(), MAC_ROUTER),
+        route(Prefix::host(case.server.ip()), MAC_BACKENDS),
+        route(Prefix::host(case.client.ip()), [6; 6]),
+    ]);
+    case.client.set_ip(ip("198.51.100.99"));
+    let other = establish(&mut case, FullNat, Tcp).remove(1);
+    let new =
+        ForwardingTables::build(&case.cluster, ME, &|_| true, hops.into(), Some(&case.lab.tables));
+    case.lab.table.revalidate_flow_entries(&new);
+    // A worker that still uses the old tables must not restore the entry.
+    assert_eq!(case.lab.sent(&moved)[..6], MAC_ROUTER);
+    case.lab.tables = new;
+    assert!(xdp(&mut case, &other).is_some() && xdp(&mut case, &moved).is_none());
+    case.lab.sent(&moved);
+    assert_eq!(xdp(&mut case, &moved).unwrap()[..6], [6; 6]);
 }

@@ -2,15 +2,11 @@
 #![forbid(unsafe_code)]
 
 use holdfast_schema::config::ClientAddress;
-use holdfast_schema::flow::{FlowKey, Protocol};
 
 use crate::core::packet::toa::handshake_may_be_open;
 use crate::core::{BatchContext, Core};
-use crate::drop_reason::DropReason;
-use crate::fast_lane::StoredRewrite;
-use crate::rewrite::Rewrite;
 use crate::session::{Side, Slot};
-use crate::tables::{ListenerEntry, hop_of_flow};
+use crate::tables::ListenerEntry;
 
 impl Core {
     /// After a worker has forwarded a packet, adds the packet's session to the fast lane or updates the session's flow
@@ -50,12 +46,11 @@ impl Core {
     }
 
     fn enter_fast_lane(&self, ctx: &BatchContext<'_>, slot: Slot, idle_side: Option<Side>) {
-        let (session, hop_ids) = (self.table.session(slot), ctx.tables.hop_ids());
+        let session = self.table.session(slot);
         let (key, reply) = (session.key(), session.reply());
         let allows = |l: &ListenerEntry| {
             let uses_toa = l.options.client_address == ClientAddress::Toa;
-            l.options.fast_lane
-                && !(uses_toa && (handshake_may_be_open(&session) || session.had_foreign_syn()))
+            !(uses_toa && (handshake_may_be_open(&session) || session.had_foreign_syn()))
         };
         let listener = ctx.tables.listener_by_id(session.listener());
         if !listener.is_none_or(allows) {
@@ -69,36 +64,12 @@ impl Core {
         if self.is_captured(ctx, &session) {
             return;
         }
-        // The fast lane would forward a denied client's packets, because it precedes the check of the access lists.
-        if ctx.tables.access().denying(&key).is_some() {
-            return;
-        }
-        // If the backend is dead or fenced, a worker must see the next packet to reschedule or reset the flow.
-        let backend = session.backend();
-        if key.protocol == Protocol::Udp && ctx.tables.is_dead(backend)
-            || ctx.tables.resets_dead_backend(session.listener(), backend, ctx.now_ms)
-            || ctx.tables.fence(session.listener(), backend, ctx.now_ms).is_some()
-        {
-            return;
-        }
         // If some of the session's packets are still waiting in this worker, later packets in the fast lane would
         // overtake them.
         let waits = self.room.len() > 0 && (self.room.contains(&key) || self.room.contains(&reply));
         if (waits || ctx.waited.is_some()) && !self.sheds_order(ctx, slot) {
             return;
         }
-        let stored = |side| {
-            let resolved = |to: &FlowKey| hop_of_flow(ctx.tables.resolved_hops(&to.src), to);
-            let rewrite = Rewrite::compile(&session.direction(side), ctx.tables, resolved)?;
-            let is_resolved = !ctx.tables.resolved_hops(&rewrite.dst).is_empty();
-            let hop = hop_ids.id(&rewrite.hop).filter(|_| is_resolved);
-            Ok(StoredRewrite { rewrite, hop: hop.ok_or(DropReason::NoRoute)? })
-        };
-        let rewrites = match [Side::Client, Side::Backend].map(stored) {
-            [Ok(to_backend), Ok(to_client)] => [Some(to_backend), Some(to_client)],
-            [Ok(to_backend), Err(DropReason::DirectReply)] => [Some(to_backend), None],
-            _ => return,
-        };
-        self.table.enter_fast_lane(slot, &rewrites, idle_side);
+        self.table.enter_fast_lane(slot, ctx.tables, ctx.now_ms, idle_side);
     }
 }

@@ -171,6 +171,7 @@ impl Director {
         self.lab.tables = tables.with_dead_since(self.now_ms(), |_| true, previous);
         self.lab.table.configure(self.lab.tables.configured());
         self.lab.table.fast_lane().unwrap().prepare(&self.lab.tables);
+        self.lab.table.revalidate_flow_entries(&self.lab.tables);
     }
 
     pub fn group(&mut self) -> &mut Group {

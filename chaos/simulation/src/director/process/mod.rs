@@ -528,6 +528,7 @@ impl Process {
         self.packets.fast_lane().activate(&tables);
         self.tables = Arc::new(tables);
         self.table.configure(self.tables.configured());
+        self.table.revalidate_flow_entries(&self.tables);
     }
 
     fn has_flushed(&self, planned: u64) -> bool {

@@ -1,0 +1,63 @@
+//! Derives a session's flow entries from the forwarding tables, and removes the entries that newer tables invalidate.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::flow::{FlowKey, Protocol};
+
+use super::table::SessionTable;
+use super::{Session, Side};
+use crate::drop_reason::DropReason;
+use crate::fast_lane::StoredRewrite;
+use crate::rewrite::Rewrite;
+use crate::session::storage::record::TIME_BASE_MS;
+use crate::tables::{ForwardingTables, hop_of_flow};
+
+impl Session<'_> {
+    /// Whether the tables permit the fast lane to forward this session. The fast lane checks no access lists. If the
+    /// backend is dead or fenced, a worker must see the next packet to reschedule or reset the flow.
+    pub(super) fn may_use_fast_lane(&self, tables: &ForwardingTables, now_ms: u64) -> bool {
+        let (key, listener, backend) = (self.key(), self.listener(), self.backend());
+        tables.listener_by_id(listener).is_none_or(|listener| listener.options.fast_lane)
+            && tables.access().denying(&key).is_none()
+            && !(key.protocol == Protocol::Udp && tables.is_dead(backend))
+            && !tables.resets_dead_backend(listener, backend, now_ms)
+            && tables.fence(listener, backend, now_ms).is_none()
+    }
+
+    /// Compiles the rewrite for each side whose packets pass through the director, the client's first. Returns `None`
+    /// unless all next hops are resolved.
+    pub(super) fn stored_rewrites(
+        &self,
+        tables: &ForwardingTables,
+    ) -> Option<[Option<StoredRewrite>; 2]> {
+        let stored = |side| {
+            let resolved = |to: &FlowKey| hop_of_flow(tables.resolved_hops(&to.src), to);
+            let rewrite = Rewrite::compile(&self.direction(side), tables, resolved)?;
+            let is_resolved = !tables.resolved_hops(&rewrite.dst).is_empty();
+            let hop = tables.hop_ids().id(&rewrite.hop).filter(|_| is_resolved);
+            Ok(StoredRewrite { rewrite, hop: hop.ok_or(DropReason::NoRoute)? })
+        };
+        match [Side::Client, Side::Backend].map(stored) {
+            [Ok(to_backend), Ok(to_client)] => Some([Some(to_backend), Some(to_client)]),
+            [Ok(to_backend), Err(DropReason::DirectReply)] => Some([Some(to_backend), None]),
+            _ => None,
+        }
+    }
+}
+
+impl SessionTable {
+    /// Removes the flow entries that `tables` forbid or would compile differently. Call this method after giving the
+    /// workers these tables. When it returns, no outdated entry exists, and no worker can insert one.
+    pub fn revalidate_flow_entries(&self, tables: &ForwardingTables) {
+        let before = std::mem::replace(&mut *self.entry_version.write(), tables.entry_version);
+        if before == tables.entry_version {
+            return;
+        }
+        let may_differ = before.rewrites != tables.entry_version.rewrites;
+        let now_ms = self.now().saturating_sub(TIME_BASE_MS);
+        self.pause_fast_lane_where(|slot, session| {
+            let is_current = |rewrites| self.has_rewrites(slot, &rewrites);
+            !session.may_use_fast_lane(tables, now_ms)
+                || may_differ && !session.stored_rewrites(tables).is_some_and(is_current)
+        });
+    }
+}
