@@ -213,6 +213,36 @@ impl FastLane {
         Some(index)
     }
 
+    /// The keys of the entries that compete with `key` for room, and have had no packet after `since_ms`. A key may be
+    /// wrong if its entry is changing.
+    pub(crate) fn idle_keys(&self, key: &FlowKey, since_ms: u64) -> impl Iterator<Item = FlowKey> {
+        let hash = self.hash(key);
+        (0..GROUP as u32).filter_map(move |nth| {
+            let index = self.probe(hash, nth);
+            let get = |index, at: usize| Some(self.entry(index)?[at].load(Ordering::Relaxed));
+            let first = get(index, word::STATE)?;
+            if first & state::MASK != state::LIVE || get(index, word::SEEN)? > since_ms {
+                return None;
+            }
+            let [mut src, mut dst] = [Addr::from_v4_octets([0; 4]); 2];
+            set_pair(&mut src, &mut dst, 3, get(index, word::ADDRESSES)?);
+            if let Some(index) = extension_index(index, first) {
+                for nth in 0..3 {
+                    set_pair(&mut src, &mut dst, nth, get(index, extension::ADDRESSES + nth)?);
+                }
+            }
+            let ports = u32::from_be(get(index, word::ROUTE)? as u32);
+            let protocol = if first & state::IS_UDP == 0 { Protocol::Tcp } else { Protocol::Udp };
+            Some(FlowKey {
+                protocol,
+                src,
+                dst,
+                src_port: (ports >> 16) as u16,
+                dst_port: ports as u16,
+            })
+        })
+    }
+
     /// Allows an entry's next packet to overtake earlier packets that still wait for a worker.
     pub(crate) fn clear_order(&self, index: u32) {
         let Some(entry) = self.entry(index) else { return };

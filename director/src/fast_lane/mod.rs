@@ -50,9 +50,6 @@ pub(crate) use ports::PortEntry;
 /// process that withdraws the routes of a crashed or hung daemon) may need this long to act.
 const LEASE_MS: u64 = 1_000;
 
-/// The maximum number of flow entries (256 MiB). Sessions that get no entry are forwarded by a worker.
-const MAX_ENTRIES: usize = 1 << 22;
-
 const TICKET_BYTES: usize = 8;
 
 /// The number of bytes that the kernel keeps free in front of a received frame.
@@ -119,7 +116,7 @@ impl FastLane {
         enabled: bool,
     ) -> layout::Setup {
         // The table is half full at `max_sessions`, which keeps a lookup to one or two entries.
-        let entries = (max_sessions as usize * 4).clamp(GROUP, MAX_ENTRIES);
+        let entries = (max_sessions as usize * 4).max(GROUP);
         let groups = (entries / GROUP).next_power_of_two();
         let max_ticket_frame = chunk_bytes.saturating_sub(HEADROOM + TICKET_BYTES as u32);
         [

@@ -27,6 +27,10 @@ use crate::tables::ForwardingTables;
 /// Both directions of a session, the client's first.
 const SIDES: [Side; 2] = [Side::Client, Side::Backend];
 
+/// A session yields its flow entries to another session only after this time without a packet, so that busy sessions do
+/// not keep displacing each other.
+const YIELD_AFTER_MS: u64 = 1_000;
+
 impl SessionTable {
     /// Attaches the fast lane to the session table. Call this method only once.
     pub fn set_fast_lane(&self, fast_lane: Arc<FastLane>) {
@@ -99,7 +103,13 @@ impl SessionTable {
                 last_packet: activity,
                 none_in_flight: silent == Some(SIDES[at]),
             };
-            fast_lane.insert(&direction).map_or(0, |entry| entry + 1)
+            let displace = |_| {
+                self.pause_fast_lane(self.longest_idle(&direction.key, now_ms)?);
+                fast_lane.insert(&direction)
+            };
+            // An entry with IPv6 addresses may need the room of two others.
+            let entry = fast_lane.insert(&direction).or_else(|| (0..2).find_map(displace));
+            entry.map_or(0, |entry| entry + 1)
         };
         // A direction that gets no flow entry is still forwarded by the worker.
         let before = record.0[word::FLOW_ENTRIES].swap(pack(enter(0), enter(1)), Ordering::AcqRel);
@@ -110,6 +120,21 @@ impl SessionTable {
         if record.get(word::STATE) & state::IN_FAST_LANE == 0 {
             self.leave_fast_lane(record);
         }
+    }
+
+    /// Selects the session that yields its flow entry to `key`. Idle time decides, because nothing marks the end of a
+    /// UDP flow or of an abandoned connection.
+    fn longest_idle(&self, key: &FlowKey, now_ms: u64) -> Option<Slot> {
+        let keys = self.fast_lane()?.idle_keys(key, now_ms.checked_sub(YIELD_AFTER_MS)?);
+        let candidates = keys.filter_map(|key| {
+            let Lookup::Found(slot, _) = self.lookup(&key) else { return None };
+            self.collect_slot_activity(slot);
+            let [client, backend] =
+                SIDES.map(|side| self.session(slot).local_idle_ms(side, now_ms));
+            Some((client.min(backend), slot))
+        });
+        let (idle_ms, slot) = candidates.max_by_key(|(idle_ms, _)| *idle_ms)?;
+        (idle_ms >= YIELD_AFTER_MS).then_some(slot)
     }
 
     /// Whether a session's flow entries have the same effect as `rewrites`.

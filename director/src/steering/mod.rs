@@ -48,6 +48,9 @@ static JUMBO_PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"
 /// Maximum number of VIPs and LIPs together. Must match `bpf/classify.h`.
 pub const MAX_ADDRESSES: usize = 16_384;
 
+/// Above this number of sessions, a failure to load the programs may be due to the size of the flow table.
+const LARGE_TABLE_SESSIONS: u32 = 1 << 20;
+
 /// Value of a VIP in the map of addresses.
 const KIND_VIP: u32 = 1;
 /// Value of a LIP in the map of addresses.
@@ -131,7 +134,7 @@ impl Steering {
             true => (JUMBO_PROGRAM, " (with this MTU it needs Linux 6.6)"),
             false => (PROGRAM, ""),
         };
-        let load = |sessions, enabled| {
+        let load_exactly = |sessions, enabled| {
             let mut setup = FastLane::setup(sessions, layout.chunk_bytes, key, enabled);
             let copies_headers = !enabled
                 && is_helper_supported(ProgramType::Xdp, BpfHelper::BPF_FUNC_xdp_load_bytes)
@@ -142,6 +145,16 @@ impl Steering {
                 XdpError::Load { reason } => XdpError::Load { reason: reason + hint },
                 other => other,
             })
+        };
+        // The kernel may refuse a large table. Linux 5.10, for example, has no arrays of 4 GiB.
+        let load = |mut sessions: u32, enabled| loop {
+            match load_exactly(sessions, enabled) {
+                Err(error) if sessions > LARGE_TABLE_SESSIONS => {
+                    tracing::warn!(%error, sessions, "cannot load the fast lane; trying half its size");
+                    sessions /= 2;
+                }
+                result => break result,
+            }
         };
         // BPF has no memory barriers, so the program reads the fast lane's flow entries without barriers. That is safe
         // only on x86-64.

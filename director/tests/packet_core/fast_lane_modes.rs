@@ -3,8 +3,9 @@
 //! The fast lane is the XDP program's forwarding of established sessions inside the kernel, without a worker thread.
 //! These tests use its model.
 
-use holdfast_director::core::{DropReason, Verdict};
-use holdfast_director::fast_lane::XdpOutcome;
+use holdfast_director::core::{CoreConfig, DropReason, Verdict};
+use holdfast_director::fast_lane::{FastLane, XdpOutcome};
+use holdfast_director::session::SessionTable;
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
 use holdfast_schema::cluster::{ClusterState, LipAssignment};
 use holdfast_schema::config::{ListenerOptions, Tunnel};
@@ -323,4 +324,28 @@ fn new_router_removes_only_the_entries_that_use_it() {
     assert!(xdp(&mut case, &other).is_some() && xdp(&mut case, &moved).is_none());
     case.lab.sent(&moved);
     assert_eq!(xdp(&mut case, &moved).unwrap()[..6], [6; 6]);
+}
+
+#[test]
+fn finished_flows_yield_their_entries_and_busy_flows_do_not() {
+    for (is_v6, capacity) in [(false, 8), (true, 4)] {
+        let mut case = Case::new(FullNat, (is_v6, is_v6), ListenerOptions::default());
+        let table = SessionTable::new(1_000, 500, ME, 1);
+        table.set_fast_lane(FastLane::without_program_for(1, [7; 4]).into());
+        let config = CoreConfig::for_workers(1_000, 1);
+        case.lab = Lab::with_table(table.into(), tables_of(&case.cluster), config);
+        let open = |case: &mut Case, protocol| {
+            case.client.set_port(case.client.port() + 1);
+            establish(case, FullNat, protocol).remove(0)
+        };
+        let flows = Vec::from_iter((0..=capacity).map(|_| open(&mut case, Udp)));
+        assert!(xdp(&mut case, &flows[capacity]).is_none(), "a busy flow was displaced");
+        case.lab.advance_ms(1_500);
+        case.lab.poll();
+        assert!(xdp(&mut case, &flows[0]).is_some());
+        let new = open(&mut case, Tcp);
+        let forwarded =
+            [&new, &flows[0], &flows[1], &flows[2]].map(|p| xdp(&mut case, p).is_some());
+        assert_eq!(forwarded, [true, true, false, true], "IPv6: {is_v6}");
+    }
 }
