@@ -345,7 +345,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} drops most of its packets for one reason; `holdfast status` gives the reason and the remedy."
+          summary: "{{ $labels.instance }} drops most of its packets for one reason, or sheds new connections; `holdfast status` gives the reason and the remedy."
           runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastmostpacketsdropped
       - alert: HoldfastFlood
         expr: holdfast_outages{kind="flood"} > 0

@@ -259,20 +259,20 @@ static __always_inline int is_denied(const struct address *vip, __u32 kind, cons
 
 /* The results of `classify` that are not verdicts. */
 #define FOR_WORKER -2
-#define TCP_FOR_VIP -3
+#define SYN_FOR_VIP -3
 
-/* Returns FOR_WORKER or TCP_FOR_VIP if the director must handle the packet. Otherwise returns the verdict. */
+/* Returns FOR_WORKER or SYN_FOR_VIP if the director must handle the packet. Otherwise returns the verdict. */
 static __always_inline int classify(struct context *ctx)
 {
 	struct link_fields ethernet;
 	struct address address = {};
 	struct source source = {};
 	__u32 *value, kind = 0;
-	__u16 ports[2];
+	__u16 ports[2], flags;
 	__u16 type, vlans = 0;
 	__u16 offset = 0; /* fragment offset; 0 for a first fragment or a whole packet */
 	__u64 at = 0;
-	int tags = 0;
+	int tags = 0, result = FOR_WORKER;
 
 	if (!read_at(ctx, at, &ethernet, sizeof(ethernet)))
 		return count(DROPPED_MALFORMED, drop_verdict(ctx));
@@ -362,10 +362,13 @@ static __always_inline int classify(struct context *ctx)
 	if (kind >> KIND_BITS && !offset && (source.protocol == TCP || source.protocol == UDP) &&
 	    read_at(ctx, at, ports, sizeof(ports)) && is_denied(&address, kind, &source, ports[1]))
 		return count(DROPPED_DENIED, drop_verdict(ctx));
+	if (kind % (1 << KIND_BITS) == VIP && source.protocol == TCP && !offset &&
+	    read_at(ctx, at + 12, &flags, sizeof(flags)) && (flags & hf_htons(SYN | ACK)) == hf_htons(SYN))
+		result = SYN_FOR_VIP;
 	/* A tag with VLAN ID 0 only carries a priority, so the frame counts as untagged. */
 	if (tags > 1 || vlans || (tags && untag(ctx)))
 		return count(DROPPED_VLAN, drop_verdict(ctx));
-	return kind % (1 << KIND_BITS) == VIP && source.protocol == TCP ? TCP_FOR_VIP : FOR_WORKER;
+	return result;
 }
 
 #endif

@@ -30,6 +30,7 @@ enum counter {
 	DROPPED_VLAN,      /* for a VIP or LIP behind a VLAN tag */
 	DROPPED_DENIED,    /* from a client that the listener denies */
 	DROPPED_UNSENT,    /* the outgoing interface is missing, or the kernel refused a part of the rewrite */
+	DROPPED_OVERLOAD,  /* a SYN for a worker that is behind */
 	COUNTERS,
 };
 

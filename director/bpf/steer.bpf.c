@@ -8,6 +8,7 @@
  */
 #include "classify.h"
 #include "fast_lane.h"
+#include "shedding.h"
 #include "syn_cookie.h"
 #include "syn_hash.h"
 
@@ -40,7 +41,7 @@ struct stamp {
 	__u8 port;     /* twice the number; the kernel's own frames on the pair are multicast, and so have an odd value */
 	__u8 segments; /* 0: the packet has no ticket */
 	__u16 bucket;
-	__u16 ticket; /* the low half; without a ticket, whether the packet may be a SYN for a VIP */
+	__u16 ticket; /* the low half; without a ticket, whether the packet is a SYN for a VIP */
 };
 
 /* A frame's serial number on a worker's queue. It is stored in front of the frame. */
@@ -106,12 +107,31 @@ static __always_inline int has_socket(__u32 socket)
 	return 1;
 }
 
-static __always_inline int to_socket(__u32 socket)
+static __always_inline int to_socket(__u32 socket, int is_syn)
 {
-	/* The low bits of the flags are the action to return if there is no socket. */
-	int action = bpf_redirect_map(&sockets, socket, XDP_DROP);
+	struct gate *gate = bpf_map_lookup_elem(&gates, &socket);
 
-	return count(action == XDP_REDIRECT ? REDIRECTED : DROPPED_NO_SOCKET, action);
+	if (!gate)
+		return count(DROPPED_NO_SOCKET, XDP_DROP);
+	if (is_syn && !admit_syn(gate))
+		return count(DROPPED_OVERLOAD, XDP_DROP);
+	/* The low bits of the flags are the action to return if there is no socket. */
+	if (bpf_redirect_map(&sockets, socket, XDP_DROP) != XDP_REDIRECT)
+		return count(DROPPED_NO_SOCKET, XDP_DROP);
+	gate->offered++;
+	return count(REDIRECTED, XDP_REDIRECT);
+}
+
+/* Whether a SYN would be shed behind the private pair. While a SYN defence is active, the SYN may need no worker. */
+static __always_inline int would_be_shed(__u32 socket)
+{
+	struct gate *gate = bpf_map_lookup_elem(&gates, &socket);
+	struct syn_plan *plan;
+
+	if (!gate || !is_closed(gate))
+		return 0;
+	plan = bpf_map_lookup_elem(&syn_plan, &(__u32){ 0 });
+	return plan && !ONCE(plan->version);
 }
 
 static __always_inline int defend_family(struct context *ctx, const int is_v6)
@@ -151,14 +171,16 @@ int holdfast_xdp(struct xdp_md *xdp)
 	if (action >= 0)
 		return action;
 	action = classify(ctx);
-	if (action == TCP_FOR_VIP && !pass.needs_ticket)
+	if (action == SYN_FOR_VIP) {
 		action = defend(ctx);
+		return action >= 0 ? action : to_socket(queue_index(ctx), 1);
+	}
 	if (action >= 0)
 		return action;
 	queue = queue_index(ctx);
 	if (pass.needs_ticket && has_socket(queue))
 		prepend_ticket(ctx, queue, take_ticket(ctx, pass.entry));
-	return to_socket(queue);
+	return to_socket(queue, 0);
 }
 
 SEC("classifier")
@@ -191,7 +213,9 @@ int holdfast_tc(struct __sk_buff *skb)
 	if ((void *)(stamp + 1) > frame_end(ctx))
 		return count(DROPPED_MALFORMED, TC_ACT_SHOT);
 	worker = SHAPE(ctx, bucket) % setup.workers;
-	*stamp = (struct stamp){ 2 * port_number(ctx), 0, SHAPE(ctx, bucket), action == TCP_FOR_VIP };
+	if (action == SYN_FOR_VIP && would_be_shed(CARD_QUEUES + worker))
+		return count(DROPPED_OVERLOAD, TC_ACT_SHOT);
+	*stamp = (struct stamp){ 2 * port_number(ctx), 0, SHAPE(ctx, bucket), action == SYN_FOR_VIP };
 	/* Take the ticket now, so that later packets cannot overtake this one while it is in the veth pair. */
 	if (pass.needs_ticket && has_socket(CARD_QUEUES + worker)) {
 		stamp->segments = SHAPE(ctx, extra) < 255 ? SHAPE(ctx, extra) + 1 : 255;
@@ -246,7 +270,7 @@ int holdfast_pair(struct xdp_md *xdp)
 		if (queue->arrived >= stamp.segments)
 			prepend_ticket(ctx, index, sent - (__s16)(sent - stamp.ticket));
 	}
-	return to_socket(CARD_QUEUES + FIELD(xdp, rx_queue_index));
+	return to_socket(CARD_QUEUES + FIELD(xdp, rx_queue_index), !stamp.segments && stamp.ticket);
 }
 
 /*

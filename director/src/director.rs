@@ -382,7 +382,14 @@ impl Director {
     /// the keys of SYN cookies have changed.
     pub fn review_floods(&self, now_ms: u64) {
         self.syns.lock().report_counts();
-        self.tables.load().listeners().iter().for_each(|listener| listener.flood.review(now_ms));
+        let (mut received, mut unread) = (0, self.fast_lane.unread());
+        for counters in self.workers.iter().map(|(shared, _)| shared.counters.read()) {
+            received += counters.count(Count::ReceivedPackets);
+            unread.waiting += counters.parked();
+        }
+        for listener in self.tables.load().listeners() {
+            listener.flood.review_with(now_ms, received, unread);
+        }
         self.update_syn_maps();
     }
 

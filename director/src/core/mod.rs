@@ -476,6 +476,9 @@ impl Core {
 
     /// Counts a frame whose transmission failed.
     pub fn count_unsent(&mut self, reason: DropReason) {
+        if let Some(fast_lane) = self.table.fast_lane() {
+            fast_lane.count_lost(1);
+        }
         self.counters.add(Count::Unsent, 1);
         self.counters.drop_many(reason, 1);
     }

@@ -20,6 +20,7 @@
 mod entries;
 mod fin_notices;
 mod forward;
+mod intake;
 pub(crate) mod layout;
 mod model;
 mod parse;
@@ -30,6 +31,8 @@ pub(crate) mod tests;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+
+use crossbeam_utils::CachePadded;
 
 use crate::counter_slots::COUNTER_SLOTS;
 use crate::counter_slots::traffic::{SLOT_WORDS, Traffic};
@@ -64,6 +67,7 @@ pub(crate) struct Memory {
     pub(crate) ports: SharedWords,
     pub(crate) port_of_index: SharedWords,
     pub(crate) queues: SharedWords,
+    pub(crate) gates: SharedWords,
     pub(crate) fin_rings: SharedWords,
     pub(crate) cpu_stats: SharedWords,
     pub(crate) syn_notes: SharedWords,
@@ -97,6 +101,7 @@ pub(crate) struct LastPacket {
 pub struct FastLane {
     memory: Memory,
     setup: layout::Setup,
+    unread: CachePadded<intake::SharedUnread>,
     closed: OnceLock<&'static str>,
     /// The time, in milliseconds, for which the XDP program keeps forwarding after the workers stop.
     lease_ms: AtomicU64,
@@ -139,6 +144,7 @@ impl FastLane {
         FastLane {
             memory,
             setup,
+            unread: CachePadded::default(),
             closed: OnceLock::new(),
             lease_ms: AtomicU64::new(LEASE_MS),
             limit_ms: AtomicU64::new(u64::MAX),
@@ -299,6 +305,10 @@ impl Memory {
             queues: share(
                 "queues",
                 (layout::CARD_QUEUES + layout::BUCKETS) as usize * QUEUE_WORDS,
+            )?,
+            gates: share(
+                "gates",
+                (layout::CARD_QUEUES + crate::xdp::MAX_QUEUES) as usize * intake::GATE_WORDS,
             )?,
             fin_rings: share("fin_rings", fin_rings(setup) as usize * fin_notices::RING_WORDS)?,
             syn_notes: SharedWords::owned(groups * syns::NOTES_PER_GROUP),

@@ -86,6 +86,8 @@ pub struct SessionTable {
     pub(super) evicted: Fingerprints,
     /// The flows whose first packet an overloaded worker has dropped.
     pub(super) shed: Fingerprints,
+    /// The handshakes without a session whose ACK has arrived.
+    pub(super) acknowledged: Fingerprints,
     pub(super) fragments: FragmentTable,
     reach: ReachChecks,
     pub(super) configured: RwLock<Arc<ConfiguredIds>>,
@@ -162,6 +164,7 @@ impl SessionTable {
             load: Load::new(),
             refused: RefusedRecords::new(max_sessions),
             duplicates: Duplicates::new(),
+            acknowledged: Fingerprints::new(max_half_open, second_hasher.clone()),
             shed: Fingerprints::new(max_half_open, second_hasher.clone()),
             evicted: Fingerprints::new(max_half_open, second_hasher.clone()),
             fragments: FragmentTable::new(second_hasher.clone()),

@@ -76,6 +76,8 @@ pub struct SteerCounters {
     pub dropped_vlan: u64,
     /// Frames that were dropped because their listener denies the client.
     pub dropped_denied: u64,
+    /// SYNs that were dropped because their worker was behind.
+    pub dropped_overload: u64,
     /// Frames that a BPF program could not send. Also includes the frames that the driver did not send, if the driver
     /// counts those.
     pub unsent: u64,
@@ -331,6 +333,7 @@ impl Steering {
             dropped_vlan: sum(4)?,
             dropped_denied: sum(5)?,
             unsent: sum(6)?,
+            dropped_overload: sum(7)?,
             dropped_in_pair: 0,
         })
     }

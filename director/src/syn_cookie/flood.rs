@@ -5,6 +5,8 @@
 //!
 //! A worker starts the defence as soon as it finds that the incomplete handshakes exceed the threshold. Every second,
 //! the daemon reviews the counts, adjusts the threshold, and ends the defence if the flood is over.
+//!
+//! A handshake is no evidence of a flood if the director itself may hold or have lost its ACK ([`Unread`]).
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
@@ -56,8 +58,20 @@ pub struct SynCounts {
     pub flood_rate: Option<u64>,
 }
 
+/// The frames of all listeners that the director has delayed or lost. Any of them may have completed a handshake. Shed
+/// SYNs are not included, because they begin no handshake.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Unread {
+    /// Frames that are queued now.
+    pub waiting: u64,
+    /// Frames that were lost in full queues or in stalls since the daemon started.
+    pub lost: u64,
+}
+
 #[derive(Debug, Default)]
 struct Review {
+    received: u64,
+    waiting: u64,
     at_ms: u64,
     begun: u64,
     completed: u64,
@@ -83,6 +97,8 @@ pub struct FloodWatch {
     pub(crate) offer: Offer,
     /// The part of `begun - completed` that does not count towards the threshold.
     tolerated: AtomicI64,
+    /// [`Unread::lost`] at the last review.
+    lost: AtomicU64,
     flooded: AtomicBool,
     confirmed: AtomicBool,
     /// Whether another director has detected a flood on this listener. If so, this director confirms a flood after one
@@ -144,9 +160,16 @@ impl FloodWatch {
     /// Records `count` new handshakes that await the client's ACK. Returns true if they cross the threshold for a flood
     /// or for a heavy flood.
     pub fn count_begun(&self, count: u64) -> bool {
+        self.count_begun_with(count, Unread::default())
+    }
+
+    /// Like `count_begun`, but assumes that every unread frame completes a handshake. If that assumption hides a flood,
+    /// the next review detects it.
+    pub(crate) fn count_begun_with(&self, count: u64, unread: Unread) -> bool {
+        let unread = unread.waiting + unread.lost.saturating_sub(self.lost.load(Relaxed));
         let begun = self.begun.fetch_add(count, Relaxed) + count;
         let incomplete = begun.wrapping_sub(self.completed.load(Relaxed)).cast_signed();
-        let excess = incomplete - self.tolerated.load(Relaxed);
+        let excess = incomplete - self.tolerated.load(Relaxed) - unread.cast_signed();
         let starts = |state: &AtomicBool, threshold| {
             excess > threshold && !state.load(Relaxed) && !state.swap(true, Relaxed)
         };
@@ -183,8 +206,14 @@ impl FloodWatch {
         self.rejected.fetch_add(1, Relaxed);
     }
 
-    /// Decides whether a flood continues. Call this at least once a second.
+    /// Like `review_with`, for a director whose frames are never queued.
     pub fn review(&self, now_ms: u64) {
+        self.review_with(now_ms, 0, Unread::default());
+    }
+
+    /// Decides whether a flood continues. Call this at least once a second. `received` is the number of frames that the
+    /// workers have read since the daemon started.
+    pub(crate) fn review_with(&self, now_ms: u64, received: u64, unread: Unread) {
         let last = &mut *self.review.lock();
         let elapsed_ms = now_ms.saturating_sub(last.at_ms);
         if elapsed_ms < MIN_REVIEW_MS {
@@ -193,12 +222,20 @@ impl FloodWatch {
         let (begun, completed) = (self.begun.load(Relaxed), self.completed.load(Relaxed));
         let per_second = |count: u64| count * 1_000 / elapsed_ms;
         let real = per_second(completed - last.completed);
-        let rate = per_second(begun - last.begun).saturating_sub(real);
+        // Handshakes are assumed to be lost in the same proportion as frames. If each lost frame accounted for a whole
+        // handshake, other packets that overflow a ring could hide a flood.
+        let new = begun - last.begun;
+        let lost = unread.lost.saturating_sub(self.lost.swap(unread.lost, Relaxed));
+        let frames = lost + received.saturating_sub(last.received).max(new);
+        let dropped = new.saturating_mul(lost) / frames.max(1);
+        let queued = unread.waiting.saturating_sub(last.waiting);
+        (last.received, last.waiting) = (received, unread.waiting);
+        let rate = per_second(new.saturating_sub(dropped + queued)).saturating_sub(real);
         let [syns, limited, repeated] =
             [&self.syns, &self.limited, &self.repeated].map(|n| per_second(n.swap(0, Relaxed)));
         let (start, majority) = (START_THRESHOLD.cast_unsigned() + real, real.max(LIMITED_RATE));
-        let is_throttled =
-            limited > 0 && rate >= majority || syns >= start + real && repeated >= majority;
+        let is_throttled = limited > 0 && rate >= majority
+            || syns >= start + real && repeated >= majority + per_second(dropped);
         (last.at_ms, last.begun, last.completed, last.rate) = (now_ms, begun, completed, rate);
         last.is_suspect = rate >= CONTINUE_RATE.max(real / 4);
         self.tolerated.store((begun + real).wrapping_sub(completed).cast_signed(), Relaxed);
@@ -359,6 +396,29 @@ mod tests {
             assert_eq!(watch.is_heavy(), is_elsewhere);
             watch.review(2_000);
             assert_eq!(watch.is_heavy(), is_elsewhere);
+        }
+    }
+
+    #[test]
+    fn queued_acks_are_no_flood() {
+        let (watch, unread) = (FloodWatch::default(), Unread { waiting: 2_000, lost: 0 });
+        watch.count_begun_with(2_000, unread);
+        watch.review_with(1_000, 4_000, unread);
+        assert!(!watch.is_flooded());
+        assert!(watch.count_begun_with(2_513, unread), "the backlog hides a flood");
+    }
+
+    #[test]
+    fn lost_frames_are_no_flood_and_hide_none() {
+        for (completed, is_flooded) in [(2_000, false), (0, true)] {
+            let watch = FloodWatch::default();
+            for second in 1..5 {
+                let unread = Unread { waiting: 0, lost: second * 400_000 };
+                watch.count_begun_with(10_000, unread);
+                (0..completed).for_each(|_| watch.count_completed());
+                watch.review_with(second * 1_000, second * 100_000, unread);
+                assert_eq!(watch.is_flooded(), is_flooded, "second {second}");
+            }
         }
     }
 }

@@ -9,7 +9,7 @@ mod offer;
 mod options;
 mod state;
 
-pub use flood::{FloodWatch, SynCounts};
+pub use flood::{FloodWatch, SynCounts, Unread};
 pub use keys::{CookieKeys, KeyRing};
 pub(crate) use options::{SynOptions, write_segment};
 pub use state::Cookie;

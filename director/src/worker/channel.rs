@@ -39,6 +39,8 @@ impl Endpoint {
 pub(super) struct Channel {
     pub(super) queue_pair: QueuePair,
     pub(super) endpoint: Arc<Endpoint>,
+    /// The number of frames that the program had redirected to the socket when the worker last measured its backlog.
+    pub(super) offered: Option<u64>,
 }
 
 impl Channel {
@@ -56,7 +58,7 @@ impl Channel {
         programs.add_socket(index, &socket)?;
         let (receive_ring, (can_send, is_retired)) = (queue_pair.observer(), Default::default());
         let endpoint = Endpoint { socket, receive_ring, card, index, can_send, is_retired };
-        Ok(Channel { queue_pair, endpoint: Arc::new(endpoint) })
+        Ok(Channel { queue_pair, endpoint: Arc::new(endpoint), offered: None })
     }
 
     /// The alias (see the `port` module) of this channel's card, if the channel can transmit directly on that card.

@@ -5,6 +5,7 @@
 //! happens to each packet. The thread in `run` drives both: it receives a batch, gets the verdicts, queues the frames
 //! to send, wakes the kernel once, and recycles chunks. It waits in poll() only when idle.
 
+mod backlog;
 mod channel;
 mod control;
 mod counters;

@@ -5,8 +5,6 @@
 //! context switches, so the worker waits for its time slice instead. On an idle CPU the worker runs at once, with or
 //! without moderation.
 
-use crate::core::BATCH;
-
 /// The length of the window over which the load is measured before each decision.
 const WINDOW_NS: u64 = 100_000_000;
 
@@ -21,7 +19,7 @@ const MIN_BATCH: u64 = 3;
 /// hundredth of a second, which is a few scheduler time slices.
 const MAX_RINGS_PER_SECOND: u64 = 100;
 
-/// The time for which moderation stays off after the ring was half full. The ring's fill level is checked because the
+/// The time for which moderation stays off after the worker was behind. The ring's fill level is checked because the
 /// average receive rate reveals neither bursts nor drops.
 const SUSPEND_NS: u64 = 10_000_000_000;
 
@@ -29,8 +27,6 @@ const SUSPEND_NS: u64 = 10_000_000_000;
 #[derive(Default, Debug)]
 pub(crate) struct Moderation {
     ring: u64,
-    /// Packets in the current run of consecutive full batches.
-    backlog: u64,
     suspended_until_ns: u64,
     since_ns: u64,
     packets: u64,
@@ -47,11 +43,15 @@ impl Moderation {
     /// Records a loop iteration. An iteration without packets counts as a wait. Returns `None` if the decision is
     /// unchanged, and otherwise whether packets should now accumulate.
     #[inline]
-    pub(crate) fn record_iteration(&mut self, now_ns: u64, received: usize) -> Option<bool> {
+    pub(crate) fn record_iteration(
+        &mut self,
+        now_ns: u64,
+        received: usize,
+        is_behind: bool,
+    ) -> Option<bool> {
         self.packets += received as u64;
         self.waits += u64::from(received == 0);
-        self.backlog = if received < BATCH { 0 } else { self.backlog + received as u64 };
-        if self.backlog >= self.ring / 2 {
+        if is_behind {
             self.suspended_until_ns = now_ns + SUSPEND_NS;
             return self.decide(false);
         }
@@ -84,8 +84,8 @@ mod tests {
         for &(wakes, packets) in loads {
             for _ in 0..wakes {
                 now_ns += 1_000_000_000 / wakes;
-                all.extend(moderation.record_iteration(now_ns, packets));
-                all.extend(moderation.record_iteration(now_ns, 0));
+                all.extend(moderation.record_iteration(now_ns, packets, packets >= 512));
+                all.extend(moderation.record_iteration(now_ns, 0, false));
             }
         }
         all

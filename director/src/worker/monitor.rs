@@ -35,7 +35,9 @@ impl Observations {
             tracing::warn!("{fault}");
         }
         self.unsent.store(ports.iter().map(|port| port.unsent.total).sum(), Ordering::Relaxed);
-        self.dropped_in_pair.fetch_max(interfaces.pair.dropped().unwrap_or(0), Ordering::Relaxed);
+        let dropped = interfaces.pair.dropped().unwrap_or(0);
+        let before = self.dropped_in_pair.fetch_max(dropped, Ordering::Relaxed);
+        interfaces.fast_lane.count_lost(dropped.saturating_sub(before));
     }
 }
 

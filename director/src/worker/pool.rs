@@ -12,6 +12,7 @@ use holdfast_schema::config::XdpMode;
 use holdfast_schema::flow::Addr;
 use parking_lot::Mutex;
 
+use super::backlog::Backlog;
 use super::channel::Channel;
 use super::control::{Control, Waker};
 use super::counters::IoSnapshot;
@@ -189,6 +190,7 @@ impl Pool {
                 control,
                 nice: config.nice,
                 moderation: Moderation::new(size.chunks / 2),
+                backlog: Backlog::new(size.chunks / 2),
                 ticket_ns: 0,
             })
         };

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::PacketCore;
+use super::backlog::Backlog;
 use super::channel::Channel;
 use super::control::Control;
 use super::counters::add;
@@ -52,6 +53,7 @@ pub(super) struct Worker<C> {
     /// The nice value to set for the thread. `None` leaves the nice value unchanged.
     pub(crate) nice: Option<i32>,
     pub(crate) moderation: Moderation,
+    pub(super) backlog: Backlog,
     /// When the worker last finished a packet that had a ticket (a serial number from the BPF program).
     pub(crate) ticket_ns: u64,
 }
@@ -121,19 +123,21 @@ impl<C: PacketCore> Worker<C> {
     fn run_iteration(&mut self, now_ns: u64) -> io::Result<()> {
         add(&self.control.counters.rounds, 1);
         self.control.update(&mut self.channels);
-        for Channel { queue_pair, endpoint } in &mut self.channels {
+        for Channel { queue_pair, endpoint, .. } in &mut self.channels {
             queue_pair.recycle();
             if let Some(card) = endpoint.card {
                 queue_pair.card = Some((port::alias(card), self.fast_lane.port(card).mac));
                 self.core.collect_fins(now_ns, endpoint.index);
             }
         }
+        let is_behind = self.backlog.measure(&mut self.channels, &self.fast_lane);
         let received = self.forward(now_ns);
+        self.backlog.count_received(received);
         self.core.run_pending(now_ns, received, &mut |packet| {
             send_copy(self.channels.iter_mut(), packet).unwrap_or(Err(DropReason::Internal))
         });
         let mut tx_pending = false;
-        for Channel { queue_pair, endpoint } in &mut self.channels {
+        for Channel { queue_pair, endpoint, .. } in &mut self.channels {
             tx_pending |= queue_pair.flush(|| endpoint.socket.kick());
         }
         // Check all transmit rings, because a packet may leave through a different interface than it arrived on.
@@ -149,7 +153,7 @@ impl<C: PacketCore> Worker<C> {
                 );
             }
         }
-        if let Some(accumulates) = self.moderation.record_iteration(now_ns, received) {
+        if let Some(accumulates) = self.moderation.record_iteration(now_ns, received, is_behind) {
             // If the call is not permitted, the worker is merely slower.
             let _ = sys::set_thread_preempts(!accumulates);
         }

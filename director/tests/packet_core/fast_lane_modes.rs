@@ -285,8 +285,6 @@ fn unrelated_changes_keep_flow_entries() {
     for mode in [FullNat, Dnat, DsrL2, DsrTunnel] {
         for ipv6 in family_pairs().filter(|(a, b)| a == b || matches!(mode, FullNat | DsrTunnel)) {
             let mut case = Case::new(mode, ipv6, ListenerOptions::default());
-            case.cluster.listeners.insert("other".into(), cluster().listeners["dark"].clone());
-            reconfigure(&mut case, |_| ());
             let packets = establish(&mut case, mode, Tcp);
             reconfigure(&mut case, |cluster| {
                 for listener in cluster.listeners.values_mut() {

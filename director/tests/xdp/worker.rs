@@ -146,6 +146,37 @@ fn worker_discards_queued_packets_on_request() {
 }
 
 #[test]
+fn blocked_worker_sheds_syns_until_it_catches_up() {
+    if !privileged() {
+        return;
+    }
+    for mode in [XdpMode::Native, XdpMode::Tc] {
+        let link = Link::new(1);
+        let (pool, control) = start(&link, &PoolConfig { mode, chunks: 128, ..native() });
+        let (raw, mut syn) = (link.raw(), Vec::new());
+        let ip =
+            PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC).ipv4([192, 0, 2, 2], VIP.octets(), 64);
+        ip.tcp(1, 80, 1, 512).syn().write(&mut syn, &[]).unwrap();
+        let wait_for_counts = |expected| {
+            wait_for("the redirected and shed frames", || {
+                let steer = pool.counters().unwrap().steer;
+                (steer.redirected, steer.dropped_overload) == expected
+            })
+        };
+        wait_for("an idle worker", || pool.counters().unwrap().queues[0].io.waits > 0);
+        raw.send(&syn);
+        control.reached.recv_timeout(Duration::from_secs(5)).unwrap();
+        (1..100).for_each(|_| raw.send(&syn));
+        wait_for_counts((16, 84));
+        let waits = pool.counters().unwrap().queues[0].io.waits;
+        drop(control);
+        wait_for("an empty ring", || pool.counters().unwrap().queues[0].io.waits > waits);
+        raw.send(&syn);
+        wait_for_counts((17, 84));
+    }
+}
+
+#[test]
 fn forwarding_resumes_when_interface_comes_back_up() {
     if !privileged() {
         return;

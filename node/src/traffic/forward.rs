@@ -74,6 +74,7 @@ holdfast_schema::labels! {
         Malformed "xdp_malformed" "A frame was too short for its own headers.";
         Vlan "xdp_vlan" "A packet for a VIP or LIP had a VLAN tag.";
         Denied "xdp_client_denied" "The listener's `allow` and `deny` lists deny the client.";
+        Overload "xdp_overload" "A SYN was dropped because its worker's receive ring was a quarter full.";
         RingFull "xsk_rx_ring_full" "The receive ring was full: the worker is too slow.";
         NoMemory "xsk_fill_ring_empty" "No packet memory was free.";
         Other "xsk_rx_dropped" "The kernel dropped a packet for another reason, for example its length.";
@@ -90,6 +91,7 @@ pub fn dropped_outside_the_core(counted: &CounterSnapshot) -> Vec<(&'static str,
         KernelDrop::Malformed => steer.dropped_malformed,
         KernelDrop::Vlan => steer.dropped_vlan,
         KernelDrop::Denied => steer.dropped_denied,
+        KernelDrop::Overload => steer.dropped_overload,
         KernelDrop::RingFull => kernel().map(|kernel| kernel.rx_ring_full).sum(),
         KernelDrop::NoMemory => kernel().map(|kernel| kernel.fill_ring_empty).sum(),
         KernelDrop::Other => kernel().map(|kernel| kernel.rx_dropped).sum(),

@@ -204,7 +204,10 @@ impl Core {
             }
             OpenOutcome::Exists(slot) => slot,
             OpenOutcome::Contended => return self.park(ctx, frame, key),
-            OpenOutcome::Refused(reason, _) => return self.drop(reason),
+            OpenOutcome::Refused(reason, _) => {
+                self.count_stateless_ack(listener, key, segment.ack);
+                return self.drop(reason);
+            }
         };
         // Erase the record of the statelessly forwarded SYN, so that a late copy of this segment cannot open another
         // session.

@@ -259,11 +259,8 @@ impl Core {
                 return self.refuse(ctx, frame, key, request.listener, (reason, backend));
             }
         };
-        if meta.opens()
-            && request.listener.mode != ForwardingMode::FullNat
-            && request.listener.flood.count_begun(1)
-        {
-            self.table.hooks.flood.call();
+        if meta.opens() && request.listener.mode != ForwardingMode::FullNat {
+            self.count_begun(request.listener);
         }
         if let Some(cookie) = request.cookie.filter(|_| meta.is_midstream()) {
             self.pending.remove(&(*key, cookie.delta));

@@ -185,6 +185,9 @@ impl Core {
             };
             let query = MissQuery { known, ..MissQuery::new(*key, kind) };
             let refusal = self.query(ctx, frame, (key, query), Priority::Verified).err();
+            if refusal.is_some() {
+                self.count_stateless_ack(listener, key, cookie.delta);
+            }
             return Some(refusal.map_or(Verdict::Parked, |reason| self.drop(reason)));
         }
         self.remember_cookie(ctx.now_ms, frame, (id, segment.seq), Stage::Granted);
@@ -248,15 +251,22 @@ impl Core {
         release: &mut Release<'_>,
     ) {
         let (key, mut flow) = (&flow.key, *flow);
+        let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol);
+        if matches!(result, ClaimResult::Granted | ClaimResult::Undecided)
+            && !matches!(flow.query.kind, MissKind::Commit(_))
+            && let Some((listener, cookie)) = listener.zip(flow.query.kind.cookie())
+        {
+            self.count_stateless_ack(listener, key, cookie.delta);
+        }
         let claim = match result {
             _ if matches!(flow.query.kind, MissKind::Commit(_)) => {
                 flow.claim = self.finish_commit(&flow.query, result);
                 return self.release_afresh(ctx, flow, release);
             }
             ClaimResult::Granted => {
-                if let Some(listener) = ctx.tables.listener(&key.dst, key.dst_port, key.protocol) {
+                if let Some(listener) = listener {
                     listener.flood.count_accepted();
-                    self.count_completed(ctx, listener, &key.src);
+                    self.add_credits(ctx, listener, &key.src);
                 }
                 CookieOutcome::Granted
             }

@@ -6,7 +6,7 @@
 //! [notes](crate::fast_lane::syns), which `bpf/syn_cookie.h` reads.
 
 use holdfast_schema::config::SynCookies;
-use holdfast_schema::flow::Addr;
+use holdfast_schema::flow::{Addr, FlowKey};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use crate::core::packet::packet_meta::Segment;
@@ -34,8 +34,29 @@ impl Core {
         let Some(listener) = listener.filter(|_| is_unacknowledged(&session)) else { return };
         if session.flags().has(SessionFlags::BACKEND_ANSWERED) {
             listener.flood.count_repeated();
-        } else if listener.flood.count_begun(1) {
+        } else {
+            self.count_begun(listener);
+        }
+    }
+
+    /// Counts a handshake that awaits the client's ACK.
+    pub(in crate::core) fn count_begun(&self, listener: &ListenerEntry) {
+        let unread = self.table.fast_lane().map(|fast_lane| fast_lane.unread());
+        if listener.flood.count_begun_with(1, unread.unwrap_or_default()) {
             self.table.hooks.flood.call();
+        }
+    }
+
+    /// Counts a handshake without a session as completed, whether or not the director can serve the client. Otherwise
+    /// the cost of the defence would prolong the defence. Further segments of that handshake do not count.
+    pub(in crate::core) fn count_stateless_ack(
+        &self,
+        listener: &ListenerEntry,
+        key: &FlowKey,
+        ack: u32,
+    ) {
+        if self.table.is_first_ack(key, ack) {
+            listener.flood.count_completed();
         }
     }
 
@@ -72,6 +93,15 @@ impl Core {
         client: &Addr,
     ) {
         listener.flood.count_completed();
+        self.add_credits(ctx, listener, client);
+    }
+
+    pub(super) fn add_credits(
+        &self,
+        ctx: &BatchContext<'_>,
+        listener: &ListenerEntry,
+        client: &Addr,
+    ) {
         if listener.mode == ForwardingMode::FullNat
             && listener.options.syn_cookies != SynCookies::Never
             && let Some(notes) = self.table.fast_lane()

@@ -222,6 +222,13 @@ impl SessionTable {
         true
     }
 
+    /// Records the ACK of a handshake without a session. Returns false if it was recorded recently.
+    pub(crate) fn is_first_ack(&self, key: &FlowKey, ack: u32) -> bool {
+        let is_first = !self.acknowledged.contains(&(key, ack));
+        self.acknowledged.insert(&(key, ack));
+        is_first
+    }
+
     /// Whether a backend's SYN-ACK, which acknowledges `ack`, belongs to an evicted session.
     pub fn was_evicted(&self, reply: &FlowKey, ack: u32) -> bool {
         self.evicted.contains(&(*reply, ack))

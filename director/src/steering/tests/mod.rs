@@ -4,6 +4,7 @@
 //! single-buffer frames, and the other handles jumbo frames.
 #![allow(unsafe_code)] // capget and capset
 
+mod shedding;
 mod syns;
 
 use std::io;

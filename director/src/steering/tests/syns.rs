@@ -334,3 +334,29 @@ fn limits_of_the_plan_match_the_bpf_source() {
     );
     assert!(include_str!("../../../bpf/syn_defence.h").contains(&limits));
 }
+
+#[test]
+fn syns_get_cookies_while_the_worker_is_behind() {
+    let Some(mut pair) = Pair::load(4_096) else { return };
+    let (rng, _socket) = (&mut SmallRng::seed_from_u64(2), pair.steering.add_idle_socket());
+    pair.install(&cluster(FullNat, Tunnel::Ipip, (false, false)));
+    pair.rotate_keys(rng);
+    let [at_tc, behind_pair] = [super::AT_TC, crate::steering::attach::BEHIND_PAIR]
+        .map(|name| pair.steering.program_fd(name));
+    for socket in [0, super::CARD_QUEUES] {
+        pair.steering.fast_lane().shed_from(socket, 1);
+    }
+    for (port, verdicts) in [
+        (300, [super::XDP_REDIRECT; 2]),
+        (300, [super::XDP_DROP; 2]),
+        (200, [XDP_TX, super::XDP_PASS]),
+    ] {
+        let (client, tcp) = usual_syn(rng, false, port);
+        let syn = frame(client, tcp, 64, &[]);
+        let stamped = run(at_tc.as_fd(), &syn, 1);
+        assert_eq!(stamped.verdict, super::TC_ACT_REDIRECT);
+        let results =
+            [run(pair.program.as_fd(), &syn, 1), run(behind_pair.as_fd(), &stamped.frame, 1)];
+        assert_eq!(results.map(|result| result.verdict), verdicts);
+    }
+}

@@ -444,6 +444,11 @@ impl QueuePair {
         self.tickets.drain(..)
     }
 
+    /// The number of unread entries in the receive ring.
+    pub(crate) fn waiting(&mut self) -> u32 {
+        self.rx.waiting()
+    }
+
     /// A view of the receive ring for another thread.
     pub(crate) fn observer(&self) -> RxObserver {
         self.rx.observer()

@@ -1,7 +1,7 @@
 //! Tests that real clients are not mistaken for a flood, and that a client that has received a cookie eventually gets
 //! either a connection or a reset.
 
-use holdfast_director::core::{BATCH, CoreConfig, Count};
+use holdfast_director::core::{BATCH, CoreConfig, Count, Resolution};
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_director::syn_cookie::FloodWatch;
 use holdfast_schema::cluster::ListenerId;
@@ -194,4 +194,39 @@ fn resets_in_reply_to_probes_do_not_keep_a_failed_session() {
         !rig.sweep().is_empty()
     };
     assert!(is_probed() && !(0..120).all(|_| is_probed()));
+}
+
+#[test]
+fn acks_that_the_director_loses_start_no_cookies() {
+    for is_lost in [false, true] {
+        let mut rig = Rig::with((false, false), |options| options.syn_cookies = SynCookies::Auto);
+        for port in 1..=513 {
+            rig.case.client.set_port(port);
+            rig.client((SYN, CLIENT_FIRST - 1, 0), b"", &LINUX);
+            rig.syn_ack(&[]);
+            rig.case.lab.table.fast_lane().unwrap().count_lost(is_lost.into());
+        }
+        assert_eq!(rig.flood().is_flooded(), !is_lost);
+    }
+}
+
+#[test]
+fn unclaimed_cookie_completes_exactly_one_handshake() {
+    for (has_room, forged) in [(false, 0), (true, 0), (false, 1_500), (true, 1_500)] {
+        let config = CoreConfig { waiting_flows: 1, ..CoreConfig::for_workers(100, 8) };
+        let mut rig = Rig::new().configured(config);
+        for port in 1..=600 {
+            rig.case.client.set_port(port);
+            let expected = rig.cookie(&LINUX);
+            let ack = write_with(&rig.case.to_vip(Tcp, (ACK, CLIENT_FIRST, expected), b""), &[]);
+            let lab = &mut rig.case.lab;
+            lab.batch(&vec![ack; 4]);
+            lab.advance_ms(1);
+            while let Some(query) = lab.take_queries().pop().filter(|_| has_room) {
+                lab.answer(Resolution::unanswered(&query));
+            }
+        }
+        rig.flood().count_begun(forged);
+        assert_eq!(rig.flood().is_flooded(), forged > 0, "{has_room} {forged}");
+    }
 }

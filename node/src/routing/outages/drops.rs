@@ -70,6 +70,7 @@ const HARMFUL: [(&[&str], &str); 6] = [
         &[
             "contended",
             "overload",
+            "xdp_overload",
             "tx_ring_full",
             "no_free_chunk",
             "stale",
@@ -192,9 +193,24 @@ impl Drops {
         rounds.count() >= MIN_ROUNDS_WITH_DROPS
     }
 
+    /// Returns the outage that the drops amount to, if any.
+    pub fn finding(&self) -> Option<Finding> {
+        self.shedding().or_else(|| self.most_dropped())
+    }
+
+    /// Returns an outage if new connections are shed in several rounds. Their share of the packets is irrelevant,
+    /// because a shed connection has only one packet.
+    fn shedding(&self) -> Option<Finding> {
+        let reason = crate::traffic::forward::KernelDrop::Overload.label();
+        let remedy = remedy(reason).filter(|_| self.persists(reason, 1))?;
+        let message =
+            format!("the workers are overloaded, so new connections are dropped as `{reason}`");
+        Some(Finding::new(OutageKind::Drops, message, remedy))
+    }
+
     /// Returns an outage if the most frequent drop reason accounts for more than half of all packets, and the drops
     /// persist for several rounds.
-    pub fn finding(&self) -> Option<Finding> {
+    fn most_dropped(&self) -> Option<Finding> {
         let expects_backscatter = self.0.iter().any(|sample| sample.expects_backscatter);
         let ignored: &[&str] = if expects_backscatter { &BACKSCATTER } else { &[] };
         let LeadingDrop { reason, packets, of_packets, .. } = self.leading_without(ignored)?;
@@ -267,6 +283,15 @@ mod tests {
             let drops = drops_after(reason, rounds);
             assert_eq!((drops.finding(), drops.leading().unwrap().reason), (None, reason.into()));
         }
+    }
+
+    #[test]
+    fn shed_connections_are_reported_among_many_packets() {
+        let mut rounds = vec![(100_000, 10); MIN_ROUNDS_WITH_DROPS];
+        let finding = drops_after("xdp_overload", &rounds).finding().unwrap();
+        assert!(finding.message.contains("new connections") && finding.remedy.contains("workers"));
+        rounds.extend([(100_000, 0); WINDOW_ROUNDS]);
+        assert_eq!(drops_after("xdp_overload", &rounds).finding(), None);
     }
 
     #[test]

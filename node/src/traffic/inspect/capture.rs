@@ -58,7 +58,11 @@ pub fn check_bounds(spec: &CaptureSpec) -> Result<(), String> {
 
 fn xdp_drops(forwarder: &Forwarder) -> u64 {
     let steer = forwarder.counters().map(|counters| counters.steer).unwrap_or_default();
-    steer.dropped_denied + steer.dropped_malformed + steer.dropped_no_socket + steer.dropped_vlan
+    steer.dropped_denied
+        + steer.dropped_malformed
+        + steer.dropped_no_socket
+        + steer.dropped_vlan
+        + steer.dropped_overload
 }
 
 pub(super) fn start(inspector: &Arc<Inspector>, id: u32, spec: &CaptureSpec) -> Result<(), String> {

@@ -14,7 +14,7 @@ crate::labels! {
         VipUndelivered "vip_undelivered" "The routers do not deliver packets for a VIP to a director.";
         LipUndelivered "lip_undelivered" "The routers do not deliver packets for a LIP to a director.";
         Mtu "mtu" "The directors' MTUs differ from each other or from the MTU of their router.";
-        Drops "drops" "A director drops most of its traffic for a single reason.";
+        Drops "drops" "A director drops most of its traffic for a single reason, or sheds new connections.";
         ListenerUnanswered "listener_unanswered"
             "Backends pass their health checks, but connections through a listener get no answer.";
         BfdDown "bfd_down" "A BFD session is configured but is not up.";
