@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs `make test`. Each stage prints its name and duration. The first failure ends the run, except that a
-# failure in `e2e`, in `unit` or in the background is reported after the other stages.
+# Runs `make test`. Each stage prints its name and duration. A stage ends at its first error. The later stages still run,
+# and the run then fails.
 # STAGES="fmt clippy" runs only those stages, one after the other. docs/internals/test-suite.md lists them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -23,14 +23,12 @@ HOLDFAST_COMMIT=${HOLDFAST_COMMIT:-$(git describe --always --dirty --abbrev=12 -
 export CARGO HOLDFAST_COMMIT HOLDFAST_BIN_DIR=${HOLDFAST_BIN_DIR:-$TARGET_DIR/lab}
 export HOLDFAST_KUBERNETES_BIN=$TARGET_DIR/debug/holdfast-kubernetes
 
-# The process groups of the stages in the background.
-background=()
+. tests/stages.sh
 # Tests append a line for each check that this machine cannot perform.
-reports=$(mktemp -d)
 export HOLDFAST_SKIPPED=$reports/skipped
 : >"$HOLDFAST_SKIPPED"
 clean_up() {
-    kill -- "${background[@]/#/-}" 2>/dev/null || true
+    stop_background
     rm -rf "$reports"
     local chaos=$HOLDFAST_BIN_DIR/holdfast-chaos
     if [ -x "$chaos" ]; then
@@ -62,8 +60,7 @@ run_e2e() {
     tests/runner.sh "${e2e_environment[@]}" "$e2e" --test-threads 1 --exact "${failed[@]}"
 }
 
-# Marks the current stage as failed, without ending the run.
-fail_later() { result=FAILED; }
+stage_runner() { tests/stages-test.sh; }
 
 stage_fmt() { $CARGO fmt --all --check; }
 
@@ -77,6 +74,7 @@ stage_workflows() { tests/workflows.sh "$TARGET_DIR"; }
 stage_build() {
     e2e=$(tests/cargo.sh build --features holdfast-tests/lab --bins --test e2e --message-format json-render-diagnostics |
         sed -n 's|.*"executable":"\([^"]*/e2e-[^"]*\)".*|\1|p')
+    share e2e
 }
 
 # The previous release, which is the second heading of the changelog. The argument is for older-release.sh.
@@ -84,13 +82,14 @@ stage_older() {
     local previous
     previous=$(sed -n 's/^## //p' CHANGELOG.md | sed -n 2p)
     HOLDFAST_PREVIOUS_BIN=${HOLDFAST_PREVIOUS_BIN:-$(tests/older-release.sh "$TARGET_DIR" "$previous" "$@")}
-    export HOLDFAST_PREVIOUS_BIN
+    share HOLDFAST_PREVIOUS_BIN
 }
 
 # The programs as users get them, for the stages that follow.
 stage_release() {
     $CARGO build --release --locked
     HOLDFAST_BIN_DIR=$TARGET_DIR/release
+    share HOLDFAST_BIN_DIR
     stage_older --exact
 }
 
@@ -270,52 +269,11 @@ stage_e2e() {
     run_e2e --test-threads "${LABS:-4}" "${EXCLUSIVE[@]/#/--skip=}" --skip={"$EXCLUSIVE_UPGRADE",kubernetes::} || fail_later
 }
 
-# Sets a variable to the CPU time of this shell's finished children.
-cpu_seconds() {
-    local fields
-    read -ra fields <"/proc/$BASHPID/stat"
-    printf -v "$1" %d $(((fields[15] + fields[16]) / $(getconf CLK_TCK)))
-}
-
-run() {
-    local name started before after result
-    for name; do
-        echo "== $name"
-        started=$SECONDS result=ok
-        cpu_seconds before
-        "stage_$name"
-        cpu_seconds after
-        echo "== $name: $result, $((SECONDS - started)) s, $((after - before)) s of CPU time" | tee -a "$reports/times"
-    done
-}
-
-# Starts stages that only compute, at the lowest priority, so that they use the time in which other stages wait.
-start_in_background() {
-    set -m
-    (
-        renice -n 19 -p $BASHPID >/dev/null
-        run "$@"
-    ) </dev/null >"$reports/$1.log" 2>&1 &
-    background+=($!)
-    set +m
-}
-
-# Waits for the background stages and prints their output.
-finish_background() {
-    local status=0 group
-    for group in "${background[@]}"; do
-        wait "$group" || status=$?
-    done
-    background=()
-    cat "$reports"/*.log
-    return $status
-}
-
 if [ -n "${STAGES:-}" ]; then
     # shellcheck disable=SC2086 # a list of words
     run $STAGES
 else
-    run fmt
+    run fmt runner
     start_in_background controller deny features javascript python workflows
     run build
     # The simulation ends last, and uses the processors that the other stages leave idle.
@@ -323,8 +281,4 @@ else
     run e2e deb unit lab clippy docs
     finish_background
 fi
-echo "== summary"
-cat "$reports/times"
-sort -u "$HOLDFAST_SKIPPED"
-if grep -q FAILED "$reports/times"; then exit 1; fi
-echo "== all stages: ok, $SECONDS s"
+summarise "$HOLDFAST_SKIPPED"
