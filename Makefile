@@ -89,6 +89,7 @@ cargo:
 .PHONY: packages
 packages: cargo ## Install the Debian packages that are missing (starts and enables no service)
 	@$(SUDO) deploy/packages.sh
+	@{ $(CARGO) fmt --version && $(CARGO) clippy --version; } >/dev/null 2>&1 || rustup component add rustfmt clippy
 
 .PHONY: lab-packages
 lab-packages: cargo

@@ -15,6 +15,7 @@
 # nor enables the services of new packages. Run as root.
 set -euo pipefail
 
+# Recommended packages are not installed, so list every package that a minimal Debian lacks.
 # purpose | package | command or file that shows that it is installed | reason
 needs='
 build|clang|clang|compiles the BPF programs and RocksDB
@@ -23,8 +24,10 @@ build|libbpf-dev|/usr/include/bpf/bpf_helpers.h|headers for the BPF programs
 build|linux-libc-dev|/usr/include/linux/bpf.h|kernel headers for the BPF programs
 build|make|make|runs this Makefile and builds bundled C code
 build|pkg-config|pkg-config|finds C libraries
+build|git|git|names the commit of the programs, and checks out older releases for the upgrade tests
 lab|bird2|bird|runs BGP and BFD sessions with the routers
 lab|iproute2|ip|creates network namespaces, links, rules and routes
+lab|netbase|/etc/protocols|lets ip and nft resolve the names of protocols
 lab|ethtool|ethtool|configures offloads on the lab'"'"'s links
 lab|nftables|nft|drops frames to simulate the loss of a machine in the lab
 lab|procps|ps|lists processes
@@ -49,7 +52,6 @@ test|vsftpd|vsftpd|is the FTP server in the tests
 fabric|frr|/usr/lib/frr/bgpd|runs the configuration that `holdfast router-config` prints
 test|curl|curl|fetches through the load balancer in the tests
 test|nghttp2-client|h2load|sends HTTP/2 requests through the proxies in the tests
-test|git|git|checks out the first release for the upgrade tests
 test|iperf3|iperf3|streams through the load balancer in the tests
 test|openssh-client|ssh|keeps an SSH session open across a crash in the tests
 test|openssh-server|/usr/sbin/sshd|is the SSH server in the tests
@@ -60,10 +62,11 @@ test|tshark|tshark|reads captures in the tests
 test|valgrind|valgrind|counts instructions in the benchmarks
 test|testssl.sh|testssl|scans an HTTPS listener in an optional test
 release|rpm|rpmbuild|builds the RPM packages
-test|rpmlint|rpmlint|checks the RPM packages in the tests, and depends on rpm
+test|rpmlint|rpmlint|checks the RPM packages in the tests
 test|lintian|lintian|checks the Debian packages in the tests
 test|umoci|umoci|unpacks the container image in the tests
 test|jq|jq|reads the manifests of the container image in the tests
+test|ca-certificates|/etc/ssl/certs/ca-certificates.crt|provides the default CAs of TLS clients
 test|openssl|openssl|generates RSA keys in the tests
 test|chromium|chromium|opens the web console, the HTML report and an HTTPS site in the tests
 test|npm|npm|installs the linter and the type checker for the JavaScript of the web console
@@ -84,8 +87,8 @@ case "${1:-test}" in
     fabric) wanted=' build lab fabric ' ;;
     deb) wanted=' deb ' ;;
     watch) wanted=' watch ' ;;
-    test) wanted=' build lab fabric deb test ' ;;
-    bench) wanted=' build lab fabric deb test bench kernels ' ;;
+    test) wanted=' build lab fabric deb release test ' ;;
+    bench) wanted=' build lab fabric deb release test bench kernels ' ;;
     release) wanted=' deb release ' ;;
     kernels) wanted=' build lab fabric deb kernels ' ;;
     *) echo "usage: $0 [build | lab | fabric | deb | release | watch | test | bench | kernels]" >&2; exit 2 ;;
