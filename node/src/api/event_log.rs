@@ -84,6 +84,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn events_of_release_0_5_0_are_read() {
+        let dir = crate::cluster::fixture::released_data("d0382b31");
+        let saved = std::fs::read(dir.path().join("d1/events.json")).unwrap();
+        let events: Vec<Event> = serde_json::from_slice(&saved).unwrap();
+        assert!(events.iter().any(|e| e.is_failure && e.text == "backend db/s2 is unhealthy"));
+    }
+
+    #[test]
     fn observations_are_joined_but_repetitions_are_not() {
         let event = |time_s, director: &str| Event {
             time_s,

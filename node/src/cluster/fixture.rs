@@ -113,12 +113,13 @@ pub(crate) fn place(cluster: &mut ClusterState, replicas: [&[u32]; 2]) {
         replicas.map(|ids| ids.iter().copied().map(DirectorId).collect()).into();
 }
 
-/// Unpacks the data directory `d1`, which the daemon of release 0.4.0 wrote.
-pub fn released_data() -> tempfile::TempDir {
+/// Unpacks the data directory `d1`, which the daemon of the release with this commit wrote.
+pub fn released_data(commit: &str) -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/../state-store/tests/data/871dc8b1.tar.gz");
+    let archive =
+        format!("{}/../state-store/tests/data/{commit}.tar.gz", env!("CARGO_MANIFEST_DIR"));
     let status =
-        std::process::Command::new("tar").args(["-xzf", archive]).current_dir(&dir).status();
+        std::process::Command::new("tar").args(["-xzf", &archive]).current_dir(&dir).status();
     assert!(status.unwrap().success());
     dir
 }

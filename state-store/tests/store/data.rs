@@ -5,6 +5,7 @@
 //! archive of a new format, run that test with `HOLDFAST_WRITE_DATA=1`. Existing archives are never overwritten.
 //!
 //! `tests/data/871dc8b1.tar.gz` has the whole data directory of a daemon of release 0.4.0, and a backup of its cluster.
+//! `d0382b31.tar.gz` has the same for release 0.5.0.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -162,8 +163,23 @@ async fn old_cluster_restarts_and_restores_wiped_replica() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn directory_and_backup_of_release_0_4_0_agree() {
+    let cluster = open_release("871dc8b1").await;
+    assert_eq!((cluster.format, cluster.revision), (Format::NINTH, 5));
+    assert!(cluster.extensions.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn directory_and_backup_of_release_0_5_0_agree() {
+    let cluster = open_release("d0382b31").await;
+    assert_eq!((cluster.format, cluster.revision), (Format::TENTH, 10));
+    assert_eq!(cluster.extensions.choices.active[&GroupId(5)], BackendId(5));
+    assert_eq!(cluster.extensions.drains.backends[&BackendId(6)].remaining_ms, 3_600_000);
+}
+
+/// Opens a release's data directory, compares it with the release's backup, and returns its cluster state.
+async fn open_release(commit: &str) -> ClusterState {
     let dir = Arc::new(tempfile::tempdir().unwrap());
-    tar(&["-xzf", &folder().join("871dc8b1.tar.gz").display().to_string()], dir.path());
+    tar(&["-xzf", &folder().join(format!("{commit}.tar.gz")).display().to_string()], dir.path());
     let file = std::fs::read(dir.path().join("backup")).unwrap();
     let backup = holdfast_state_store::backup::open(&file, "passphrase").unwrap();
     let mut lab = empty_lab();
@@ -171,13 +187,13 @@ async fn directory_and_backup_of_release_0_4_0_agree() {
     lab.until("the session is back", || lab.nodes[0].sessions() > 0).await;
     let (store, saved) = (&lab.nodes[0].store, &backup.record.cluster);
     let cluster = published_state(&lab.nodes[0]).unwrap().0;
-    assert_eq!((cluster.format, cluster.revision), (Format::NINTH, 5));
     assert_eq!((&cluster.spec, &cluster.groups), (&saved.spec, &saved.groups));
     assert_eq!(cluster.groups["db"].backends["s2"].spec.drain_deadline_ms, Some(3_600_000));
-    assert!(cluster.access.contains_key("ci") && cluster.extensions.is_empty());
+    assert!(cluster.access.contains_key("ci"));
     assert_eq!(store.history().spec(2).unwrap().unwrap(), backup.history.spec(2).unwrap().unwrap());
     assert_eq!(store.keyring().ids(), [backup.storage_keys[0].id()]);
     shut_down(lab).await;
+    cluster
 }
 
 fn spec(lips_per_director: u16) -> ClusterSpec {

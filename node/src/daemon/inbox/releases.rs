@@ -3,8 +3,8 @@
 //! `tests/messages/9c75bef.txt` holds the messages as commit `9c75bef` (release 0.1.0) serialized them, one per line.
 //! The code of that commit generated the file from the values that this module defines.
 //!
-//! `tests/messages/871dc8b1.txt` holds the messages and fields that were added up to release 0.4.0. Each line begins with
-//! the name of its type.
+//! `tests/messages/871dc8b1.txt` holds the messages and fields that were added up to release 0.4.0, and `d0382b31.txt`
+//! those of release 0.5.0. Each line begins with the name of its type.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -210,12 +210,13 @@ fn assert_preserved<T: Serialize + DeserializeOwned>(json: &str) {
 }
 
 #[test]
-fn messages_of_release_0_4_0_keep_all_fields() {
+fn messages_of_earlier_releases_keep_all_fields() {
     fn call<R: Call>(direction: &str) -> fn(&str) {
         if direction == "request" { assert_preserved::<R> } else { assert_preserved::<R::Response> }
     }
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/messages/871dc8b1.txt");
-    for line in std::fs::read_to_string(file).unwrap().lines() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/messages");
+    let read = |file| std::fs::read_to_string(folder.join(file)).unwrap();
+    for line in ["871dc8b1.txt", "d0382b31.txt"].map(read).concat().lines() {
         let (name, json) = line.split_once(' ').unwrap();
         let check: fn(&str) = match name.split_once('-').unwrap_or((name, "")) {
             ("health", "") => assert_preserved::<Message>,
@@ -226,6 +227,9 @@ fn messages_of_release_0_4_0_keep_all_fields() {
             ("persistence", direction) => call::<persistence::Request>(direction),
             ("sessions", direction) => call::<Request>(direction),
             ("cookies", direction) => call::<syn_cookies::Request>(direction),
+            ("claims", direction) => call::<syn_cookies::BatchRequest>(direction),
+            ("ledger", direction) => call::<syn_cookies::LedgerRequest>(direction),
+            ("reach", direction) => call::<reach::Request>(direction),
             ("leases", direction) => call::<single_active::Request>(direction),
             ("discovery", direction) => call::<discovery::sessions::Request>(direction),
             ("keys", direction) => call::<keys::Request>(direction),
@@ -240,12 +244,14 @@ fn messages_of_release_0_4_0_keep_all_fields() {
 }
 
 #[test]
-fn files_of_release_0_4_0_are_read() {
-    let dir = crate::cluster::fixture::released_data();
-    let data_dir = dir.path().join("d1");
-    assert!(crate::cluster::format::FormatHold::read(&data_dir).is_held());
-    let cluster = crate::cluster::saved::read(&data_dir).unwrap();
-    assert!(cluster.revision == 5 && cluster.groups["db"].spec.single_active);
+fn files_of_earlier_releases_are_read() {
+    for (commit, revision) in [("871dc8b1", 5), ("d0382b31", 10)] {
+        let dir = crate::cluster::fixture::released_data(commit);
+        let data_dir = dir.path().join("d1");
+        assert!(crate::cluster::format::FormatHold::read(&data_dir).is_held());
+        let cluster = crate::cluster::saved::read(&data_dir).unwrap();
+        assert!(cluster.revision == revision && cluster.groups["db"].spec.single_active);
+    }
 }
 
 /// Returns the JSON names of an enum's variants. They are extracted from serde's error message for an unknown variant.
@@ -282,13 +288,14 @@ fn each_name_of_a_released_message_belongs_to_one_feature() {
         names::<crate::cluster::take_over::Request>(),
         names::<peers::Request>(),
         names::<single_active::Request>(),
+        names::<reach::Request>(),
         names::<syn_cookies::Request>(),
         names::<syn_cookies::BatchRequest>(),
         names::<syn_cookies::LedgerRequest>(),
     ];
     assert_eq!(
         sorted(&requests),
-        "active-backends archive bindings claim claim-cookie claim-cookies clear-bindings cookie-ledger count drain events flush idle-backends \
+        "active-backends archive bindings check-reply claim claim-cookie claim-cookies clear-bindings cookie-ledger count drain events flush idle-backends \
          inspect live machine sessions standing status storage-keys store-storage-key traffic withdraw-cookie"
     );
 }

@@ -154,13 +154,15 @@ mod tests {
     }
 
     #[test]
-    fn bindings_of_release_0_4_0_are_read() {
-        let dir = crate::cluster::fixture::released_data();
-        let json = std::fs::read(file(&dir.path().join("d1"))).unwrap();
-        let binding = serde_json::from_slice::<Saved>(&json).unwrap().bindings[0];
-        assert_eq!(
-            (binding.key.client, binding.backend),
-            ("10.72.1.2/32".parse().unwrap(), BackendId(9))
-        );
+    fn bindings_of_earlier_releases_are_read() {
+        for (commit, backend) in [("871dc8b1", 9), ("d0382b31", 7)] {
+            let dir = crate::cluster::fixture::released_data(commit);
+            let json = std::fs::read(file(&dir.path().join("d1"))).unwrap();
+            let binding = serde_json::from_slice::<Saved>(&json).unwrap().bindings[0];
+            assert_eq!(
+                (binding.key.client, binding.backend),
+                ("10.72.1.2/32".parse().unwrap(), BackendId(backend))
+            );
+        }
     }
 }

@@ -33,3 +33,9 @@ pub fn write(path: &Path, incarnation: u64, [tcp, udp]: Blocks) -> io::Result<()
     file.set_len(line.len() as u64)?;
     file.sync_all()
 }
+
+#[test]
+fn file_of_release_0_5_0_is_read() {
+    let dir = crate::cluster::fixture::released_data("d0382b31");
+    assert_eq!(read(&dir.path().join("d1/local-ports"), 2), Some([0x000f_ffff_ffff_fffe; 2]));
+}

@@ -64,7 +64,7 @@ fn public_names_of_earlier_releases_still_exist() {
     let lists: String = files.filter(|file| Some(file) != new.as_ref()).map(read).collect();
     let promised: BTreeSet<String> = lists.lines().map(str::to_owned).collect();
     let lines = |names: BTreeSet<String>| String::from_iter(names.into_iter().map(|n| n + "\n"));
-    assert!(promised.len() >= 1_364, "the list of promised names is incomplete");
+    assert!(promised.len() >= 1_448, "the list of promised names is incomplete");
     let missing = lines(&promised - &existing);
     assert!(
         missing.is_empty(),

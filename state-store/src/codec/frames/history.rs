@@ -7,8 +7,6 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use holdfast_schema::format::Format;
-
 use crate::pki::sha256;
 
 /// A random number generator that yields the same sequence in every run and every release (splitmix64).
@@ -49,8 +47,8 @@ impl Checksum {
     }
 }
 
-/// Compares a history's checksum with the stored checksum. If `HOLDFAST_WRITE_FRAMES` is set and the format is the
-/// newest, the stored checksum is overwritten first.
+/// Compares a history's checksum with the stored checksum. If `HOLDFAST_WRITE_FRAMES` is set and the format is
+/// unreleased, the stored checksum is overwritten first.
 pub(crate) fn compare(format: u16, name: &str, sum: &Checksum) {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/frames");
     let file = folder.join(format!("{format}/{name}.sum"));
@@ -58,7 +56,7 @@ pub(crate) fn compare(format: u16, name: &str, sum: &Checksum) {
     sum.0
         .iter()
         .for_each(|byte| write!(text, "{byte:02x}").expect("writing to a String cannot fail"));
-    if format == Format::NEWEST.0 && std::env::var_os("HOLDFAST_WRITE_FRAMES").is_some() {
+    if super::regenerates(format) {
         std::fs::create_dir_all(folder.join(format.to_string()))
             .expect("cannot create the fixture directory");
         std::fs::write(&file, format!("{text}\n")).expect("cannot write the checksum file");

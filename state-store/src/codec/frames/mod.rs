@@ -2,7 +2,7 @@
 //! or record, and its layout is the format version that introduced its encoding.
 //!
 //! The fixtures in `tests/frames/1` were written by release 9c75bef and never change. `HOLDFAST_WRITE_FRAMES=1`
-//! regenerates the fixtures of the newest format. Regenerate them only if no published release writes that format yet.
+//! regenerates the fixtures of a format that no release writes yet.
 
 mod fixtures;
 pub(crate) mod history;
@@ -16,6 +16,14 @@ use holdfast_schema::format::Format;
 use super::{Framed, decode, encode, layout};
 use fixtures::Fixtures;
 use values::Samples;
+
+/// The newest format that a release writes.
+const RELEASED: Format = Format::TENTH;
+
+/// Whether this run overwrites the fixtures of a format.
+fn regenerates(format: u16) -> bool {
+    format > RELEASED.0 && std::env::var_os("HOLDFAST_WRITE_FRAMES").is_some()
+}
 
 trait Value: Framed + PartialEq + Debug + 'static {}
 impl<T: Framed + PartialEq + Debug + 'static> Value for T {}
@@ -60,7 +68,7 @@ fn frames_match_fixtures_of_every_format() {
         }
         let folder = PathBuf::from(format!("{}/tests/frames/{format}", env!("CARGO_MANIFEST_DIR")));
         let file = folder.join("frames.txt");
-        if format == Format::NEWEST.0 && std::env::var_os("HOLDFAST_WRITE_FRAMES").is_some() {
+        if regenerates(format) {
             std::fs::create_dir_all(folder).unwrap();
             std::fs::write(&file, fixtures::format(&current, &stored)).unwrap();
         }
