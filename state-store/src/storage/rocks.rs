@@ -21,6 +21,10 @@ const MAX_MEMTABLES: i32 = 12;
 /// daemon's memory would grow for hours without benefit.
 const CACHE_BYTES: usize = 1 << 20;
 
+/// The version of RocksDB's table files. A newer RocksDB may have other defaults for this version and for the checksum.
+/// After a downgrade, the previous release would treat such files as damaged.
+const TABLE_FORMAT: i32 = 7;
+
 /// An open database.
 pub struct Rocks {
     db: DB,
@@ -45,6 +49,8 @@ impl Rocks {
         options.set_keep_log_file_num(2);
         options.set_max_open_files(256);
         let mut tables = rocksdb::BlockBasedOptions::default();
+        tables.set_format_version(TABLE_FORMAT);
+        tables.set_checksum_type(rocksdb::ChecksumType::XXH3);
         tables.set_block_cache(&rocksdb::Cache::new_lru_cache(CACHE_BYTES));
         options.set_block_based_table_factory(&tables);
         // A truncated write at the end of the write-ahead log was never acknowledged, so it can be dropped. Corruption

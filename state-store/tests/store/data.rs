@@ -22,7 +22,7 @@ use holdfast_schema::config::{
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::format::Format;
 use holdfast_schema::session::{SessionChange, SessionFlags, SessionRecord};
-use holdfast_state_store::storage::{Database, identity};
+use holdfast_state_store::storage::{Batch, Database, identity};
 
 use crate::lab::{Echo, Lab, Node, config, record};
 
@@ -194,6 +194,27 @@ async fn open_release(commit: &str) -> ClusterState {
     assert_eq!(store.keyring().ids(), [backup.storage_keys[0].id()]);
     shut_down(lab).await;
     cluster
+}
+
+/// Returns the checksum type, and the format version with the magic number, from the footer of a database's table file.
+fn table_format(database: &Path) -> (u8, Vec<u8>) {
+    let mut files = std::fs::read_dir(database).unwrap().map(|file| file.unwrap().path());
+    let table = files.find(|file| file.extension().is_some_and(|e| e == "sst")).unwrap();
+    let footer: [u8; 53] = *std::fs::read(table).unwrap().last_chunk().unwrap();
+    (footer[0], footer[41..].to_vec())
+}
+
+/// The downgrade tests cannot check this, because they link the previous release with the current RocksDB.
+#[test]
+fn table_files_keep_the_format_of_release_0_5_0() {
+    let dir = tempfile::tempdir().unwrap();
+    tar(&["-xzf", &folder().join("d0382b31.tar.gz").display().to_string()], dir.path());
+    let (new, mut batch) = (dir.path().join("new"), Batch::default());
+    batch.put("key", "value");
+    Database::open(&new).unwrap().write(&batch, true).unwrap();
+    // Opening a database moves its write-ahead log into a table file.
+    drop(Database::open(&new).unwrap());
+    assert_eq!(table_format(&new), table_format(&dir.path().join("d1/sessions")));
 }
 
 fn spec(lips_per_director: u16) -> ClusterSpec {
