@@ -83,6 +83,9 @@ holdfast_schema::labels! {
         OpenedNextBackend "opened_next_backend"
             "Sessions opened with another backend because the first choice had no free local port or no next hop.";
         SynsRetried "syns_retried" "SYNs sent to another backend because a backend had refused or not answered them.";
+        SynsRepeated "syns_repeated"
+            "SYNs sent again because the backend had an earlier connection on the local port, usually in TIME_WAIT. \
+             The reset of that connection counts as `answered_reset`.";
         PlacedUnqueried "placed_unqueried"
             "New sessions whose backend was chosen by a hash instead of the listener's scheduler, because the other \
              directors could not be queried first.";
@@ -182,6 +185,7 @@ impl Counters {
         i128::from(self.count(Count::ReceivedPackets))
             + i128::from(self.count(Count::PacketsDivided))
             + i128::from(self.count(Count::CookieSyns))
+            + i128::from(self.count(Count::SynsRepeated))
             + i128::from(self.count(Count::Unsent))
             - i128::from(self.forwarded_packets())
             - i128::from(self.answered_packets())

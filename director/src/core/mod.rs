@@ -52,7 +52,7 @@ use crate::counter_slots::Path;
 use crate::counter_slots::traffic::Traffic;
 use crate::rate_limit::{PrefixBudget, Rate, TokenBucket};
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
-use crate::tables::ForwardingTables;
+use crate::tables::{ForwardingTables, SynCopy};
 use cookies::{CookieOutcome, PendingCookies};
 use hop_cache::HopCache;
 use packet::packet_meta::{Class, Meta};
@@ -110,6 +110,8 @@ pub struct Core {
     room: WaitingRoom,
     pending: PendingCookies,
     young: Vec<Slot>,
+    /// The SYNs that wait for [`Core::repeat_syns`].
+    repeats: Vec<(Slot, SynCopy)>,
     denials: DenialCache,
     /// The flows whose session exists at most on an unreachable director.
     unreachable: DenialCache,
@@ -163,6 +165,7 @@ impl Core {
             room: WaitingRoom::new(&config, hasher(1)),
             pending: PendingCookies::new(config.pending_cookies as usize, hasher(9)),
             young: Vec::with_capacity(MAX_PENDING_YOUNG),
+            repeats: Vec::with_capacity(admission::time_wait::MAX_REPEATS),
             denials: DenialCache::new(hasher(2)),
             unreachable: DenialCache::new(hasher(2)),
             limiter: Limiter::new(&config, hasher(3)),
@@ -364,6 +367,11 @@ impl Core {
         } else {
             meta
         };
+        if !flags.has(SessionFlags::BACKEND_ANSWERED)
+            && let Some(verdict) = self.clear_blocked_port(ctx, frame, (key, meta), found)
+        {
+            return verdict;
+        }
         if may_be_stale && self.needs_revalidation(ctx.now_ms, key, meta, found) {
             if ctx.waited.is_none() {
                 return self.revalidate(ctx, frame, key, meta, found);

@@ -59,10 +59,10 @@ impl SessionTable {
     }
 
     /// Whether to add an eligible session to the fast lane after a worker has forwarded one of its packets. A UDP flow
-    /// is added only after the worker has forwarded two packets, because many UDP flows end with their first reply.
+    /// is added only once it has continued, because many UDP flows end with their first reply.
     #[inline]
-    pub(crate) fn should_enter_fast_lane(&self, slot: Slot, protocol: Protocol) -> bool {
-        protocol == Protocol::Tcp || self.record(slot).note_eligible_packet()
+    pub(crate) fn should_enter_fast_lane(&self, slot: Slot) -> bool {
+        !self.record(slot).flags().is_one_query()
     }
 
     /// Adds a session to the fast lane, if the tables permit that. `silent` names a side that cannot have sent anything

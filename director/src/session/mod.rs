@@ -65,6 +65,7 @@ pub use flow_cache::{CacheStats, FlowCache};
 pub use handle::Session;
 #[cfg(feature = "simulation")]
 pub use leak_check::HeldResources;
+pub(crate) use lifecycle::finished::QUIET_MS;
 pub use lifecycle::idle_expiry::{IdleVerdict, PROBES_PER_SECOND, Probe};
 pub use lifecycle::open::{NewSession, OpenError};
 pub use lifecycle::sweep::{SweepPolicy, SweepProgress, Sweeper};

@@ -14,6 +14,8 @@ use parking_lot::{Mutex, RwLock};
 
 use super::fragment_table::FragmentTable;
 use super::handle::Session;
+use super::lifecycle::finished::FinishedSessions;
+use super::lifecycle::one_query::OneQueryCounts;
 use super::lifecycle::tentative::ForgeableCounts;
 use super::registration_times::RegistrationTimes;
 use super::stats::{Counts, PassCounts, TableStats, count};
@@ -76,6 +78,8 @@ pub struct SessionTable {
     pub(super) classes: ClassCounts,
     pub(super) counts: Counts,
     pub(super) forgeable: ForgeableCounts,
+    pub(super) finished: FinishedSessions,
+    pub(super) one_query: OneQueryCounts,
     pub(super) counter_slots: CounterSlots,
     pub(super) load: Load,
     pub(super) refused: RefusedRecords,
@@ -160,6 +164,8 @@ impl SessionTable {
             classes: ClassCounts::new(hasher),
             counts: Counts::default(),
             forgeable: ForgeableCounts::new(),
+            finished: FinishedSessions::default(),
+            one_query: OneQueryCounts::new(),
             counter_slots: CounterSlots::new(),
             load: Load::new(),
             refused: RefusedRecords::new(max_sessions),
@@ -516,10 +522,10 @@ impl SessionTable {
         self.classes.set_usable(ports);
     }
 
-    /// Whether the table is nearly full. If it is, no session is kept longer than necessary.
+    /// Whether live sessions nearly fill the table. If they do, no session is kept longer than necessary.
     pub(super) fn is_nearly_full(&self) -> bool {
         let capacity = self.slab.capacity();
-        self.sessions() >= capacity - capacity / 8
+        self.live_sessions() >= capacity - capacity / 8
     }
 
     /// Whether a lingering session takes room that new sessions need. That is the case if the table is nearly full or

@@ -72,6 +72,13 @@ pub(super) enum Transition {
     /// A reset was sent to the given end of the connection.
     Reset(Side),
 
+    /// A UDP client has sent a datagram before the first answer, or the backend has answered such a datagram.
+    OpeningDatagram(Side),
+    /// The session has been quiet since its close or its only answer.
+    Finished,
+    /// The slot or the port of a finished session will soon be needed. A flow that has just continued is unaffected.
+    Ended,
+
     /// A newer session took this session's client key. This session keeps its local port.
     Superseded,
     /// The session was freed.
@@ -127,6 +134,15 @@ impl Transition {
             Transition::Reset(Side::Client) => bits | state::CLIENT_RESET,
             Transition::Reset(Side::Backend) => bits | state::BACKEND_RESET,
 
+            Transition::OpeningDatagram(side) => match (side, bits & state::UNANSWERED) {
+                (Side::Client, state::UNANSWERED) | (Side::Backend, 0) => bits,
+                (Side::Client, _) => bits + (1 << state::PROBED_AT_SHIFT),
+                (Side::Backend, _) => bits - (1 << state::PROBED_AT_SHIFT),
+            },
+            Transition::Finished => bits | state::FINISHED,
+            Transition::Ended if bits & state::FINISHED == 0 => bits,
+            Transition::Ended => bits | u64::from(SessionFlags::RESET.0),
+
             Transition::Superseded => bits | state::DETACHED,
             Transition::Freed => bits | state::DEAD,
             Transition::StillLinked => bits | state::LINKED,
@@ -179,16 +195,20 @@ fn derive(bits: u64) -> u64 {
     let exempt =
         state::NEVER_REPLICATE | state::ACKED | state::DETACHED | state::DEAD | state::EXPIRING;
     let mut bits = bits & !state::UNREPLICATED;
-    if bits & (state::ACKED | state::DEAD) != 0 {
+    if !state::may_finish(bits) {
+        bits &= !state::FINISHED;
+    }
+    if bits & (state::ACKED | state::DEAD | state::FINISHED) != 0 {
         bits &= !state::TENTATIVE;
     }
     let is_tentative = bits & state::TENTATIVE != 0;
+    let is_over = flags.closing() || flags.is_transient() && bits & state::FINISHED != 0;
     // Do not replicate a cookie session before its backend has answered. The store can record the backend's answer only
     // when it creates the session, not in a later update.
-    if bits & exempt == 0 && !is_tentative && !flags.closing() && !flags.awaits_backend() {
+    if bits & exempt == 0 && !is_tentative && !is_over && !flags.awaits_backend() {
         bits |= state::UNREPLICATED;
     }
-    if flags.established() && !is_tentative || bits & state::DEAD != 0 {
+    if flags.established() && !is_tentative || bits & (state::DEAD | state::FINISHED) != 0 {
         bits &= !state::HALF_OPEN;
     }
     let ineligible = state::EXPIRING | state::DETACHED | state::DEAD | state::HAS_DUPLICATE;
@@ -225,6 +245,8 @@ impl SessionTable {
         }
         self.count_unreplicated(old, new);
         self.forgeable.update(record, old, new);
+        self.one_query.update(record, old, new);
+        self.count_finished(record, old, new);
         self.count_session(record, old, new);
         if old & !new & state::IN_FAST_LANE != 0 {
             self.leave_fast_lane(record);
@@ -245,6 +267,7 @@ impl SessionTable {
         self.slab.mark_maybe_young(record);
         self.count_unreplicated(0, bits);
         self.forgeable.update(record, 0, bits);
+        self.one_query.update(record, 0, bits);
         if self.counts.sessions.fetch_add(1, Ordering::Relaxed) == 0 {
             self.hooks.first_session.call();
         }
@@ -281,18 +304,6 @@ impl Record<'_> {
     /// Marks the session as not in the fast lane. It stays eligible.
     pub(super) fn clear_in_fast_lane(&self) {
         self.0[word::STATE].fetch_and(!state::IN_FAST_LANE, Ordering::AcqRel);
-    }
-
-    /// Records that a worker forwarded a packet that was eligible for the fast lane. Returns whether a worker had
-    /// already forwarded such a packet of this session.
-    #[inline]
-    pub(super) fn note_eligible_packet(&self) -> bool {
-        let cell = &self.0[word::STATE];
-        let seen_before = cell.load(Ordering::Relaxed) & state::FORWARDED_ELIGIBLE != 0;
-        if !seen_before {
-            cell.fetch_or(state::FORWARDED_ELIGIBLE, Ordering::Relaxed);
-        }
-        seen_before
     }
 
     /// Claims the removal of a freed session's remaining index entries. Returns false if there are none, or if another

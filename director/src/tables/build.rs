@@ -141,7 +141,7 @@ impl ForwardingTables {
                 .map(|_| Arc::new(Bindings::new(max_bindings, &cluster.bucket_key)))
         };
         let new_copies =
-            || listeners.iter().any(|l| l.options.retries > 0).then(|| Arc::new(SynCopies::new()));
+            || listeners.iter().any(ListenerEntry::copies_syns).then(|| Arc::new(SynCopies::new()));
         let mut tables = ForwardingTables {
             revision: cluster.revision,
             settings_version: cluster.settings_version(),

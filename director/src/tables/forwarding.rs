@@ -87,6 +87,11 @@ pub struct ListenerEntry {
 }
 
 impl ListenerEntry {
+    /// Whether a director may have to send this listener's SYNs again.
+    pub(crate) fn copies_syns(&self) -> bool {
+        self.mode == ForwardingMode::FullNat && self.protocol == Protocol::Tcp
+    }
+
     /// The eligible backends of the listener's group.
     pub fn schedule(&self) -> Option<&Schedule> {
         self.schedule.as_deref()
@@ -396,7 +401,7 @@ impl ForwardingTables {
         (&self.counted_listeners, &self.counted_backends)
     }
 
-    /// The copies of recent SYNs. They exist once a listener has had `retries`.
+    /// The copies of recent SYNs. They exist once there has been a TCP listener with full NAT.
     pub fn syn_copies(&self) -> Option<&SynCopies> {
         self.syn_copies.as_deref()
     }

@@ -45,7 +45,6 @@ pub use maglev::Maglev;
 pub(crate) use next_hop_ids::MAX_NEXT_HOP_IDS;
 pub(crate) use next_hops::hop_of_flow;
 pub use next_hops::{NextHop, NextHops, Route};
-pub(crate) use ports::LOADED_TRIES;
 pub use ports::{
     ALL_BLOCKS, CLASS_PORTS, PORT_TRIES, PortBlocks, PortCursors, PortGrant, block_of,
     protocol_index,

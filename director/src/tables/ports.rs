@@ -9,16 +9,18 @@
 //! which ports of its previous half are still in use. It is therefore *confined* to the new half until its old sessions
 //! are either known again or have ended.
 //!
+//! A *lap* of a cursor covers the preferred half, and then the other half. A slow lap omits the other half, which thus
+//! stays unused for the next start.
+//!
 //! The index proves a port to be free only if it has all sessions that could use the port. The daemon therefore grants
 //! the ports in *blocks* of 1,024, and withholds the blocks whose sessions it does not know.
 
 use std::hash::Hasher;
-use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use holdfast_schema::bucket::{BUCKETS, Bucket};
-use holdfast_schema::cluster::BackendId;
-use holdfast_schema::flow::{Addr, Protocol};
+use holdfast_schema::bucket::BUCKETS;
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::TIME_WAIT_LINGER_MS;
 use siphasher::sip::SipHasher13;
 
 use crate::hook::Hook;
@@ -26,16 +28,15 @@ use crate::hook::Hook;
 /// The number of ports in a class: 1024 to 65535 in steps of 64.
 pub const CLASS_PORTS: u32 = (65_536 - 1_024) / BUCKETS as u32;
 
-/// The number of ports in the first round of tries for a session on one LIP. They are taken equally from both halves.
+/// The number of ports in the first round of tries for a session on one LIP.
 /// Usually one of them is free unless the class is full. If none of them is free, the rest of the class is tried.
 pub const PORT_TRIES: usize = 64;
 
 /// Number of cursors. Classes are hashed to cursors; two classes that share one merely skip a port now and then.
 const CURSORS: usize = 1 << 16;
 
-/// After trying this many occupied ports, a search for a free port calls [`PortCursors::note_load`] to report that the
-/// port class is filling up.
-pub(crate) const LOADED_TRIES: usize = 8;
+/// A lap is slow after this many seconds. Backends have then forgotten the short connections on its first ports.
+const SLOW_LAP_S: u64 = 2 * TIME_WAIT_LINGER_MS as u64 / 1_000;
 
 /// The number of consecutive ports in a block.
 const BLOCK_PORTS: u32 = 1_024;
@@ -82,6 +83,52 @@ impl PortGrant {
     }
 }
 
+/// A position in a lap through one class's granted ports.
+#[derive(Clone, Copy)]
+pub struct Candidate {
+    grant: PortGrant,
+    bucket: u16,
+    prefers_odd: bool,
+    turn: u32,
+    port: u16,
+}
+
+impl Candidate {
+    /// The local port to try.
+    pub fn port(self) -> u16 {
+        self.port
+    }
+
+    /// The port that will be tried a quarter of a lap later.
+    pub fn upcoming_port(self) -> u16 {
+        self.advanced(self.grant.class_ports() / 4).port
+    }
+
+    fn half_ports(self) -> u32 {
+        (self.grant.usable.count_ones() * HALF_PORTS_PER_BLOCK).max(1)
+    }
+
+    fn advanced(self, turns: u32) -> Candidate {
+        let turn = (self.turn + turns) % self.grant.class_ports().max(1);
+        let without_lowest = |rest: PortBlocks, _| rest & rest.wrapping_sub(1);
+        let skipped = turn % self.half_ports() / HALF_PORTS_PER_BLOCK;
+        let block = (0..skipped).fold(self.grant.usable, without_lowest).trailing_zeros();
+        let odd = self.prefers_odd == (turn < self.half_ports());
+        let step = turn % HALF_PORTS_PER_BLOCK * 2 + u32::from(odd);
+        let port = (block * BLOCK_PORTS + step * BUCKETS as u32) as u16 + self.bucket;
+        Candidate { turn, port, ..self }
+    }
+
+    /// The position that follows `port`, which may belong to an earlier grant.
+    fn turn_after(self, port: u16) -> u32 {
+        let (block, step) = (block_of(port), u32::from(port) % BLOCK_PORTS / BUCKETS as u32);
+        let before = (self.grant.usable & (block - 1)).count_ones() * HALF_PORTS_PER_BLOCK;
+        let within = if self.grant.usable & block != 0 { step / 2 + 1 } else { 0 };
+        let is_preferred = port == 0 || (step % 2 == 1) == self.prefers_odd;
+        before + within + if is_preferred { 0 } else { self.half_ports() }
+    }
+}
+
 /// For either TCP or UDP, the local ports that new sessions may use and the peak load on those ports.
 #[derive(Default)]
 struct Pool {
@@ -92,7 +139,8 @@ struct Pool {
 
 /// The rotating cursors of one director, shared by its workers and kept across table changes.
 pub struct PortCursors {
-    cursors: Vec<AtomicU32>,
+    /// Each cursor holds the last port that was tried, and above it the second in which the lap began.
+    cursors: Vec<AtomicU64>,
     incarnation: AtomicU64,
     pools: [Pool; 2],
     /// Called when a port class is running short of the ports that new sessions may use.
@@ -103,7 +151,7 @@ impl PortCursors {
     /// Creates the cursors. `incarnation` is the director's boot count. Initially, new sessions may use all ports.
     pub fn new(incarnation: u64) -> PortCursors {
         PortCursors {
-            cursors: std::iter::repeat_with(|| AtomicU32::new(0)).take(CURSORS).collect(),
+            cursors: std::iter::repeat_with(|| AtomicU64::new(0)).take(CURSORS).collect(),
             incarnation: AtomicU64::new(incarnation),
             pools: [(); 2].map(|()| Pool { usable: ALL_BLOCKS.into(), ..Pool::default() }),
             on_shortage: Hook::default(),
@@ -130,8 +178,7 @@ impl PortCursors {
         PortGrant { usable, confined: pool.confined.load(Ordering::Relaxed) }
     }
 
-    /// Records that a port class has `class_used` sessions. Called when finding a free port in that class took many
-    /// tries.
+    /// Records that a port class has `class_used` live sessions. Called while half of its ports are in use.
     pub fn note_load(&self, protocol: Protocol, class_used: u32) {
         let peak = &self.pools[protocol_index(protocol)].peak;
         let (before, grant) = (peak.fetch_max(class_used, Ordering::Relaxed), self.grant(protocol));
@@ -146,126 +193,97 @@ impl PortCursors {
         if reset { peak.swap(0, Ordering::Relaxed) } else { peak.load(Ordering::Relaxed) }
     }
 
-    /// Returns the local ports in the bucket's port class that `grant` permits, in the order in which to try them.
+    /// Returns the local ports of a class that `grant` permits, in the order in which to try them. `class` is the flow
+    /// key of the backend's replies to any port of the class.
     pub fn candidates(
         &self,
         grant: PortGrant,
-        lip: &Addr,
-        backend: BackendId,
-        bucket: Bucket,
-    ) -> impl Iterator<Item = u16> + use<'_> {
+        class: &FlowKey,
+        now_ms: u64,
+    ) -> impl Iterator<Item = Candidate> + use<'_> {
         // An unkeyed hash is safe here, because LIPs and backends come from the configuration and buckets are few.
         let mut hasher = SipHasher13::new();
-        hasher.write(&lip.0);
-        hasher.write_u32(backend.0);
-        let class = (hasher.finish() as usize).wrapping_add(bucket.index() * 2) % CURSORS;
-        let odd = self.incarnation.load(Ordering::Relaxed) % 2 == 1;
-        let half = (grant.usable.count_ones() * HALF_PORTS_PER_BLOCK) as usize;
-        let first = half.min(PORT_TRIES / 2);
-        (0..grant.class_ports() as usize).map_while(move |tried| {
-            let is_own_half =
-                grant.confined || tried < first || (2 * first..first + half).contains(&tried);
-            self.next(class, bucket, grant.usable, odd == is_own_half)
+        hasher.write(&class.dst.0);
+        hasher.write(&class.src.0);
+        hasher.write_u32(u32::from(class.src_port) << 8 | u32::from(class.protocol.number()));
+        let bucket = class.dst_port % BUCKETS as u16;
+        let cursor =
+            &self.cursors[(hasher.finish() as usize).wrapping_add(bucket.into()) % CURSORS];
+        let (last, now_s) = (cursor.load(Ordering::Relaxed), now_ms / 1_000);
+        let prefers_odd = self.incarnation.load(Ordering::Relaxed) % 2 == 1;
+        let start = Candidate { grant, bucket, prefers_odd, turn: 0, port: 0 };
+        let (mut first, mut began_s) = (start.turn_after(last as u16), last >> 16);
+        if first >= start.half_ports() && now_s >= began_s + SLOW_LAP_S {
+            first = 0;
+        }
+        (first..first + grant.class_ports()).map(move |turn| {
+            let candidate = start.advanced(turn);
+            began_s = if candidate.turn == 0 { now_s } else { began_s };
+            cursor.store(began_s << 16 | u64::from(candidate.port), Ordering::Relaxed);
+            candidate
         })
-    }
-
-    fn next(&self, class: usize, bucket: Bucket, blocks: PortBlocks, odd: bool) -> Option<u16> {
-        let ports = NonZeroU32::new(blocks.count_ones() * HALF_PORTS_PER_BLOCK)?;
-        let cursor = &self.cursors[(class + usize::from(odd)) % CURSORS];
-        let turn = cursor.fetch_add(1, Ordering::Relaxed) % ports;
-        let without_lowest = |rest: PortBlocks, _| rest & rest.wrapping_sub(1);
-        let block = (0..turn / HALF_PORTS_PER_BLOCK).fold(blocks, without_lowest).trailing_zeros();
-        let step = turn % HALF_PORTS_PER_BLOCK * 2 + u32::from(odd);
-        Some((block * BLOCK_PORTS + step * BUCKETS as u32) as u16 + bucket.index() as u16)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_schema::flow::Addr;
     use std::collections::BTreeSet;
 
-    const CONFINED: PortGrant = PortGrant { usable: ALL_BLOCKS, confined: true };
+    const ALL: PortGrant = PortGrant { usable: ALL_BLOCKS, confined: false };
+    const CONFINED: PortGrant = PortGrant { confined: true, ..ALL };
 
-    fn ports(cursors: &PortCursors, bucket: Bucket, rounds: usize) -> Vec<u16> {
-        let lip = Addr::from_v4_octets([192, 0, 2, 1]);
-        (0..rounds)
-            .flat_map(|_| {
-                cursors
-                    .candidates(cursors.grant(Protocol::Tcp), &lip, BackendId(1), bucket)
-                    .take(PORT_TRIES)
-            })
-            .collect()
+    fn class(bucket: u16) -> FlowKey {
+        let [src, dst] = [1, 2].map(|host| Addr::from_v4_octets([192, 0, 2, host]));
+        FlowKey { src, dst, src_port: 80, dst_port: bucket, protocol: Protocol::Tcp }
+    }
+
+    /// The ports of `sessions` sessions that open at intervals of `interval_ms`, and each take the first candidate.
+    fn ports(cursors: &PortCursors, grant: PortGrant, sessions: u64, interval_ms: u64) -> Vec<u16> {
+        let first = |n| cursors.candidates(grant, &class(5), 1_000_000 + n * interval_ms).next();
+        (0..sessions).filter_map(first).map(Candidate::port).collect()
+    }
+
+    fn half(port: u16) -> u64 {
+        u64::from(port) / BUCKETS as u64 % 2
     }
 
     #[test]
-    fn candidate_ports_encode_the_bucket_and_are_unprivileged() {
-        for bucket in Bucket::all() {
-            for port in ports(&PortCursors::new(1), bucket, 20) {
-                assert!(port >= 1_024);
-                assert_eq!(Bucket::of_local_port(port), bucket);
-            }
-        }
-    }
-
-    #[test]
-    fn full_cursor_cycle_yields_each_port_of_class_once() {
-        let bucket = Bucket::of_local_port(63);
-        let distinct = |rounds| {
-            ports(&PortCursors::new(0), bucket, rounds).into_iter().collect::<BTreeSet<u16>>()
-        };
-        assert_eq!(distinct(15).len(), 15 * PORT_TRIES);
-        let all = distinct(16);
-        assert_eq!(all.len(), 1_008);
-        assert!(
-            all.contains(&1_087) && all.contains(&65_535),
-            "the lowest and the highest port of the class are included"
-        );
-    }
-
-    #[test]
-    fn candidates_include_every_port_of_the_class() {
+    fn search_covers_the_granted_ports_of_its_bucket() {
         let cursors = PortCursors::new(0);
-        let lip = Addr::from_v4_octets([192, 0, 2, 1]);
-        let all = || -> BTreeSet<u16> {
-            cursors
-                .candidates(
-                    cursors.grant(Protocol::Tcp),
-                    &lip,
-                    BackendId(1),
-                    Bucket::of_local_port(9),
-                )
-                .collect()
-        };
-        assert_eq!(all().len(), 1_008);
-        cursors.set_grant(Protocol::Tcp, CONFINED);
-        assert_eq!(all().len(), 504);
-    }
-
-    #[test]
-    fn only_granted_blocks_are_tried() {
-        let (cursors, lip) = (PortCursors::new(0), Addr::from_v4_octets([192, 0, 2, 1]));
-        for usable in [0, 1 << 63, 0xf0f0_0102] {
-            let grant = PortGrant { usable, confined: false };
-            let tried = cursors.candidates(grant, &lip, BackendId(1), Bucket::of_local_port(0));
-            let granted = (0..=u16::MAX).step_by(BUCKETS).filter(|p| block_of(*p) & usable != 0);
-            assert_eq!(BTreeSet::from_iter(tried), granted.collect());
+        for (usable, bucket) in [(0, 0), (1 << 63, 0), (0xf0f0_0102, 0), (ALL_BLOCKS, 63)] {
+            let tried = cursors.candidates(PortGrant { usable, ..ALL }, &class(bucket), 0);
+            let granted =
+                (bucket..=u16::MAX).step_by(BUCKETS).filter(|p| block_of(*p) & usable != 0);
+            assert_eq!(BTreeSet::from_iter(tried.map(Candidate::port)), granted.collect());
         }
     }
 
     #[test]
-    fn incarnation_selects_which_half_of_ports_is_used() {
-        let bucket = Bucket::of_local_port(5);
-        let half = |port: u16| (u32::from(port) / BUCKETS as u32) % 2;
+    fn all_ports_are_used_before_one_is_reused() {
+        for (grant, lap) in [(ALL, 1_008), (CONFINED, 504)] {
+            let used = ports(&PortCursors::new(1), grant, 2 * lap as u64, 80);
+            assert_eq!(BTreeSet::from_iter(&used[..lap]).len(), lap);
+            assert_eq!(used[..lap], used[lap..]);
+        }
+    }
+
+    #[test]
+    fn changed_grant_does_not_move_the_cursor_back() {
+        let cursors = PortCursors::new(0);
+        let mut used = ports(&cursors, PortGrant { usable: ALL_BLOCKS & 0xffff, ..ALL }, 150, 0);
+        used.extend(ports(&cursors, ALL, 450, 0));
+        assert_eq!(BTreeSet::from_iter(used).len(), 600);
+    }
+
+    #[test]
+    fn slow_or_confined_laps_spare_the_other_half() {
         for incarnation in [4, 5] {
-            let cursors = PortCursors::new(incarnation);
-            let free = ports(&cursors, bucket, 1);
-            assert_eq!(free.len(), PORT_TRIES);
-            assert!(free[..32].iter().all(|p| u64::from(half(*p)) == incarnation % 2));
-            assert!(free[32..].iter().all(|p| u64::from(half(*p)) != incarnation % 2));
-            cursors.set_grant(Protocol::Tcp, CONFINED);
-            let confined = ports(&cursors, bucket, 8);
-            assert!(confined.iter().all(|p| u64::from(half(*p)) == incarnation % 2));
+            for (grant, interval_ms) in [(ALL, 250), (CONFINED, 0)] {
+                let used = ports(&PortCursors::new(incarnation), grant, 2_000, interval_ms);
+                assert!(used.iter().all(|port| half(*port) == incarnation % 2));
+            }
         }
     }
 
@@ -274,16 +292,6 @@ mod tests {
         let cursors = PortCursors::new(2);
         cursors.set_incarnation(3);
         cursors.set_incarnation(2);
-        cursors.set_grant(Protocol::Tcp, CONFINED);
-        let confined = ports(&cursors, Bucket::of_local_port(5), 8);
-        assert!(confined.iter().all(|port| (u32::from(*port) / BUCKETS as u32) % 2 == 1));
-    }
-
-    #[test]
-    fn allocated_port_is_retried_last() {
-        let cursors = PortCursors::new(0);
-        cursors.set_grant(Protocol::Tcp, CONFINED);
-        let all = ports(&cursors, Bucket::of_local_port(1), 16);
-        assert_eq!(all.iter().skip(1).position(|p| *p == all[0]), Some(503));
+        assert!(ports(&cursors, CONFINED, 600, 0).iter().all(|port| half(*port) == 1));
     }
 }

@@ -1,5 +1,5 @@
-//! Keeps copies of recent SYNs, so that a SYN can be sent to another backend if its first backend refuses it. The
-//! backend's reset does not contain the client's TCP options, so the SYN cannot be rebuilt from the reset.
+//! Keeps copies of recent SYNs, so that a SYN can be sent again if its backend refuses it or is in TIME_WAIT. The
+//! backend's reply does not contain the client's TCP options, so the SYN cannot be rebuilt from the reply.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::limits;
@@ -38,7 +38,9 @@ impl Refusals {
 #[derive(Clone, Copy)]
 pub struct SynCopy {
     /// Distinguishes the SYN's session from the other sessions that this director has created.
-    session: u64,
+    pub session: u64,
+    /// Whether the SYN has met an earlier connection at the backend.
+    pub is_repeated: bool,
     /// The backends that refused the SYN before the session's own backend was tried.
     pub refusals: Refusals,
     bytes: [u8; MAX_FRAME_BYTES],
@@ -62,10 +64,24 @@ impl SynCopies {
 
     /// Keeps a SYN unless it is too long. `session` is the counter of the session's incarnation. Never waits.
     pub fn keep(&self, session: u64, refusals: Refusals, frame: &[u8]) -> Option<()> {
-        let mut copy = SynCopy { session, refusals, bytes: [0; MAX_FRAME_BYTES], len: frame.len() };
+        let mut copy = SynCopy {
+            session,
+            is_repeated: false,
+            refusals,
+            bytes: [0; MAX_FRAME_BYTES],
+            len: frame.len(),
+        };
         copy.bytes.get_mut(..frame.len())?.copy_from_slice(frame);
         *self.0.get(session as usize % COPIES)?.try_lock()? = Some(copy);
         Some(())
+    }
+
+    /// Like `get`, but returns each SYN only once.
+    pub fn repeat(&self, session: u64) -> Option<SynCopy> {
+        let mut entry = self.0.get(session as usize % COPIES)?.try_lock()?;
+        let copy = entry.as_mut().filter(|copy| copy.session == session && !copy.is_repeated)?;
+        copy.is_repeated = true;
+        Some(*copy)
     }
 
     /// The SYN of a session, unless it has been overwritten. Never waits.

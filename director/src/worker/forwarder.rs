@@ -206,6 +206,7 @@ impl PacketCore for Forwarder {
             observer.released(tables, now_ns, frame.packet(), verdict);
             let _ = send(frame.packet());
         };
+        self.core.repeat_syns(tables, now_ns, send_once);
         self.core.reset_half_open(tables, now_ns, send_once);
         self.core.probe_pending(tables, now_ns, send_once);
         // Only parked packets, probes and checks can have been counted as unsent above.

@@ -19,6 +19,7 @@ mod expiry;
 mod fast_lane;
 mod fast_lane_modes;
 mod fetches;
+mod finished;
 mod floods;
 mod forged_address;
 mod forged_flows;
@@ -43,3 +44,4 @@ mod sessions;
 #[path = "../support/mod.rs"]
 mod support;
 mod syn_cookies;
+mod time_wait;

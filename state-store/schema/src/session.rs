@@ -91,6 +91,13 @@ impl SessionFlags {
     /// A director has answered the client's SYN with a cookie, so the backend's sequence numbers must be translated for
     /// the client. (Since format 9.)
     pub const SYN_COOKIE: SessionFlags = SessionFlags(1 << 12);
+    /// A UDP flow has been answered, and its directors report by `CONTINUED` whether it goes on. Older releases ignore
+    /// this flag and the next two.
+    pub const ONE_QUERY: SessionFlags = SessionFlags(1 << 14);
+    /// A UDP flow has carried more than its opening datagrams and their answers.
+    pub const CONTINUED: SessionFlags = SessionFlags(1 << 15);
+    /// A one-query flow is not replicated. Set only together with `ONE_QUERY`, so it shares its bit with a flag of TCP.
+    pub const TRANSIENT: SessionFlags = Self::PROXY_V1;
 
     /// Whether every flag of `other` is set.
     #[inline]
@@ -127,6 +134,24 @@ impl SessionFlags {
     #[inline]
     pub fn closing(self) -> bool {
         self.has(Self::RESET) || self.has(Self::CLIENT_FIN.with(Self::BACKEND_FIN))
+    }
+
+    /// Whether this is an answered UDP flow that has not continued.
+    #[inline]
+    pub fn is_one_query(self) -> bool {
+        self.has(Self::ONE_QUERY) && !self.has(Self::CONTINUED)
+    }
+
+    /// Whether this is a one-query flow that is not replicated.
+    #[inline]
+    pub fn is_transient(self) -> bool {
+        self.is_one_query() && self.has(Self::TRANSIENT)
+    }
+
+    /// Whether the session is established, and more packets are expected.
+    #[inline]
+    pub fn is_ongoing(self) -> bool {
+        self.established() && !self.closing() && !self.is_one_query()
     }
 
     /// Whether at least one side has ended the session.

@@ -203,7 +203,7 @@ impl Shard {
         if !self.matches_incarnation(&update.incarnation, &existing.record.incarnation) {
             return;
         }
-        let was_established = existing.record.flags.established();
+        let before = existing.record.flags;
         merge_flags(existing, update.flags, clock);
         existing.record.generation = existing.record.generation.wrapping_add(1);
         if let Some(owner) = update.new_owner() {
@@ -223,11 +223,12 @@ impl Shard {
         self.table.insert(existing);
         let Some(sink) = sink else { return };
         sink.updated(update);
-        // A director may have freed its local copy of this session while the session was half-open, if the director had
-        // no quorum and was short of space. The director needs the session now that it is established, so pass the
-        // whole session to the sink.
+        // A director that was short of space may have freed its copy while the session was half-open or a one-query
+        // flow. The director needs the session now, so pass the whole session to the sink.
         let flags = existing.record.flags;
-        if !was_established && flags.established() && !flags.closing() {
+        if !before.established() && flags.established() && !flags.closing()
+            || !before.is_ongoing() && flags.is_ongoing()
+        {
             sink.created(&to_record(existing, clock));
         }
     }

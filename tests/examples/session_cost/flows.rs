@@ -22,7 +22,8 @@ const FIRST_CLIENT_PORT: u32 = 2000;
 /// The number of flows that are opened between two pauses.
 const BURST: u32 = 50;
 
-/// A backend's server, which returns every datagram until this value is dropped.
+/// A backend's server, which returns every datagram twice until this value is dropped. With only one reply, most flows
+/// would not be replicated.
 pub struct Echo(Arc<AtomicBool>);
 
 impl Echo {
@@ -38,7 +39,9 @@ impl Echo {
             while !stop.load(Ordering::Relaxed) {
                 if let Ok((length, from)) = socket.recv_from(&mut buffer) {
                     // A lost reply shows in the number of replicated sessions.
-                    let _ = socket.send_to(&buffer[..length], from);
+                    for _ in 0..2 {
+                        let _ = socket.send_to(&buffer[..length], from);
+                    }
                 }
             }
         });

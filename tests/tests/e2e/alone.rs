@@ -114,9 +114,12 @@ fn unreplicated_sessions_survive_daemon_restart() -> Result<()> {
         (1024..1024 + FLOWS).try_for_each(|port| {
             let socket = UdpSocket::bind(("0.0.0.0", port))?;
             socket.set_read_timeout(Some(Duration::from_secs(1)))?;
-            eventually("a datagram is answered", TIMEOUT, || {
-                socket.send_to(b"?", to)?;
-                Ok(socket.recv(&mut [0]).map(drop)?)
+            // So many flows are replicated only if they continue after their first answer.
+            (0..2).try_for_each(|_| {
+                eventually("a datagram is answered", TIMEOUT, || {
+                    socket.send_to(b"?", to)?;
+                    Ok(socket.recv(&mut [0]).map(drop)?)
+                })
             })
         })
     })?;

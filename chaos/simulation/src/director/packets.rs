@@ -278,6 +278,7 @@ impl PacketPath {
             let on_frame = &mut |frame: &mut Frame<'_>, verdict| {
                 on_outcome(generated_outcome(table, frame, verdict))
             };
+            worker.core.repeat_syns(tables, now_ns, on_frame);
             worker.core.reset_half_open(tables, now_ns, on_frame);
             worker.core.probe_pending(tables, now_ns, on_frame);
             if worker.core.parked() > 0 {

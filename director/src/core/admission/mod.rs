@@ -14,3 +14,4 @@ mod limits;
 pub(super) mod open_session;
 mod overload;
 pub(super) mod prediction;
+pub(super) mod time_wait;

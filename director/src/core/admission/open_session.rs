@@ -21,7 +21,7 @@ use crate::counter_slots::{Failure, Sender};
 use crate::drop_reason::DropReason;
 use crate::session::{NewSession, OpenError, Side, Slot};
 use crate::syn_cookie::Cookie;
-use crate::tables::{CLASS_PORTS, LOADED_TRIES, ListenerEntry, PORT_TRIES, Refusals};
+use crate::tables::{CLASS_PORTS, ListenerEntry, PORT_TRIES, PortGrant, Refusals};
 use crate::wire::checksum::frame_ok;
 
 /// The maximum number of backends tried for one new session.
@@ -298,7 +298,7 @@ impl Core {
             );
             self.table.load().charge(listener.id, &key.src, rates, ctx.now_ns);
         }
-        if let Some(copies) = ctx.tables.syn_copies().filter(|_| listener.options.retries > 0) {
+        if let Some(copies) = ctx.tables.syn_copies().filter(|_| listener.copies_syns()) {
             // Without a copy, the backend's reset is forwarded to the client.
             let _ = copies.keep(
                 self.table.session(slot).incarnation().counter,
@@ -402,7 +402,7 @@ impl Core {
             }
             (refusal, refused_by) = (DropReason::NoFreePort, Some(backend.id));
             if let Some(reply) = fixed_reply_key(listener.mode, key, (backend.addr, backend_port)) {
-                match self.try_open(ctx, request, backend.id, (reply, bucket)) {
+                match self.try_open(ctx, request, backend.id, (reply, bucket), 0) {
                     Ok(slot) => return self.count_fallback(slot, attempt, 0),
                     Err(OpenError::ReplyTaken | OpenError::ClassFull) => continue,
                     Err(other) => return OpenOutcome::from_error(&other),
@@ -414,36 +414,73 @@ impl Core {
                 if lip.is_v4() != backend.addr.is_v4() {
                     continue;
                 }
-                let candidates = tables.ports().candidates(grant, lip, backend.id, bucket);
-                for (tried, local_port) in candidates.enumerate() {
-                    let reply = FlowKey {
-                        src: backend.addr,
-                        dst: *lip,
-                        src_port: backend_port,
-                        dst_port: local_port,
-                        protocol: key.protocol,
-                    };
-                    if tried == LOADED_TRIES {
-                        tables.ports().note_load(key.protocol, self.table.class_used(&reply));
-                    }
-                    if tried == PORT_TRIES {
-                        if self.table.class_used(&reply) >= CLASS_PORTS
-                            || full_searches == MAX_FULL_SEARCHES
-                        {
-                            break;
-                        }
-                        full_searches += 1;
-                    }
-                    match self.try_open(ctx, request, backend.id, (reply, bucket)) {
-                        Ok(slot) => return self.count_fallback(slot, attempt, lip_attempt),
-                        Err(OpenError::ReplyTaken) => {}
-                        Err(OpenError::ClassFull) => break,
-                        Err(other) => return OpenOutcome::from_error(&other),
-                    }
+                let class = FlowKey {
+                    src: backend.addr,
+                    dst: *lip,
+                    src_port: backend_port,
+                    dst_port: bucket.index() as u16,
+                    protocol: key.protocol,
+                };
+                match self.open_in_class(
+                    ctx,
+                    request,
+                    (backend.id, class),
+                    grant,
+                    &mut full_searches,
+                ) {
+                    Ok(slot) => return self.count_fallback(slot, attempt, lip_attempt),
+                    Err(OpenError::ReplyTaken | OpenError::ClassFull) => {}
+                    Err(other) => return OpenOutcome::from_error(&other),
                 }
             }
         }
         OpenOutcome::Refused(refusal, refused_by)
+    }
+
+    /// Opens a session on the next port that is free, or that a finished session yields. `class` is a reply key with
+    /// the bucket in place of the local port.
+    fn open_in_class(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        request: &Request<'_>,
+        (backend, class): (BackendId, FlowKey),
+        grant: PortGrant,
+        full_searches: &mut usize,
+    ) -> Result<Slot, OpenError> {
+        let (ports, bucket) = (ctx.tables.ports(), Bucket::of_local_port(class.dst_port));
+        let half = grant.class_ports() / 2;
+        let is_crowded = self.table.class_used(&class) >= half;
+        if is_crowded {
+            ports.note_load(class.protocol, self.table.class_live(&class));
+        }
+        for (tried, candidate) in ports.candidates(grant, &class, ctx.now_ms).enumerate() {
+            if tried == PORT_TRIES {
+                if self.table.class_live(&class) >= CLASS_PORTS
+                    || *full_searches == MAX_FULL_SEARCHES
+                {
+                    break;
+                }
+                *full_searches += 1;
+            }
+            let reply = FlowKey { dst_port: candidate.port(), ..class };
+            let mut min_stamp = 0;
+            if is_crowded {
+                let upcoming = FlowKey { dst_port: candidate.upcoming_port(), ..class };
+                if let Some(ended) = self.table.prepare_port(&upcoming) {
+                    self.queue_registration(ended);
+                }
+                let is_urgent = tried >= (PORT_TRIES / 2).min(half as usize);
+                if let Some(stamp) = self.table.yield_port(&reply, is_urgent) {
+                    self.replaced = self.replaced.wrapping_add(1);
+                    min_stamp = stamp.saturating_add(1);
+                }
+            }
+            match self.try_open(ctx, request, backend, (reply, bucket), min_stamp) {
+                Err(OpenError::ReplyTaken) => {}
+                outcome => return outcome,
+            }
+        }
+        Err(OpenError::ReplyTaken)
     }
 
     fn count_fallback(&mut self, slot: Slot, attempt: usize, lip_attempt: usize) -> OpenOutcome {
@@ -462,9 +499,10 @@ impl Core {
         request: &Request<'_>,
         backend: BackendId,
         (reply, bucket): (FlowKey, Bucket),
+        min_stamp: u64,
     ) -> Result<Slot, OpenError> {
         let Request { key, segment, listener, replaces, .. } = *request;
-        let stamp = self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms);
+        let stamp = self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms).max(min_stamp);
         if let Some(old) = replaces
             && listener.mode != ForwardingMode::FullNat
             && self.table.session(old).reply() == reply

@@ -198,6 +198,14 @@ impl Core {
             return Err(Obstacle::Duplicate);
         }
         if half_open {
+            // The data of the port's earlier connection are meant for another client.
+            if side == Side::Backend
+                && segment.has_data
+                && mode == ForwardingMode::FullNat
+                && duplicate_session::is_of_earlier_connection(&session, segment)
+            {
+                return Err(Obstacle::Drop(DropReason::OtherBackend));
+            }
             self.check_handshake(ctx, (slot, side), segment)?;
         }
         let undecided = half_open && session.has_duplicate();

@@ -75,9 +75,7 @@ impl Core {
                         if side == Side::Client { Sender::Client } else { Sender::Backend };
                     self.table.counter_slots().count_reset(counter_slot, sender);
                 }
-                if in_fast_lane
-                    || may_enter && self.table.should_enter_fast_lane(slot, key.protocol)
-                {
+                if in_fast_lane || may_enter && self.table.should_enter_fast_lane(slot) {
                     self.update_fast_lane(ctx, (slot, side), in_fast_lane);
                 }
                 Verdict::Transmit

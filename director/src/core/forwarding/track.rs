@@ -60,6 +60,9 @@ impl Core {
         }
         let mut after = tcp_state::flags_after(flags, key.protocol, side, segment, isn, completes);
         let direct = mode.is_direct();
+        if !tcp && !direct {
+            after = after.with(session.note_datagram(side));
+        }
         if direct
             && half_open
             && !follows_syn(isn, segment)
@@ -238,6 +241,10 @@ impl Core {
         let has_ended = |flags: SessionFlags| if direct { flags.ending() } else { flags.closing() };
         if flags.established() && has_ended(after) && !has_ended(flags) {
             // If this director fails, the witnesses would otherwise replicate the session as an open one.
+            self.queue_registration(slot);
+        }
+        if newly_set(SessionFlags::CONTINUED) {
+            // The witnesses' copies would otherwise yield their slots, or have done so already.
             self.queue_registration(slot);
         }
         if newly_set(SessionFlags::ESTABLISHED) {

@@ -116,6 +116,12 @@ pub(in crate::core) fn belongs_to_handshake(
         || (1..MAX_ACK_LEAD).contains(&segment.ack.wrapping_sub(isn))
 }
 
+/// Whether a backend's segment belongs to an earlier connection on the local port of this half-open session.
+pub(in crate::core) fn is_of_earlier_connection(session: &Session<'_>, segment: &Segment) -> bool {
+    !belongs_to_handshake(session.flags(), session.incarnation().isn, segment)
+        && session.seq_numbers(Side::Client).is_none_or(|(_, ack)| ack == 0)
+}
+
 /// Whether a client's acknowledgement completes the handshake with the session's backend. Only the receiver of the
 /// SYN-ACK knows which number to acknowledge. A slightly higher number means that the handshake was completed at
 /// another director.

@@ -12,7 +12,9 @@
 //!   high-throughput session that moves to this director may not match either, which costs that session one query.
 //! - For a closed session, a mismatching segment from the client. It causes a query even if this director saw the
 //!   session recently, and also if the record has no sequence numbers to compare it with. With `dnat`, a mismatching
-//!   SYN-ACK causes a query too. No other packet of a closed session does.
+//!   SYN-ACK causes a query too.
+//! - For a closed, quiet session with full NAT, a datagram or a mismatching segment from the backend. The session may
+//!   have yielded its local port to another client, so the packet is dropped unless it is a SYN-ACK.
 //! - For a session that one endpoint has closed, a mismatching segment from the client. It causes a query even if this
 //!   director saw the session recently, because the other endpoint may have closed through another director.
 //! - For an open session, a SYN or SYN-ACK that does not belong to the session's handshake.
@@ -41,7 +43,7 @@ use crate::core::packet::packet_meta::{Content, Meta, Segment};
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
 use crate::fast_lane::layout::{DIRECT_TOLERANCE, DIRECT_WINDOW};
-use crate::session::{DuplicateVerdict, Session, Side, Slot};
+use crate::session::{DuplicateVerdict, QUIET_MS, Session, Side, Slot};
 use crate::wire::TcpFlags;
 use holdfast_schema::flow::FlowKey;
 
@@ -192,6 +194,10 @@ impl Core {
             if syn_ack && session.mode() == ForwardingMode::Dnat {
                 return is_mismatch(&session, side, segment);
             }
+            if side == Side::Backend && session.mode() == ForwardingMode::FullNat {
+                return session.cluster_idle_ms(side, now_ms) >= QUIET_MS
+                    && (key.protocol != Tcp || is_mismatch(&session, side, segment));
+            }
             let unknown = idle_numbers(&session, side).next == [None, None];
             return client_midstream && (unknown || is_mismatch(&session, side, segment));
         }
@@ -250,8 +256,9 @@ impl Core {
         let session = self.table.session(slot);
         let client_midstream = side == Side::Client && meta.is_midstream();
         match &meta.content {
-            Content::Transport(_)
-                if session.flags().closing() && (client_midstream || ctx.failure().is_some()) =>
+            Content::Transport(segment)
+                if session.flags().closing()
+                    && (!segment.flags.has(TcpFlags::SYN) || ctx.failure().is_some()) =>
             {
                 self.drop(ctx.failure().unwrap_or(reason))
             }

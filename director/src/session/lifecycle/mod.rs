@@ -3,10 +3,12 @@
 mod adoption;
 mod binding;
 mod endpoint_probes;
+pub(super) mod finished;
 pub(super) mod forced_removal;
+mod half_closed;
 mod holding;
 pub(super) mod idle_expiry;
-pub(super) mod linger;
+pub(super) mod one_query;
 pub(super) mod open;
 mod outage;
 pub(super) mod port_reuse;

@@ -19,9 +19,6 @@ use crate::session::table::SessionTable;
 use crate::session::{Side, Slot};
 use crate::syn_cookie::Cookie;
 
-/// The maximum number of freed slots that a worker reclaims when the free list is empty.
-const RECLAIM_IN_OPEN: usize = 64;
-
 /// The parameters of a new session.
 #[derive(Clone, Debug)]
 pub struct NewSession {
@@ -118,11 +115,7 @@ impl SessionTable {
         }
         let half_open = !new.flags.established();
         let class = if half_open { Some(self.reserve_half_open(&reply, new.mode)?) } else { None };
-        let slot = self.slab.take().or_else(|| {
-            self.slab.reclaim(RECLAIM_IN_OPEN);
-            self.slab.take()
-        });
-        let Some(slot) = slot else {
+        let Some(slot) = self.take_slot() else {
             if let Some(class) = class {
                 self.release_half_open(class);
             }

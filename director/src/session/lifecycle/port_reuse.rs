@@ -23,9 +23,6 @@ use crate::session::storage::record::{TIME_BASE_MS, high, low, state, word};
 use crate::session::table::SessionTable;
 use crate::session::{Side, Slot};
 
-/// The maximum number of freed slots to reclaim when the free list is empty.
-const RECLAIM_BUDGET: usize = 64;
-
 impl SessionTable {
     /// Moves both keys of the session in `slot` to a new session, because the client has opened a new connection with
     /// initial sequence number `isn`. If the keys determine the backend and forwarding mode, `to` must repeat those of
@@ -109,11 +106,7 @@ impl SessionTable {
         };
         let stamp = stamp.max(old.get(word::STAMP).saturating_add(1));
         let class = self.reserve_half_open(&old.key(Side::Backend), old.mode())?;
-        let reclaim_and_take = || {
-            self.slab.reclaim(RECLAIM_BUDGET);
-            self.slab.take()
-        };
-        let Some(new) = self.slab.take().or_else(reclaim_and_take) else {
+        let Some(new) = self.take_slot() else {
             self.release_half_open(class);
             count(&self.counts.full);
             return Err(OpenError::Full);

@@ -119,7 +119,7 @@ impl SessionTable {
         let reserve = self.slab.capacity() / 16;
         if reserve as usize >= MAX_CANDIDATES
             && half_open.load(Ordering::Relaxed) >= reserve
-            && self.sessions() >= self.slab.capacity() - reserve
+            && self.live_sessions() >= self.slab.capacity() - reserve
         {
             self.evict_from_pool(reply, false);
         } else if self.is_nearly_full() && self.is_flooded() {

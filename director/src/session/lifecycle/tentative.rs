@@ -64,6 +64,7 @@ impl ForgeableCounts {
         }
         let counts = |bits: u64| {
             bits & (state::UNREPLICATED | state::TENTATIVE) != 0
+                && bits & state::FINISHED == 0
                 && (is_udp || SessionFlags(bits as u16).established())
         };
         let change = i32::from(counts(new)) - i32::from(counts(old));
@@ -105,7 +106,7 @@ impl SessionTable {
 
     fn is_under_pressure(&self, record: Record<'_>, bits: u64) -> bool {
         let capacity = self.slab.capacity();
-        let is_scarce = self.sessions() >= capacity / 2
+        let is_scarce = self.live_sessions() >= capacity / 2
             || self.classes.is_half_used(self.classes.counter_index(&record.key(Side::Backend)));
         // Sessions that are never replicated do not count towards the limit on young sessions, so only a shortage of
         // slots or ports makes them tentative.
@@ -154,7 +155,7 @@ impl SessionTable {
         }
         let others = self.forgeable.directors.load(Ordering::Relaxed).saturating_sub(1);
         let local = u64::from(self.counts.half_open.load(Ordering::Relaxed)) + self.unreplicated();
-        u64::from(self.sessions()) + local * u64::from(others)
+        u64::from(self.live_sessions()) + local * u64::from(others)
             <= u64::from(self.slab.capacity() / 2)
     }
 
@@ -199,7 +200,7 @@ impl Step<'_> {
     pub(super) fn review_tentative(&mut self, slot: Slot, record: Record<'_>) -> u64 {
         let half_open = self.table.counts.half_open.load(Ordering::Relaxed);
         let has_room =
-            self.table.sessions().saturating_sub(half_open) < self.table.slab.capacity() / 4;
+            self.table.live_sessions().saturating_sub(half_open) < self.table.slab.capacity() / 4;
         if self.policy.flush && self.table.flush_confirms(record.get(word::STATE))
             || self.now >= record.get(word::CREATED) + CONFIRM_AFTER_MS
                 && record.flags().established()

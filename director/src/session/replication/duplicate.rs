@@ -352,7 +352,7 @@ impl SessionTable {
         self.queue_reregistration(slot);
     }
 
-    fn queue_reregistration(&self, slot: Slot) {
+    pub(in crate::session) fn queue_reregistration(&self, slot: Slot) {
         // If the queue is full, the session is registered later, when all sessions are next resent to the witnesses.
         let _ = self.duplicates.to_reregister.push(slot);
         self.hooks.reregistration.call();

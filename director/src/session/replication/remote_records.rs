@@ -162,8 +162,7 @@ impl SessionTable {
     /// Whether the store should deliver all its sessions again. That is necessary if the table refused more records
     /// than it could keep for a retry, and is worthwhile once the table has room again.
     pub fn needs_resync(&self) -> bool {
-        let capacity = self.slab.capacity();
-        self.refused.needs_resync() && self.sessions() < capacity - capacity / 8
+        self.refused.needs_resync() && !self.is_nearly_full()
     }
 
     /// Makes one attempt to insert a record. Returns `None` if another attempt is needed, because the table changed
@@ -299,11 +298,7 @@ impl SessionTable {
         if expiring && self.is_nearly_full() {
             return Err(OpenError::Full);
         }
-        let slot = self.slab.take().or_else(|| {
-            self.slab.reclaim(64);
-            self.slab.take()
-        });
-        let slot = slot.ok_or(OpenError::Full)?;
+        let slot = self.take_slot().ok_or(OpenError::Full)?;
         let record = self.record(slot);
         record.begin_write();
         record.put_keys(key, reply, remote.mode, self.bucket_of(remote));
@@ -378,12 +373,13 @@ fn backend_was_seen(remote: &SessionRecord) -> bool {
 
 /// Whether a remote record may take a reply key from the local session that holds the key. If exactly one of the two
 /// sessions is established and open, that session wins, because the other session's SYN ran into the existing
-/// connection at the backend. Otherwise the newer session wins.
+/// connection at the backend. Otherwise the newer session wins. It also wins over a one-query flow, which has yielded
+/// the port.
 fn has_better_claim(remote: &SessionRecord, occupant: &Occupant) -> bool {
     let open = |flags: SessionFlags| flags.established() && !flags.closing();
     match (open(remote.flags), open(occupant.flags)) {
-        (true, false) => true,
-        (false, true) => false,
+        (true, false) if !remote.flags.is_one_query() => true,
+        (false, true) if !occupant.flags.is_one_query() => false,
         _ => remote.incarnation > occupant.incarnation,
     }
 }

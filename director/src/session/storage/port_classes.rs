@@ -1,11 +1,11 @@
-//! Counts the local ports in use in each port class: the total, and the number that half-open sessions use.
+//! Counts the local ports in use in each port class: the total, and the numbers of half-open and finished sessions.
 //!
 //! Classes are hashed into a fixed array of counters, so counting needs no allocation and no lookup. Two classes may
 //! share a counter; with 2,560 classes, about one class in 25 does. Such classes share one half-open quota, and their
 //! free ports are underestimated, which is safe.
 #![forbid(unsafe_code)]
 
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 
 use ahash::RandomState;
 use holdfast_schema::session::ForwardingMode;
@@ -28,11 +28,12 @@ pub(in crate::session) struct ClassCounts {
     hasher: RandomState,
     used: Vec<AtomicU32>,
     half_open: Vec<AtomicU32>,
+    finished: Vec<AtomicI32>,
     usable: AtomicU32,
 }
 
-fn zeros() -> Vec<AtomicU32> {
-    std::iter::repeat_with(|| AtomicU32::new(0)).take(COUNTERS).collect()
+fn zeros<T: Default>() -> Vec<T> {
+    std::iter::repeat_with(T::default).take(COUNTERS).collect()
 }
 
 fn decrement(count: &AtomicU32) {
@@ -43,7 +44,13 @@ fn decrement(count: &AtomicU32) {
 
 impl ClassCounts {
     pub(in crate::session) fn new(hasher: RandomState) -> ClassCounts {
-        ClassCounts { hasher, used: zeros(), half_open: zeros(), usable: CLASS_PORTS.into() }
+        ClassCounts {
+            hasher,
+            used: zeros(),
+            half_open: zeros(),
+            finished: zeros(),
+            usable: CLASS_PORTS.into(),
+        }
     }
 
     /// The counter index of a reply key's class. Only the bucket bits of the local port are hashed.
@@ -66,15 +73,25 @@ impl ClassCounts {
         self.used[index % COUNTERS].load(Ordering::Relaxed)
     }
 
+    /// The number of used ports whose sessions do not yield them.
+    pub(in crate::session) fn live(&self, index: usize) -> u32 {
+        let finished = self.finished[index % COUNTERS].load(Ordering::Relaxed);
+        self.used(index).saturating_add_signed(-finished)
+    }
+
+    pub(in crate::session) fn add_finished(&self, index: usize, change: i32) {
+        self.finished[index % COUNTERS].fetch_add(change, Ordering::Relaxed);
+    }
+
     pub(in crate::session) fn set_usable(&self, ports: u32) {
         self.usable.store(ports, Ordering::Relaxed);
     }
 
-    /// Whether at least half of the ports available to new sessions are in use. The result may become true too early,
+    /// Whether live sessions use half of the ports available to new sessions. The result may become true too early,
     /// because the count also includes occupied ports that are unavailable to new sessions. In that case, the director
-    /// starts freeing closed sessions and marking new ones as tentative sooner than necessary.
+    /// starts freeing expired sessions and marking new ones as tentative sooner than necessary.
     pub(in crate::session) fn is_half_used(&self, index: usize) -> bool {
-        self.used(index) >= self.usable.load(Ordering::Relaxed) / 2
+        self.live(index) >= self.usable.load(Ordering::Relaxed) / 2
     }
 
     /// The number of half-open sessions at this counter index.

@@ -123,8 +123,8 @@ pub(in crate::session) mod state {
     pub const FAST_LANE_ELIGIBLE: u64 = 1 << 32;
     /// The session was added to the fast lane.
     pub const IN_FAST_LANE: u64 = 1 << 33;
-    /// A worker has forwarded one of the session's packets while the session was eligible for the fast lane.
-    pub const FORWARDED_ELIGIBLE: u64 = 1 << 34;
+    /// The session yields its slot and its local port when they are needed (`lifecycle/finished.rs`).
+    pub const FINISHED: u64 = 1 << 34;
     /// The session replaced an earlier session with the same keys, because the client reused its port.
     pub const REOPENED: u64 = 1 << 35;
     /// This director has adopted the session, and the store has not applied that change.
@@ -159,6 +159,14 @@ pub(in crate::session) mod state {
     pub const PROBED_AT_SHIFT: u32 = 48;
     /// The mask of the probe time.
     pub const PROBED_AT: u64 = 0xffff << PROBED_AT_SHIFT;
+    /// The number of a UDP flow's opening datagrams that await an answer. UDP flows have no probe time.
+    pub const UNANSWERED: u64 = 0xf << PROBED_AT_SHIFT;
+
+    /// Whether the session is closed, or is a one-query flow with all its answers.
+    pub fn may_finish(bits: u64) -> bool {
+        let flags = super::SessionFlags(bits as u16);
+        bits & DEAD == 0 && (flags.closing() || flags.is_one_query() && bits & UNANSWERED == 0)
+    }
 
     /// Whether the client's address may be forged: the session counts as half-open, and no SYN cookie has verified the
     /// client.

@@ -95,7 +95,7 @@ impl Records {
         removed.iter().for_each(|(key, incarnation)| self.remove(key, incarnation));
     }
 
-    /// Keeps a record that the table refused.
+    /// Keeps a record that the table refused, unless the session would yield its slot and port anyway.
     pub(in crate::session) fn insert(
         &mut self,
         record: &SessionRecord,
@@ -104,7 +104,7 @@ impl Records {
         reply_taken: bool,
     ) {
         let key = PackedKey::new(&record.key);
-        if !self.replace(record) {
+        if !self.replace(record) || record.flags.closing() || record.flags.is_one_query() {
             return;
         }
         if self.by_key.len() >= self.max_records {
@@ -204,6 +204,9 @@ impl RefusedRecords {
         }
         let mut record = entry.aged_to(now);
         record.flags = record.flags.with(update.flags);
+        if record.flags.closing() {
+            return records.remove(&PackedKey::new(&update.key), &update.incarnation);
+        }
         record.owner = update.new_owner().unwrap_or(record.owner);
         for (existing, seen) in
             [(&mut record.client, &update.client), (&mut record.backend_seen, &update.backend_seen)]

@@ -4,8 +4,7 @@
 
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::session::{
-    CLOSE_LINGER_MS, HALF_OPEN_LINGER_MS, SessionFlags, SessionSink, SessionUpdate,
-    TIME_WAIT_LINGER_MS,
+    HALF_OPEN_LINGER_MS, SessionFlags, SessionSink, SessionUpdate, TIME_WAIT_LINGER_MS,
 };
 
 use super::super::{SweepPolicy, Sweeper};
@@ -48,106 +47,78 @@ fn unreplicated_session_waits_for_quorum_while_table_has_room() {
     assert_eq!(bench.table.sessions(), 223);
 }
 
-/// Without eviction, a thousand short connections per second would use up the ports to their backend.
-#[test]
-fn closed_sessions_are_evicted_for_new_ones() {
-    let closed = established()
+fn closed() -> SessionFlags {
+    established()
         .with(SessionFlags::CLIENT_FIN)
         .with(SessionFlags::BACKEND_FIN)
-        .with(SessionFlags::BACKEND_CLOSED_FIRST);
-    let linger_ms = u64::from(CLOSE_LINGER_MS);
-    // In the first case the table fills up, and in the second case one port class does.
-    for (capacity, sessions, step) in [(256, 230, 1), (4_096, 510, 64)] {
-        let (table, worker) = super::table(capacity);
-        let mut bench = Bench { table, worker, ..Bench::new() };
-        bench.sweeper = Sweeper::new(&bench.table);
-        let first_half = sessions / 2;
-        for n in 0..first_half {
-            bench.open(n * step, closed, 0);
+        .with(SessionFlags::BACKEND_CLOSED_FIRST)
+}
+
+#[test]
+fn oldest_finished_sessions_yield_slots_to_any_insertion() {
+    for flags in [closed(), established().with(SessionFlags::ONE_QUERY)] {
+        for policy in [STEADY, NO_QUORUM] {
+            let mut bench = Bench::new();
+            let insert = |bench: &Bench, n: u32, flags, now_ms| {
+                bench.table.tick(now_ms);
+                match n % 3 {
+                    0 => _ = bench.open(n, flags, now_ms),
+                    1 => bench.table.created(&record(n, n, 1, flags)),
+                    _ => _ = bench.table.install(&record(n, n, 1, flags), now_ms).unwrap(),
+                }
+                bench.worker.quiescent();
+            };
+            for (flows, now_ms) in [(0..120, 10_000), (120..240, 12_000)] {
+                flows.for_each(|n| insert(&bench, n, flags, now_ms));
+                bench.pass(now_ms + 1_000, policy);
+            }
+            assert_eq!((bench.table.sessions(), bench.table.live_sessions()), (240, 0));
+            for n in 240..361 {
+                insert(&bench, n, established(), 13_000);
+                bench.table.reclaim(64);
+            }
+            let kept = (0..361).filter(|n| lookup_slot(&bench.table, &key(*n)).is_some());
+            assert_eq!(Vec::from_iter(kept), Vec::from_iter(120..361));
         }
-        bench.pass(linger_ms, STEADY);
-        assert_eq!(bench.progress.freed, 0, "there is room");
-        for n in first_half..sessions {
-            bench.open(n * step, closed, linger_ms + 1);
-        }
-        bench.pass(linger_ms + 2, STEADY);
-        assert_eq!(bench.progress.freed, 0, "closed sessions are checked every two seconds");
-        bench.pass(linger_ms + 2_000, STEADY);
-        assert_eq!(bench.progress.freed, 7, "only enough sessions to make room are freed");
-        bench.pass(linger_ms + 4_000, STEADY);
-        assert_eq!(bench.progress.freed, 0);
-        bench.pass(u64::from(TIME_WAIT_LINGER_MS), STEADY);
-        assert_eq!(bench.progress.freed as u32, first_half - 7);
     }
 }
 
-/// After an unclean shutdown, new sessions may use only half of the ports.
 #[test]
-fn closed_sessions_are_evicted_sooner_with_half_the_ports() {
-    let closed = established()
-        .with(SessionFlags::CLIENT_FIN)
-        .with(SessionFlags::BACKEND_FIN)
-        .with(SessionFlags::BACKEND_CLOSED_FIRST);
-    let (table, worker) = super::table(4_096);
-    let mut bench = Bench { table, worker, ..Bench::new() };
-    bench.sweeper = Sweeper::new(&bench.table);
-    for n in 0..260 {
-        bench.open(n * 64, closed, 0);
-    }
-    let linger_ms = u64::from(CLOSE_LINGER_MS);
-    bench.pass(linger_ms, STEADY);
-    assert_eq!(bench.progress.freed, 0);
-    bench.table.set_class_ports(504);
-    bench.pass(linger_ms + 2_000, STEADY);
-    assert_eq!(bench.progress.freed, 9, "only enough sessions to make room are freed");
-}
-
-/// Other directors keep the stored session until its linger time ends. If this director reused the local port earlier,
-/// they would send the new session's packets to the old client.
-#[test]
-fn stored_closed_session_is_not_evicted() {
-    let closed = SessionFlags::CLIENT_FIN
-        .with(SessionFlags::BACKEND_FIN)
-        .with(SessionFlags::BACKEND_CLOSED_FIRST);
+fn unreported_close_yields_its_slot_last() {
     let mut bench = Bench::new();
-    let table = bench.table.clone();
-    let (kept, replaced) = (bench.replicated(1), bench.replicated(2));
-    for slot in [kept, replaced] {
-        table.session(slot).touch(Side::Backend, 10_000, 1, 1);
-        table.session(slot).set_flags(closed);
+    let slot = bench.replicated(1);
+    bench.table.session(slot).set_flags(closed());
+    for n in 2..600 {
+        bench.open(n, closed(), 4_000 + u64::from(n) * 20);
+        bench.pass(4_000 + u64::from(n) * 20, NO_QUORUM);
     }
-    // The second session's client has already opened a new connection.
-    table
-        .open(NewSession { replaces: Some(replaced), ..new_session(2, 3, OPENED) }, 10_001)
-        .unwrap();
-    for n in 10..250 {
-        bench.open(n, established(), 10_000);
+    assert_eq!([1, 2].map(|n| lookup_slot(&bench.table, &key(n)).is_some()), [true, false]);
+}
+
+#[test]
+fn stale_finished_record_never_takes_back_its_port() {
+    for flags in [closed(), established().with(SessionFlags::ONE_QUERY)] {
+        let bench = Bench::new();
+        let (old, new) = (record(1, 1, 1, flags), record(2, 1, 2, OPENED));
+        bench.table.created(&old);
+        bench.table.install(&new, 0).unwrap();
+        bench.table.created(&old);
+        assert_eq!(bench.table.find(&reply(1)).session().unwrap().key, new.key);
+        assert!(bench.table.refused.lock_if_nonempty().is_none());
     }
-    let end = 10_000 + u64::from(TIME_WAIT_LINGER_MS);
-    bench.pass(end - 1, STEADY);
-    assert!(
-        [1, 2].iter().all(|n| lookup_slot(&table, &reply(*n)).is_some()),
-        "both sessions stay, because other directors still have them"
-    );
-    bench.pass(end, STEADY);
-    assert_eq!(lookup_slot(&table, &reply(2)), None);
 }
 
 /// With direct server return (DSR), the backend's packets bypass the directors. No director sees whether the backend
 /// has closed too, so the backend may still be sending.
 #[test]
-fn closed_dsr_session_is_not_evicted() {
+fn closed_dsr_session_stays_until_its_slot_is_needed() {
     let mut bench = Bench::new();
-    let closed = established()
-        .with(SessionFlags::CLIENT_FIN)
-        .with(SessionFlags::BACKEND_FIN)
-        .with(SessionFlags::BACKEND_CLOSED_FIRST);
     for n in 0..250 {
-        let new = NewSession { mode: ForwardingMode::DsrL2, ..new_session(n, n, closed) };
+        let new = NewSession { mode: ForwardingMode::DsrL2, ..new_session(n, n, closed()) };
         bench.table.open(new, 0).unwrap();
     }
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) - 1, STEADY);
-    assert_eq!(bench.progress.freed, 0);
+    assert_eq!(bench.table.sessions(), 240);
     bench.pass(u64::from(TIME_WAIT_LINGER_MS), STEADY);
     // The remaining sessions may be only half-closed, so they stay while the table is less than half full.
     assert_eq!(bench.table.sessions(), bench.table.stats().capacity / 2 - 1);
@@ -225,36 +196,6 @@ fn stored_half_open_session_waits_for_quorum() {
 
 #[test]
 fn sessions_awaiting_quorum_are_evicted_for_new_sessions() {
-    let end = |bench: &mut Bench, n| {
-        let slot = bench.replicated(n);
-        bench.table.session(slot).set_flags(SessionFlags::RESET);
-    };
-    // The table fills up.
-    let mut bench = Bench::new();
-    end(&mut bench, 1);
-    for n in 2..224 {
-        bench.open(n, established(), 2_000_000);
-    }
-    bench.pass(2_000_001, NO_QUORUM);
-    assert_eq!(bench.table.sessions(), 223);
-    bench.open(300, established(), 2_000_000);
-    bench.pass(2_000_002, NO_QUORUM);
-    assert_eq!(bench.table.sessions(), 223, "the closed session was freed");
-
-    // The session's port class fills up.
-    let (table, worker) = table(4_096);
-    let mut bench = Bench { table, worker, ..Bench::new() };
-    bench.sweeper = Sweeper::new(&bench.table);
-    end(&mut bench, 64);
-    for n in 2..504 {
-        bench.open(n * 64, established(), 2_000_000);
-    }
-    bench.pass(2_000_001, NO_QUORUM);
-    assert_eq!(bench.table.class_used(&reply(64)), 503);
-    bench.open(504 * 64, established(), 2_000_000);
-    bench.pass(2_000_002, NO_QUORUM);
-    assert_eq!(bench.table.class_used(&reply(64)), 503);
-
     // Sessions time out without ever having been replicated, as all flows of a busy UDP service would.
     let (table, worker) = super::table(4_096);
     let mut bench = Bench { table, worker, ..Bench::new() };

@@ -305,7 +305,7 @@ fn tables(forwarder: &Forwarder, out: &mut Scrape) {
     out.count("holdfast_table_hash", &[], tables.hash & 0xffff_ffff_ffff);
     out.count("holdfast_config_revision", &[], tables.revision);
     out.count("holdfast_health_version", &[], tables.health_version);
-    let ports = tables.ports_free(|reply| forwarder.sessions().class_used(reply));
+    let ports = tables.ports_free(|reply| forwarder.sessions().class_live(reply));
     out.count("holdfast_local_ports", &["total"], ports.total);
     out.count("holdfast_local_ports", &["free"], ports.free);
     out.count("holdfast_local_ports", &["least_free_in_a_class"], ports.min_per_class);

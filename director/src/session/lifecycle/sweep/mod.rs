@@ -18,7 +18,6 @@ use holdfast_schema::session::{SessionChange, SessionFlags};
 
 use self::schedule::Schedule;
 use super::idle_expiry::{Probe, ProbeBudget};
-use super::linger::Linger;
 use super::outage::Outage;
 use super::split_handshake;
 use crate::rate_limit::TokenBucket;
@@ -241,6 +240,7 @@ impl Sweeper {
         let (first, scanned) =
             (self.cursor as usize, budget.min(end.saturating_sub(self.cursor) as usize));
         self.schedule.visit(&mut step, first..first + scanned);
+        step.make_room();
         self.cursor += scanned as u32;
         let mut progress = SweepProgress { scanned, ..step.progress };
         if self.cursor >= end {
@@ -269,7 +269,7 @@ impl Step<'_> {
             self.table.finish_free(slot, Wait::Yes);
             return None;
         };
-        let bits = record.get(word::STATE);
+        let bits = self.finish_if_quiet(slot, version)?;
         let flags = SessionFlags((bits & state::FLAGS) as u16);
         if self.forwarding.has_dead() {
             if bits & state::IN_FAST_LANE != 0 {
@@ -362,6 +362,9 @@ impl Step<'_> {
         if bits & (state::OWNED | state::DETACHED) == 0 && self.adopt(slot, record, due) {
             due = self.now + self.adoption_delay(slot, record);
         }
+        if let Some(at) = record.end_registered_at(bits).filter(|at| self.now < *at) {
+            return at;
+        }
         let expires = record.expires_at();
         if self.now >= expires
             && bits & state::ACKED == 0
@@ -380,13 +383,9 @@ impl Step<'_> {
         {
             return repeat_at.min(expires);
         }
-        match self.table.linger(record, bits, self.now) {
-            Some(Linger::Evict) => {
-                self.free(slot, version);
-                return 0;
-            }
-            Some(Linger::Until(recheck_at)) => return recheck_at.min(expires),
-            None => {}
+        let is_stored = bits & (state::ACKED | state::PROPOSED) != 0 && bits & state::DETACHED == 0;
+        if record.flags().closing() && !is_stored {
+            return expires;
         }
         if bits & state::ACKED != 0 {
             self.refresh(slot, record, due)

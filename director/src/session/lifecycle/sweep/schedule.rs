@@ -89,8 +89,9 @@ impl Step<'_> {
         }
         let bits = record.get(word::STATE);
         let flags = SessionFlags((bits & state::FLAGS) as u16);
+        let due = record.get(word::DUE).min(record.finishes_at(bits).unwrap_or(u64::MAX));
         NextVisit {
-            at: if self.is_watched(slot, bits) { 0 } else { record.get(word::DUE) },
+            at: if self.is_watched(slot, bits) { 0 } else { due },
             unsettled: !flags.established()
                 || flags.closing()
                 || bits & (state::UNREPLICATED | state::TENTATIVE) != 0

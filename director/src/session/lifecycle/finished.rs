@@ -1,0 +1,254 @@
+//! Makes finished sessions yield their slots and local ports, oldest first.
+//!
+//! A session is *finished* once it has been quiet for [`QUIET_MS`] after its close, or after the answer to its
+//! [only query](super::one_query). All other sessions are *live*, and only they count towards a shortage.
+//!
+//! A finished session yields in two steps. Shortly before its slot or port is needed, the LIP's director *ends* it by
+//! setting `RESET`, so that the store and the witnesses drop their copies. The session is freed when the need arises,
+//! whether or not they have done so.
+#![forbid(unsafe_code)]
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicI32, Ordering};
+
+use holdfast_schema::flow::FlowKey;
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
+use parking_lot::Mutex;
+
+use super::sweep::Step;
+use crate::session::storage::duplicate_queues::QUEUE_CAPACITY;
+use crate::session::storage::index::Wait;
+use crate::session::storage::key::PackedKey;
+use crate::session::storage::record::{Record, state, word};
+use crate::session::table::SessionTable;
+use crate::session::transition::Transition;
+use crate::session::{Side, Slot};
+
+/// The time in which a session's last packets, and the network's duplicates of them, are assumed to arrive.
+pub(crate) const QUIET_MS: u64 = 1_000;
+
+/// The maximum number of finished sessions that an insertion examines.
+const VISITS_PER_INSERTION: usize = 8;
+
+/// The maximum number of finished sessions that a step of the sweep ends or frees. Each may need a registration.
+const VISITS_PER_STEP: usize = QUEUE_CAPACITY / 2;
+
+/// The maximum number of freed slots that an insertion reclaims when the free list is empty.
+const RECLAIM_BUDGET: usize = 64;
+
+#[derive(Clone, Copy)]
+struct Entry {
+    slot: Slot,
+    version: u64,
+    queued_at: u64,
+}
+
+/// The finished sessions, oldest first. Entries outlive their sessions, and only the sweep makes the queue grow.
+#[derive(Default)]
+struct Queue {
+    entries: VecDeque<Entry>,
+    /// The number of leading entries that have passed the first step of yielding.
+    ended: usize,
+}
+
+impl Queue {
+    fn pop(&mut self) -> Option<Entry> {
+        self.ended = self.ended.saturating_sub(1);
+        self.entries.pop_front()
+    }
+}
+
+/// A table's finished sessions.
+#[derive(Default)]
+pub(in crate::session) struct FinishedSessions {
+    count: AtomicI32,
+    queue: Mutex<Queue>,
+}
+
+impl Record<'_> {
+    /// The time at which a live session with the state word `bits` finishes, unless a packet arrives.
+    pub(super) fn finishes_at(&self, bits: u64) -> Option<u64> {
+        (bits & state::FINISHED == 0 && state::may_finish(bits))
+            .then(|| self.last_packet() + QUIET_MS)
+    }
+
+    /// Whether the store still takes this closed session for an open one.
+    fn close_unstored(&self) -> bool {
+        self.get(word::STATE) & (state::ACKED | state::DETACHED) == state::ACKED
+            && self.flags().closing()
+            && !SessionFlags(self.get(word::REPORTED) as u16).closing()
+    }
+
+    /// The time until which an ended one-query flow is kept, so that its end can be registered with the witnesses.
+    pub(super) fn end_registered_at(&self, bits: u64) -> Option<u64> {
+        (bits & (state::FINISHED | state::ACKED) == state::FINISHED
+            && self.flags().has(SessionFlags::ONE_QUERY.with(SessionFlags::RESET)))
+        .then(|| self.get(word::REFRESHED) + QUIET_MS)
+    }
+}
+
+impl SessionTable {
+    /// The number of sessions that do not yield their slots.
+    pub fn live_sessions(&self) -> u32 {
+        self.sessions().saturating_sub(self.finished_sessions())
+    }
+
+    fn finished_sessions(&self) -> u32 {
+        self.finished.count.load(Ordering::Relaxed).max(0).cast_unsigned()
+    }
+
+    /// The number of ports that live sessions use in the port class of this reply key.
+    pub fn class_live(&self, reply: &FlowKey) -> u32 {
+        self.classes.live(self.classes.counter_index(&PackedKey::new(reply)))
+    }
+
+    /// Updates the counts of finished sessions after a state word has changed from `old` to `new`.
+    pub(in crate::session) fn count_finished(&self, record: Record<'_>, old: u64, new: u64) {
+        if (old ^ new) & state::FINISHED != 0 {
+            let change = if new & state::FINISHED != 0 { 1 } else { -1 };
+            self.finished.count.fetch_add(change, Ordering::Relaxed);
+            let class = self.classes.counter_index(&record.key(Side::Backend));
+            self.classes.add_finished(class, change);
+        }
+    }
+
+    /// The number of sessions that must go for `1 / divisor` of the slots to be unused.
+    pub(super) fn excess(&self, divisor: u32) -> usize {
+        let capacity = self.slab.capacity();
+        self.sessions().saturating_sub(capacity - capacity.div_ceil(divisor)) as usize
+    }
+
+    /// Takes an unused slot for a local or remote session. Never waits.
+    pub(in crate::session) fn take_slot(&self) -> Option<Slot> {
+        self.yield_slots(VISITS_PER_INSERTION, Wait::No);
+        self.slab.take().or_else(|| {
+            self.slab.reclaim(RECLAIM_BUDGET);
+            self.slab.take()
+        })
+    }
+
+    /// Frees the oldest finished sessions until a sixteenth of the slots are unused, and returns their number. The
+    /// margin is needed because a freed slot cannot be reused at once.
+    fn yield_slots(&self, visits: usize, wait: Wait) -> usize {
+        let is_needed = || self.excess(16) > 0;
+        let Some(mut queue) = is_needed().then(|| self.finished.queue.try_lock()).flatten() else {
+            return 0;
+        };
+        let mut freed = 0;
+        for _ in (0..visits.min(queue.entries.len())).take_while(|_| is_needed()) {
+            let Some(entry) = queue.pop().filter(|entry| self.is_current(entry)) else { continue };
+            let record = self.record(entry.slot);
+            // A close that awaits the quorum yields last. If it is forgotten, the store keeps the session open for the
+            // whole idle timeout.
+            if record.last_packet() >= entry.queued_at
+                || record.close_unstored() && self.excess(32) == 0
+            {
+                queue.entries.push_back(Entry { queued_at: self.now(), ..entry });
+            } else {
+                freed += usize::from(self.free(entry.slot, entry.version, wait));
+            }
+        }
+        freed
+    }
+
+    fn is_current(&self, entry: &Entry) -> bool {
+        let record = self.record(entry.slot);
+        record.live_version() == Some(entry.version)
+            && record.get(word::STATE) & state::FINISHED != 0
+    }
+
+    /// The slot and version of the session with this reply key, if that session is finished and still quiet.
+    fn finished_on(&self, reply: &FlowKey) -> Option<(Slot, u64)> {
+        let slot = self.l2.get(&self.slab, &PackedKey::new(reply), Wait::No).ok()??.slot();
+        let record = self.record(slot);
+        let version = record.live_version()?;
+        (record.get(word::STATE) & state::FINISHED != 0
+            && self.now() >= record.last_packet() + QUIET_MS)
+            .then_some((slot, version))
+    }
+
+    /// Ends a finished session. Returns whether it must be registered, because its witnesses take it for an open one.
+    fn end_finished(&self, record: Record<'_>) -> bool {
+        let flags = record.flags();
+        if !flags.has(SessionFlags::RESET) {
+            record.put(word::REFRESHED, self.now());
+            self.apply_transition(record, Transition::Ended);
+            self.mark_due(record);
+        }
+        !flags.closing()
+    }
+
+    /// Ends the finished session, if any, whose local port will soon be needed. Returns its slot if the calling worker
+    /// must register it.
+    pub(crate) fn prepare_port(&self, reply: &FlowKey) -> Option<Slot> {
+        let (slot, _) = self.finished_on(reply)?;
+        self.end_finished(self.record(slot)).then_some(slot)
+    }
+
+    /// Frees the finished session, if any, that has this reply key. Unless `is_urgent` is set, the session must have
+    /// been ended. Returns its stamp, which the port's next session must exceed to displace any remaining copy.
+    pub(crate) fn yield_port(&self, reply: &FlowKey, is_urgent: bool) -> Option<u64> {
+        let (slot, version) = self.finished_on(reply)?;
+        let record = self.record(slot);
+        let may_yield = is_urgent || record.flags().has(SessionFlags::RESET);
+        (may_yield && self.free(slot, version, Wait::No)).then(|| record.get(word::STAMP))
+    }
+}
+
+impl Step<'_> {
+    /// Marks a session as finished if its time has come. Returns its state word, or `None` if it was freed instead.
+    pub(super) fn finish_if_quiet(&mut self, slot: Slot, version: u64) -> Option<u64> {
+        let (table, record) = (self.table, self.table.record(slot));
+        let bits = record.get(word::STATE);
+        if record.finishes_at(bits).is_none_or(|at| self.now < at) {
+            return Some(bits);
+        }
+        // The port of a transient flow is reused within seconds, and this director might not learn of that.
+        if record.flags().is_transient()
+            && bits & state::ACKED == 0
+            && record.mode() == ForwardingMode::FullNat
+            && !self.owns_port(record)
+        {
+            self.free(slot, version);
+            return None;
+        }
+        let new = table.apply_transition(record, Transition::Finished);
+        if bits & state::TENTATIVE != 0 {
+            table.mark_due(record);
+        }
+        table.finished.queue.lock().entries.push_back(Entry { slot, version, queued_at: self.now });
+        Some(new)
+    }
+
+    fn owns_port(&self, record: Record<'_>) -> bool {
+        self.forwarding.own_lips().contains(&record.key(Side::Backend).unpack().dst)
+    }
+
+    /// Ends the oldest finished sessions once seven eighths of the slots are in use, and frees those that must yield.
+    pub(super) fn make_room(&mut self) {
+        let table = self.table;
+        let mut queue = table.finished.queue.lock();
+        while queue.entries.front().is_some_and(|entry| !table.is_current(entry)) {
+            queue.pop();
+        }
+        if queue.entries.len() > 2 * table.finished_sessions() as usize + VISITS_PER_STEP {
+            queue.entries.retain(|entry| table.is_current(entry));
+            queue.ended = 0;
+        }
+        let first = queue.ended;
+        queue.ended =
+            table.excess(8).min(queue.entries.len()).clamp(first, first + VISITS_PER_STEP);
+        for entry in queue.entries.range(first..queue.ended) {
+            let record = table.record(entry.slot);
+            if table.is_current(entry)
+                && record.last_packet() < entry.queued_at
+                && self.owns_port(record)
+                && table.end_finished(record)
+            {
+                table.queue_reregistration(entry.slot);
+            }
+        }
+        drop(queue);
+        self.progress.freed += table.yield_slots(VISITS_PER_STEP, Wait::Yes);
+    }
+}

@@ -1,0 +1,35 @@
+//! Keeps the session of a connection with direct server return that may be only half-closed.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::session::SessionFlags;
+
+use crate::session::storage::record::{Record, high, state, word};
+use crate::session::table::SessionTable;
+
+/// The interval between checks of whether new sessions need a closed session's table slot.
+const RECHECK_MS: u64 = 2_000;
+
+impl SessionTable {
+    /// Returns the time of the next check if a closed session must be kept because its connection may be only
+    /// half-closed. Returns `None` otherwise.
+    ///
+    /// With direct server return, a session counts as closed once its client has sent a FIN, although the backend may
+    /// still be preparing a response. Such a session is kept for its whole idle timeout, like an open session. Most of
+    /// these connections are in fact fully closed, so the sessions are kept only while the table is less than half
+    /// full.
+    pub(in crate::session) fn half_closed_recheck_at(
+        &self,
+        record: Record<'_>,
+        now: u64,
+    ) -> Option<u64> {
+        let flags = record.flags();
+        let until = record.last_packet() + u64::from(high(record.get(word::TIMES)));
+        let kept = record.mode().is_direct()
+            && flags.closing()
+            && !flags.has(SessionFlags::RESET)
+            && record.get(word::STATE) & state::DETACHED == 0
+            && now < until
+            && self.sessions() < self.slab.capacity() / 2;
+        kept.then(|| until.min(now + RECHECK_MS))
+    }
+}
