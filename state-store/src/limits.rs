@@ -13,8 +13,6 @@ pub struct Limits {
     pub proposals_per_shard: usize,
     /// Maximum number of changes in one batch.
     pub batch_changes: usize,
-    /// The maximum number of young sessions that this director stores as a witness for other directors.
-    pub young_sessions: usize,
     /// The maximum number of this director's new sessions that may wait to be sent to one witness.
     pub registrations_per_witness: usize,
     /// The maximum number of bytes of Raft log that a group writes between two checkpoints.
@@ -28,7 +26,6 @@ impl Default for Limits {
         Limits {
             proposals_per_shard: 16_384,
             batch_changes: 512,
-            young_sessions: 250_000,
             registrations_per_witness: 16_384,
             log_bytes: 8 << 20,
             inline_snapshot_records: 4_096,

@@ -43,6 +43,7 @@
 #![deny(unsafe_code)]
 
 mod backend_counters;
+mod copies;
 mod fast_lane;
 mod flow_cache;
 mod flow_entries;

@@ -1,7 +1,7 @@
 //! Records when another director last registered a session with this director, for each flow key.
 //!
 //! A director registers each new session with other directors, its *witnesses*, which keep a copy until the session is
-//! replicated. A witness keeps these copies outside its session table, so a worker's lookup does not find them.
+//! replicated. A worker's lookup does not find these copies.
 //!
 //! The worker may have cached a "no such session" answer to an earlier query for the key. If a session has been
 //! registered since then, that answer is outdated and the worker must query again. Keys with the same hash share a

@@ -71,7 +71,7 @@ impl PassCounts {
 pub struct TableStats {
     /// The maximum number of sessions.
     pub capacity: u32,
-    /// The current number of sessions.
+    /// The current number of sessions, without a witness's copies.
     pub sessions: u32,
     /// The number of session records that have ever been used.
     pub high_water: u32,

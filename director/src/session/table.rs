@@ -12,6 +12,7 @@ use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{ForwardingMode, SessionRecord, TIME_WAIT_LINGER_MS};
 use parking_lot::{Mutex, RwLock};
 
+use super::copies::Copies;
 use super::fragment_table::FragmentTable;
 use super::handle::Session;
 use super::lifecycle::finished::FinishedSessions;
@@ -83,6 +84,7 @@ pub struct SessionTable {
     pub(super) counter_slots: CounterSlots,
     pub(super) load: Load,
     pub(super) refused: RefusedRecords,
+    pub(super) copies: Copies,
     pub(super) duplicates: Duplicates,
     pub(super) registrations: RegistrationTimes,
     /// Fingerprints of the evicted sessions whose SYN was sent to the backend again as a probe. They let the director
@@ -169,6 +171,7 @@ impl SessionTable {
             counter_slots: CounterSlots::new(),
             load: Load::new(),
             refused: RefusedRecords::new(max_sessions),
+            copies: Copies::new(max_sessions / 4),
             duplicates: Duplicates::new(),
             acknowledged: Fingerprints::new(max_half_open, second_hasher.clone()),
             shed: Fingerprints::new(max_half_open, second_hasher.clone()),
@@ -362,7 +365,9 @@ impl SessionTable {
         }
         self.apply_transition(record, Transition::Freed);
         self.counts.sessions.fetch_sub(1, Ordering::Relaxed);
-        count(&self.counts.freed);
+        if !record.is_copy() {
+            count(&self.counts.freed);
+        }
         self.unlink_and_retire(slot, wait);
         true
     }
@@ -391,7 +396,7 @@ impl SessionTable {
     /// Removes the L2 entry for one side of a session, and returns whether the entry existed.
     pub(super) fn unlink(&self, slot: Slot, side: Side, wait: Wait) -> Result<bool, Busy> {
         let removed = self.l2.remove(&self.slab, Target::new(slot, side), wait)?;
-        if removed && side == Side::Backend {
+        if removed && side == Side::Backend && !self.record(slot).is_copy() {
             self.classes.release(self.classes.counter_index(&self.record(slot).key(side)));
         }
         Ok(removed)
@@ -485,7 +490,7 @@ impl SessionTable {
             duplicates_adopted,
             duplicates_rejected,
             capacity: self.slab.capacity(),
-            sessions: counts.sessions.load(Ordering::Relaxed),
+            sessions: self.sessions().saturating_sub(self.copies.quota.total()),
             high_water: self.slab.high_water(),
             max_half_open: self.max_half_open,
             half_open: counts.half_open.load(Ordering::Relaxed),
@@ -512,7 +517,7 @@ impl SessionTable {
         }
     }
 
-    /// The current number of sessions.
+    /// The current number of sessions, including a witness's copies.
     pub fn sessions(&self) -> u32 {
         self.counts.sessions.load(Ordering::Relaxed)
     }

@@ -34,6 +34,8 @@ pub(super) enum Transition {
     Adopted,
     /// The store has named an owner since this director made itself the owner.
     OwnerConfirmed,
+    /// This director, a witness, has taken on the replication of a failed owner's session.
+    Inherited,
     /// The local sequence numbers are far from the replicated ones.
     SeqDrifted,
     /// The session becomes *tentative*: it may belong to a flood, so it counts as half-open even once established.
@@ -94,7 +96,7 @@ impl Transition {
             Transition::FlagsSet(flags) => bits | u64::from(flags.0),
             Transition::QueryAnswered(flags) => bits | u64::from(flags.0) | state::QUERIED,
             Transition::Stored(flags) => {
-                bits & !state::EXPIRY_BITS | u64::from(flags.0) | state::ACKED
+                bits & !(state::EXPIRY_BITS | state::INHERITED) | u64::from(flags.0) | state::ACKED
             }
             Transition::Proposed => bits & !(state::ADOPTED | state::SEQ_DRIFTED) | state::PROPOSED,
             Transition::Updated => bits & !(state::ADOPTED | state::SEQ_DRIFTED),
@@ -103,6 +105,7 @@ impl Transition {
             Transition::Owned(false) => bits & !(state::OWNED | state::OWNER_UNCONFIRMED),
             Transition::Adopted => bits | state::ADOPTED | state::OWNER_UNCONFIRMED,
             Transition::OwnerConfirmed => bits & !(state::ADOPTED | state::OWNER_UNCONFIRMED),
+            Transition::Inherited => bits | state::INHERITED,
             Transition::SeqDrifted => bits | state::SEQ_DRIFTED,
             Transition::Tentative => bits | state::TENTATIVE,
             Transition::Recounted => bits,
@@ -243,6 +246,7 @@ impl SessionTable {
         if is_past_registration(old) && (is_answered_now || !is_past_registration(new)) {
             self.slab.mark_maybe_young(record);
         }
+        self.copies.quota.update(record, old, new);
         self.count_unreplicated(old, new);
         self.forgeable.update(record, old, new);
         self.one_query.update(record, old, new);
@@ -265,6 +269,7 @@ impl SessionTable {
         record.put(word::STATE, bits);
         self.slab.mark_changed(record);
         self.slab.mark_maybe_young(record);
+        self.copies.quota.update(record, 0, bits);
         self.count_unreplicated(0, bits);
         self.forgeable.update(record, 0, bits);
         self.one_query.update(record, 0, bits);

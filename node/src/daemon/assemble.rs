@@ -105,7 +105,6 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     config.failure_marker = Some(spec.admin_socket.with_extension("disk-failed"));
     config.on_peer_thread = use_worker_priority;
     config.on_driver_thread = use_control_priority;
-    config.limits.young_sessions = spec.max_young_sessions as usize;
     let store = Store::open(config)
         .await
         .with_context(|| format!("opening the store in {}", spec.data_dir.display()))?;

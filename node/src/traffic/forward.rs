@@ -117,7 +117,8 @@ pub struct Forwarder {
 /// Creates the session table of a starting director. The store applies its changes to this table.
 pub fn session_table(spec: &NodeSpec, me: DirectorId, incarnation: u64) -> Arc<SessionTable> {
     let half_open = (spec.max_sessions / 4).max(1);
-    Arc::new(SessionTable::new(spec.max_sessions, half_open, me, incarnation))
+    let table = SessionTable::new(spec.max_sessions, half_open, me, incarnation);
+    Arc::new(table.with_max_copies(spec.max_young_sessions))
 }
 
 /// Returns the rate limits for queries. A query asks other directors about a session that this director does not know.

@@ -27,6 +27,7 @@ pub mod availability;
 pub mod bucket;
 pub mod cluster;
 pub mod config;
+pub mod copies;
 mod envelope;
 pub mod facts;
 pub mod flow;

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::bucket::{Bucket, BucketKey, ShardId};
 use crate::cluster::{BackendId, DirectorId, ListenerId};
+use crate::copies::CopyTable;
 use crate::flow::{FlowKey, Protocol};
 
 /// The time for which a closing session is kept if the client closed first or a reset was seen.
@@ -495,9 +496,9 @@ pub trait SessionSink: Send + Sync {
     /// Reports that `records` were registered with this director as their witness. If the sink remembers earlier
     /// answers that these sessions do not exist, it may discard those answers.
     fn registered(&self, _records: &[SessionRecord]) {}
-    /// Whether the session's listener or backend was removed from the configuration.
-    fn is_removed(&self, _record: &SessionRecord) -> bool {
-        false
+    /// The copies that this director keeps as a witness. A sink without them cannot be a witness.
+    fn copies(&self) -> Option<&dyn CopyTable> {
+        None
     }
     /// Finds the session for a packet with this key, in either direction. `NotFound` is a guarantee: any session with
     /// this key that the store delivered to the sink has since been reported as ended. Sessions whose listener or

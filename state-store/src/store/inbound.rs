@@ -49,20 +49,15 @@ impl Receiver for Inbox {
     }
 
     fn try_message(&self, from: DirectorId, message: &Bytes) -> bool {
-        let is_witness_idle = || {
-            let member = self.store().and_then(|store| store.shared.member());
-            member.is_some_and(|member| !member.young.witness_store().is_locked())
-        };
         // Raft messages and replies can be handled on this thread, because they are only put into a queue, which never
-        // blocks.
+        // blocks. Registrations and lookups wait only for single operations on the session index.
         let is_quick = codec::is::<RaftBatch>(message)
             || codec::is::<Forward>(message)
             || codec::is::<Subscriptions>(message)
             || codec::is::<Replies>(message)
-            || (codec::is::<Register>(message)
-                || codec::is::<CompactRegister>(message)
-                || codec::is::<Lookups>(message))
-                && is_witness_idle();
+            || codec::is::<Register>(message)
+            || codec::is::<CompactRegister>(message)
+            || codec::is::<Lookups>(message);
         if is_quick {
             self.message(from, message.clone());
         }

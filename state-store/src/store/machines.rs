@@ -9,10 +9,9 @@ use holdfast_schema::cluster::ControlCommand;
 use holdfast_schema::cluster::{DirectorId, Member};
 use holdfast_schema::format::Format;
 use holdfast_schema::session::{SessionChange, SessionRecord, SessionSink};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 
 use super::published::{Published, View};
-use super::witness::WitnessSink;
 use crate::codec;
 use crate::codec::disk::ControlRecord;
 use crate::codec::subscription::{Content, Position};
@@ -25,7 +24,6 @@ use crate::raft::Feed;
 use crate::raft::machine::{Dirty, Frozen, Loader, Machine, Records};
 use crate::shard::{Expiry, OwnerStatus, Shard};
 use crate::storage::{Database, Tag, key};
-use crate::witness::WitnessStore;
 
 /// Key of the control group's main record. Its other records hold the configuration's history.
 const CONTROL_KEY: &[u8] = b"cluster";
@@ -237,8 +235,6 @@ pub struct ShardContext {
     pub published: Arc<Published>,
     /// The sink that receives applied changes.
     pub sink: SinkSlot,
-    /// The young (not yet replicated) sessions that this director holds for other directors.
-    pub witness_store: Arc<Mutex<WitnessStore>>,
     /// The queue of changes that wait to be proposed.
     pub feed: Arc<Feed>,
     /// Counters.
@@ -345,10 +341,7 @@ impl Machine for ShardMachine {
     }
 
     fn sink(&mut self) -> Option<&dyn SessionSink> {
-        let witness_store = self.context.witness_store.clone();
-        let sink = self.context.sink.read().clone();
-        self.sink =
-            sink.map(|sink| Arc::new(WitnessSink { sink, witness_store }) as Arc<dyn SessionSink>);
+        self.sink = self.context.sink.read().clone();
         self.sink.as_deref()
     }
 
@@ -548,7 +541,6 @@ mod tests {
         let context = ShardContext {
             published: Arc::default(),
             sink: Arc::default(),
-            witness_store: Arc::new(Mutex::new(WitnessStore::new(DirectorId(1), 10))),
             feed: Arc::new(Feed::new(1, &Limits::default())),
             metrics: Arc::default(),
         };
@@ -595,7 +587,6 @@ mod tests {
         let context = ShardContext {
             published: Arc::default(),
             sink: Arc::default(),
-            witness_store: Arc::new(Mutex::new(WitnessStore::new(DirectorId(1), 10))),
             feed: feed.clone(),
             metrics: Arc::default(),
         };

@@ -228,7 +228,6 @@ impl Member {
         let context = ShardContext {
             published: self.deps.published.clone(),
             sink: self.deps.sink.clone(),
-            witness_store: self.young.witness_store(),
             feed: self.feed.clone(),
             metrics: self.deps.metrics.clone(),
         };

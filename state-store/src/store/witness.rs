@@ -1,18 +1,12 @@
 //! Registers this director's young sessions with their witnesses, and acts as a witness for other directors.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;
-use holdfast_schema::session::{
-    Incarnation, SessionChange, SessionLookup, SessionRecord, SessionSink, SessionUpdate,
-};
-use parking_lot::{Mutex, MutexGuard};
+use holdfast_schema::session::{SessionRecord, SessionSink};
 
 use super::Store;
 use super::member::Member;
@@ -20,7 +14,7 @@ use crate::codec;
 use crate::codec::wire::{Register, Registration};
 use crate::metrics::count;
 use crate::peer::TrafficClass;
-use crate::witness::{Registrar, RegistrarStats, Roles, WitnessStats, WitnessStore};
+use crate::witness::{Registrar, RegistrarStats, Roles, Witness, WitnessStats};
 
 /// This director's young-session state, as owner and as witness, and the clock that drives it.
 pub struct YoungSessions {
@@ -35,8 +29,10 @@ impl YoungSessions {
         limits: &crate::limits::Limits,
     ) -> YoungSessions {
         let registrar = Registrar::new(me, incarnation, limits.registrations_per_witness);
-        let witness_store = WitnessStore::new(me, limits.young_sessions);
-        YoungSessions { roles: Roles::new(registrar, witness_store, None), started: Instant::now() }
+        YoungSessions {
+            roles: Roles::new(registrar, Witness::new(me), None),
+            started: Instant::now(),
+        }
     }
 
     pub(super) fn now_us(&self) -> u64 {
@@ -45,11 +41,6 @@ impl YoungSessions {
 
     pub(super) fn now_ms(&self) -> u64 {
         self.now_us() / 1_000
-    }
-
-    /// The witness store, which holds the young sessions of other directors.
-    pub(super) fn witness_store(&self) -> Arc<Mutex<WitnessStore>> {
-        self.roles.witness_store().clone()
     }
 
     /// Updates the membership to the last committed state.
@@ -108,9 +99,8 @@ impl RegistrarHandle {
     }
 
     /// Sends the batches that are due. Call this function every one or two milliseconds. `behind` indicates that there
-    /// may be new sessions that have not been passed to [`RegistrarHandle::on_opened`] yet. Returns whether any orphans
-    /// were proposed for replication, in which case more may be pending.
-    pub fn send(&self, behind: bool) -> bool {
+    /// may be new sessions that have not been passed to [`RegistrarHandle::on_opened`] yet.
+    pub fn send(&self, behind: bool) {
         let (roles, now_ms) = self.roles_and_time();
         // Send nothing over a congested link. A full send queue drops its oldest messages, which may be Raft
         // heartbeats, and those are more urgent than registrations.
@@ -130,33 +120,13 @@ impl RegistrarHandle {
         if !heartbeats.is_empty() {
             self.member.transport.send_with_heartbeat(heartbeats);
         }
-        self.hand_over()
+        roles.report_owners(self.sink.as_deref());
     }
 
     /// Milliseconds until the next heartbeat is due. Call [`RegistrarHandle::send`] by then, even if no session opens.
     pub fn heartbeats_in_ms(&self) -> u64 {
         let (roles, now_ms) = self.roles_and_time();
         roles.registrar().lock().heartbeats_in_ms(now_ms)
-    }
-
-    /// Proposes orphans to their shards. Returns whether there were any.
-    fn hand_over(&self) -> bool {
-        let (roles, now_ms) = self.roles_and_time();
-        let orphans = roles.orphans(now_ms, self.sink.as_deref());
-        let Some(view) = self.store.shared.published.view().filter(|_| !orphans.is_empty()) else {
-            return false;
-        };
-        let cluster = &view.cluster;
-        let mut changes: BTreeMap<ShardId, Vec<SessionChange>> = BTreeMap::new();
-        for record in orphans {
-            let shard = cluster.shards.shard(record.bucket(&cluster.bucket_key));
-            changes.entry(shard).or_default().push(SessionChange::Create(record));
-        }
-        for (shard, changes) in changes {
-            // If the queue is full or the proposal is lost, the witness store returns these sessions again later.
-            let _ = self.store.propose(shard, changes);
-        }
-        true
     }
 }
 
@@ -170,7 +140,8 @@ impl Store {
     /// Registration statistics of this director as an owner and as a witness.
     pub fn young_stats(&self) -> Option<(RegistrarStats, WitnessStats)> {
         let member = self.shared.member()?;
-        Some(member.young.roles.stats(member.young.now_ms()))
+        let sink = self.shared.sink.read().clone();
+        Some(member.young.roles.stats(member.young.now_ms(), sink.as_deref()))
     }
 
     /// Handles a batch of young sessions from another director.
@@ -195,162 +166,5 @@ impl Store {
     ) {
         let sink = self.shared.sink.read().clone();
         member.young.roles.on_reply(member.young.now_ms(), from, reply, sink.as_deref());
-    }
-}
-
-/// After a snapshot is installed, this many sessions are removed from the witness store per lock acquisition.
-const FORGET_CHUNK: usize = 256;
-
-/// Passes applied session changes to the attached session table (the sink), and then to the witness store, which no
-/// longer needs its copies of those sessions.
-pub(super) struct WitnessSink {
-    pub(super) sink: Arc<dyn SessionSink>,
-    pub(super) witness_store: Arc<Mutex<WitnessStore>>,
-}
-
-impl WitnessSink {
-    fn forget(&self, key: &FlowKey, incarnation: &Incarnation) {
-        self.witness_store.lock().forget(key, incarnation);
-    }
-}
-
-impl SessionSink for WitnessSink {
-    fn created(&self, record: &SessionRecord) {
-        // Add the session to the sink before removing it from the witness store, so that a concurrent query finds the
-        // session in at least one of them.
-        self.sink.created(record);
-        self.witness_store.lock().on_replicated(record);
-    }
-
-    fn refused(&self, key: &FlowKey, incarnation: &Incarnation) {
-        self.sink.refused(key, incarnation);
-        self.forget(key, incarnation);
-    }
-
-    fn updated(&self, update: &SessionUpdate) {
-        self.sink.updated(update);
-    }
-
-    fn expired(&self, key: &FlowKey, incarnation: &Incarnation) {
-        self.sink.expired(key, incarnation);
-        self.forget(key, incarnation);
-    }
-
-    fn released(&self, key: &FlowKey, incarnation: &Incarnation) {
-        self.sink.released(key, incarnation);
-    }
-
-    fn installed(&self, shard: ShardId, records: &[SessionRecord]) {
-        self.sink.installed(shard, records);
-        let mut witness_store = self.witness_store.lock();
-        for chunk in records.chunks(FORGET_CHUNK) {
-            chunk.iter().for_each(|record| witness_store.on_replicated(record));
-            // A shard can have many sessions, so let waiting threads take the lock between chunks.
-            MutexGuard::bump(&mut witness_store);
-        }
-    }
-
-    fn duplicate_found(&self, first: &SessionRecord) {
-        self.sink.duplicate_found(first);
-    }
-
-    fn registered(&self, records: &[SessionRecord]) {
-        self.sink.registered(records);
-    }
-
-    fn is_removed(&self, record: &SessionRecord) -> bool {
-        self.sink.is_removed(record)
-    }
-
-    fn find(&self, key: &FlowKey) -> SessionLookup {
-        self.sink.find(key)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use holdfast_schema::session::SessionFlags;
-
-    use super::*;
-    use crate::control::tests::Cluster;
-    use crate::shard::Shard;
-    use crate::shard::tests::{entry, record};
-    use crate::store::tests::null_sink;
-    use crate::witness::WitnessLookup;
-
-    /// Returns a witness that holds sessions 1 to 3. The sessions have the stamp 5, and their owner has died.
-    fn witness() -> WitnessSink {
-        let cluster = Cluster::of(3).record.cluster;
-        let mut witness_store = WitnessStore::new(DirectorId(1), 100);
-        witness_store.set_membership(&cluster);
-        let records = (1..=3).map(|n| record(n, 5, 0)).collect();
-        let batch = Register { epoch: 1, incarnation: 77, sequence: 0, synced_from: None, records };
-        witness_store.register(0, DirectorId(2), batch, &[]);
-        assert_eq!(witness_store.stats(0).records, 3);
-        WitnessSink { sink: null_sink().0, witness_store: Arc::new(Mutex::new(witness_store)) }
-    }
-
-    fn hand_over(witness: &WitnessSink, shard: &mut Shard, now_ms: u64) -> usize {
-        let orphans = witness.witness_store.lock().orphans(now_ms, 16);
-        let (handed, remaining) = (orphans.len(), orphans.into_iter());
-        let creates = remaining.map(|o| SessionChange::Create(o.record)).collect();
-        shard.apply(&entry(0, creates), Some(witness)).unwrap();
-        handed
-    }
-
-    #[test]
-    fn rejected_orphans_are_not_proposed_again() {
-        let (witness, mut shard) = (witness(), Shard::new());
-        // Meanwhile the client has reused the port of the first session, and the second session has ended.
-        let newer = SessionChange::Create(record(1, 9, 0));
-        let mut ended = record(2, 5, 0);
-        ended.flags = ended.flags.with(SessionFlags::RESET);
-        let (key, incarnation) = (ended.key, ended.incarnation);
-        let expiry = SessionChange::Expire { key, incarnation, last_seen_ms: 1 << 40 };
-        let before = vec![newer, SessionChange::Create(ended), expiry];
-        shard.apply(&entry(0, before), None).unwrap();
-        assert_eq!(hand_over(&witness, &mut shard, 10), 3);
-        assert_eq!(hand_over(&witness, &mut shard, 5_000), 0);
-        assert_eq!(witness.witness_store.lock().stats(5_000).records, 0);
-        assert!(shard.find(&key).is_none());
-    }
-
-    #[test]
-    fn witness_forgets_sessions_of_removed_backend() {
-        let store = Arc::into_inner(witness().witness_store).unwrap().into_inner();
-        let roles = Roles::new(Registrar::new(DirectorId(1), 1, 100), store, None);
-        let session = record(1, 5, 0);
-        let bucket = session.bucket(&Cluster::of(3).record.cluster.bucket_key);
-        let finds = |is_removed| {
-            matches!(
-                roles.find(0, (bucket, &session.key), |_| is_removed),
-                WitnessLookup::Session(_)
-            )
-        };
-        assert_eq!([false, true, false].map(finds), [true, false, false]);
-    }
-
-    #[test]
-    fn witness_drops_sessions_of_installed_snapshot() {
-        let (witness, count) = (witness(), 3 * FORGET_CHUNK as u16 / 2);
-        let records = (0..count).map(|n| record(n, 5, 0)).collect();
-        let more = Register { epoch: 1, incarnation: 77, sequence: 1, synced_from: None, records };
-        let witness_store = WitnessStore::new(DirectorId(1), usize::from(count));
-        *witness.witness_store.lock() = witness_store;
-        witness.witness_store.lock().register(0, DirectorId(2), more, &[]);
-        assert_eq!(witness.witness_store.lock().stats(0).records, u64::from(count));
-        let installed: Vec<SessionRecord> = (0..count).map(|n| record(n, 5, 0)).collect();
-        witness.installed(ShardId(1), &installed);
-        assert_eq!(witness.witness_store.lock().stats(0).records, 0);
-    }
-
-    #[test]
-    fn newer_orphans_replace_stored_sessions() {
-        let (witness, mut shard) = (witness(), Shard::new());
-        let older = (1..=3).map(|n| SessionChange::Create(record(n, 3, 0))).collect();
-        shard.apply(&entry(0, older), Some(&witness)).unwrap();
-        assert_eq!(hand_over(&witness, &mut shard, 10), 3);
-        assert!(shard.records().iter().all(|r| r.incarnation.stamp == 5));
-        assert_eq!(hand_over(&witness, &mut shard, 5_000), 0);
     }
 }

@@ -13,8 +13,6 @@ use std::collections::{BTreeMap, VecDeque};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord};
 
-use super::table::older_by;
-
 /// The maximum number of duplicates that a witness keeps. When there are more, the oldest duplicate is evicted.
 const CAPACITY: usize = 4_096;
 
@@ -103,12 +101,22 @@ impl Duplicates {
     }
 }
 
+/// Returns a copy of the record with its age fields increased by `ms`.
+fn older_by(record: &SessionRecord, ms: u64) -> SessionRecord {
+    let since = ms.min(u64::from(u32::MAX)) as u32;
+    let mut record = record.clone();
+    record.created_age_ms = record.created_age_ms.saturating_add(since);
+    record.client.age_ms = record.client.age_ms.saturating_add(since);
+    record.backend_seen.age_ms = record.backend_seen.age_ms.saturating_add(since);
+    record
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use holdfast_schema::bucket::BUCKETS;
 
     use super::*;
-    use crate::witness::table::tests::record;
+    use crate::witness::fixture::record;
 
     /// Returns a half-open session on director `creator` whose backend expects `ack`. All such sessions come from the
     /// same SYN, and those with a higher `creator` are newer.

@@ -3,8 +3,8 @@
 //! The types in this module perform no I/O. They take records, times and messages, and return answers and messages.
 //!
 //! - [`Registrar`] runs on the owner. It decides which sessions go to which witness, in which batches.
-//! - [`WitnessStore`] runs on the witness. [`YoungTable`] holds its records, and [`SyncTracker`] tracks whether the
-//!   witness has received all young sessions of every owner.
+//! - [`Witness`] receives those batches, and puts the copies into its director's session table. [`SyncTracker`] tracks
+//!   whether the witness has received all young sessions of every owner.
 //! - [`Roles`] combines both sides for one director.
 //! - [`Recipients`] selects the directors for the lookup of a session, and [`Answer`] is the reply of one of them.
 //!
@@ -24,18 +24,19 @@ pub struct DisabledMechanisms {
 
 mod answer;
 mod duplicates;
+#[cfg(test)]
+mod fixture;
+mod precedence;
+mod receiver;
 mod recipients;
 mod registrar;
 mod roles;
-mod store;
 mod sync;
-mod table;
 
 pub use answer::{Answer, prefer_acknowledged};
 pub use duplicates::{AckTag, awaited_ack};
+pub use receiver::{RegisterActions, Witness, WitnessLookup, WitnessStats};
 pub use recipients::{Recipients, bucket_of};
 pub use registrar::{HEARTBEAT_MS, INTERVAL_MS, Registrar, RegistrarStats, WitnessAssignment};
 pub use roles::Roles;
-pub use store::{RegisterActions, WitnessLookup, WitnessStats, WitnessStore};
 pub use sync::{BatchHeader, SyncTracker};
-pub use table::{Orphan, RETENTION_MS, RegisterOutcome, YoungTable};

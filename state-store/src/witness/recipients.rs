@@ -136,7 +136,7 @@ mod tests {
 
     use super::*;
     use crate::control::tests::Cluster;
-    use crate::witness::table::tests::record;
+    use crate::witness::fixture::record;
 
     const A: DirectorId = DirectorId(1);
     const B: DirectorId = DirectorId(2);

@@ -1,12 +1,9 @@
 //! Combines a director's two roles for young sessions: the director registers its own sessions with their witnesses,
 //! and is a witness for other directors.
 //!
-//! This module coordinates the [`Registrar`], the [`WitnessStore`] and the session table. The caller supplies the time
+//! This module coordinates the [`Registrar`], the [`Witness`] and the session table. The caller supplies the time
 //! and delivers the messages.
 
-use std::sync::Arc;
-
-use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{SessionRecord, SessionSink};
@@ -14,40 +11,27 @@ use parking_lot::{Mutex, RwLock};
 
 use super::answer::{local_answer, local_answer_by_ack};
 use super::{
-    AckTag, Answer, Orphan, Recipients, Registrar, RegistrarStats, WitnessAssignment,
-    WitnessLookup, WitnessStats, WitnessStore, bucket_of,
+    AckTag, Answer, Recipients, Registrar, RegistrarStats, Witness, WitnessAssignment,
+    WitnessStats, bucket_of,
 };
 use crate::codec::wire::{Lookup, Register, Registration};
 
-/// Maximum number of orphans (established young sessions whose owners are gone) that one call hands to their shards.
-const HANDOVER_BATCH: usize = 16;
-
-/// The registrar, the witness store and the assignment of witnesses. Times are milliseconds of any monotonic clock.
+/// The registrar, the witness and the assignment of witnesses. Times are milliseconds of any monotonic clock.
 pub struct Roles {
     registrar: Mutex<Registrar>,
-    witness_store: Arc<Mutex<WitnessStore>>,
+    witness: Witness,
     assignment: RwLock<Option<WitnessAssignment>>,
 }
 
 impl Roles {
     /// Creates the state for one boot of a director. Without `cluster`, there are no witnesses until the first
     /// membership update.
-    pub fn new(
-        registrar: Registrar,
-        witness_store: WitnessStore,
-        cluster: Option<&ClusterState>,
-    ) -> Roles {
+    pub fn new(registrar: Registrar, witness: Witness, cluster: Option<&ClusterState>) -> Roles {
         Roles {
             registrar: Mutex::new(registrar),
-            witness_store: Arc::new(Mutex::new(witness_store)),
+            witness,
             assignment: RwLock::new(cluster.map(WitnessAssignment::of)),
         }
-    }
-
-    /// The witness store, which holds the young sessions of other directors. It is notified when a session has been
-    /// replicated.
-    pub fn witness_store(&self) -> &Arc<Mutex<WitnessStore>> {
-        &self.witness_store
     }
 
     /// The registrar, which queues this director's sessions for their witnesses.
@@ -57,9 +41,9 @@ impl Roles {
 
     /// Applies the last committed membership.
     pub fn set_membership(&self, now_ms: u64, cluster: &ClusterState) {
-        // Update the witness store first. After a membership change, the witness must not answer authoritatively that a
+        // Update the witness first. After a membership change, the witness must not answer authoritatively that a
         // session does not exist merely because it was in sync before the change.
-        self.witness_store.lock().set_membership(cluster);
+        self.witness.set_membership(cluster);
         match &mut *self.assignment.write() {
             Some(assignment) => assignment.update(now_ms, cluster),
             none => *none = Some(WitnessAssignment::of(cluster)),
@@ -86,26 +70,7 @@ impl Roles {
         })
     }
 
-    /// Looks up a key in this director's witness store. A session whose listener or backend was removed has ended,
-    /// although no registration reports that, so the witness forgets it.
-    pub fn find(
-        &self,
-        now_ms: u64,
-        (bucket, key): (Bucket, &FlowKey),
-        is_removed: impl Fn(&SessionRecord) -> bool,
-    ) -> WitnessLookup {
-        let found = self.witness_store.lock().find(now_ms, bucket, key);
-        match found {
-            WitnessLookup::Session(record) if is_removed(&record) => {
-                let mut witness_store = self.witness_store.lock();
-                witness_store.forget(&record.key, &record.incarnation);
-                witness_store.find(now_ms, bucket, key)
-            }
-            found => found,
-        }
-    }
-
-    /// Answers a lookup from the witness store and the session table. The requester expects this director to hold
+    /// Answers a lookup from the session table, including its copies. The requester expects this director to hold
     /// certain sessions of the shard. `is_complete` states whether `table` has them all.
     pub fn answer(
         &self,
@@ -115,10 +80,10 @@ impl Roles {
         table: &dyn SessionSink,
         is_complete: bool,
     ) -> Answer {
-        let witnessed =
-            self.find(now_ms, (bucket_of(cluster, key), key), |record| table.is_removed(record));
+        let Some(copies) = table.copies() else { return Answer::Unknown };
+        let witnessed = self.witness.find(now_ms, copies, bucket_of(cluster, key), key);
         if let Some(tag) = AckTag::from_wire(*shard) {
-            let duplicate = self.witness_store.lock().find_duplicate(now_ms, key, tag);
+            let duplicate = self.witness.find_duplicate(now_ms, key, tag);
             return local_answer_by_ack(witnessed, table.find(key), duplicate, tag);
         }
         match local_answer(witnessed, table.find(key)) {
@@ -135,13 +100,8 @@ impl Roles {
         records: &[SessionRecord],
         table: Option<&dyn SessionSink>,
     ) -> Vec<SessionRecord> {
-        let duplicates: Vec<SessionRecord> = {
-            let mut witness_store = self.witness_store.lock();
-            records
-                .iter()
-                .filter_map(|local_session| witness_store.duplicate_of(now_ms, local_session))
-                .collect()
-        };
+        let duplicate = |local| self.witness.duplicate_of(table?.copies()?, local);
+        let duplicates: Vec<SessionRecord> = records.iter().filter_map(duplicate).collect();
         if let Some(table) = table {
             duplicates.iter().for_each(|first| table.duplicate_found(first));
         }
@@ -189,23 +149,11 @@ impl Roles {
         registrar.tick(now_ms)
     }
 
-    /// Returns established sessions whose owners are gone, so that the caller can propose them to their shards. They
-    /// must be replicated because the next membership change reassigns their witnesses, and no owner would register
-    /// them with the new witnesses. A session is returned repeatedly until its shard has it.
-    pub fn orphans(&self, now_ms: u64, table: Option<&dyn SessionSink>) -> Vec<SessionRecord> {
-        let orphans = self.witness_store.lock().orphans(now_ms, HANDOVER_BATCH);
-        let mut due = Vec::with_capacity(orphans.len());
-        for Orphan { record, is_retry } in orphans {
-            let known = table.and_then(|table| table.find(&record.key).session());
-            // The session table has the session, so the witness's copy is not needed. Either the session was replicated
-            // before it was registered with this witness, or this director now forwards and replicates it.
-            if is_retry && known.is_some_and(|known| known.incarnation == record.incarnation) {
-                self.witness_store.lock().forget(&record.key, &record.incarnation);
-            } else {
-                due.push(record);
-            }
+    /// Passes the live owners and their completed resyncs to the session table, which ends or inherits copies accordingly.
+    pub fn report_owners(&self, table: Option<&dyn SessionSink>) {
+        if let Some(copies) = table.and_then(SessionSink::copies) {
+            copies.set_resyncs(self.witness.resyncs());
         }
-        due
     }
 
     /// Handles a batch of young sessions from another director. Returns the replies and their recipients.
@@ -216,14 +164,14 @@ impl Roles {
         batch: Register,
         table: Option<&dyn SessionSink>,
     ) -> Vec<(DirectorId, Registration)> {
-        let known = |record: &SessionRecord| table?.find(&record.key).session();
-        let local_sessions: Vec<Option<SessionRecord>> = batch.records.iter().map(known).collect();
-        let records = batch.records.clone();
-        let actions = self.witness_store.lock().register(now_ms, from, batch, &local_sessions);
-        if let Some(table) = table {
-            table.registered(&records);
-            actions.adopt.iter().for_each(|duplicate| table.duplicate_found(duplicate));
-        }
+        // A batch that arrives before the table exists counts as missed, so a resync follows.
+        let Some((table, copies)) = table.zip(table.and_then(SessionSink::copies)) else {
+            return Vec::new();
+        };
+        let find_local = |key: &FlowKey| table.find(key).session();
+        let actions = self.witness.register(now_ms, from, &batch, copies, find_local);
+        table.registered(&batch.records);
+        actions.adopt.iter().for_each(|duplicate| table.duplicate_found(duplicate));
         actions.replies
     }
 
@@ -243,8 +191,14 @@ impl Roles {
         }
     }
 
-    /// Statistics of the registrar and of the witness store.
-    pub fn stats(&self, now_ms: u64) -> (RegistrarStats, WitnessStats) {
-        (self.registrar.lock().stats(), self.witness_store.lock().stats(now_ms))
+    /// Statistics of the registrar and of the witness.
+    pub fn stats(
+        &self,
+        now_ms: u64,
+        table: Option<&dyn SessionSink>,
+    ) -> (RegistrarStats, WitnessStats) {
+        let witness =
+            table.and_then(SessionSink::copies).map(|copies| self.witness.stats(now_ms, copies));
+        (self.registrar.lock().stats(), witness.unwrap_or_default())
     }
 }

@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::copies::BatchId;
 
 /// The time for which a witness must have been in sync with every owner before its denials are authoritative, in
 /// milliseconds. The delay lets the copies of new sessions that were still in flight arrive.
@@ -43,6 +44,8 @@ struct OwnerState {
     /// The epoch for which the witness is in sync with this owner, and the time at which it came into sync, in
     /// milliseconds.
     synced: Option<(u64, u64)>,
+    /// The first batch of the last resync that was received completely.
+    resynced_from: u64,
     last_batch_ms: u64,
 }
 
@@ -78,6 +81,7 @@ impl SyncTracker {
         state.last_batch_ms = now_ms;
         match header.synced_since {
             Some(since) if since >= state.contiguous_from => {
+                state.resynced_from = since;
                 if state.synced.is_none_or(|(epoch, _)| epoch != header.epoch) {
                     state.synced = Some((header.epoch, now_ms));
                 }
@@ -111,6 +115,14 @@ impl SyncTracker {
                     })
             })
         })
+    }
+
+    /// The first batch of the owner's last completed resync. `boot` is the committed boot count, which lags behind the
+    /// owner's batches while there is no quorum.
+    pub fn last_resync(&self, director: DirectorId, boot: u64) -> BatchId {
+        let state = self.owners.get(&director).filter(|state| state.incarnation >= boot);
+        let (boot, number) = state.map_or((boot, 0), |s| (s.incarnation, s.resynced_from));
+        BatchId { director, boot, number }
     }
 
     /// Forgets owners that are no longer members.
@@ -175,6 +187,18 @@ mod tests {
         assert!(witness.has_authority(63 + SETTLING_MS, 4, [(A, 1)]));
         // Another batch is lost during the resync.
         assert_eq!(witness.on_batch(64, A, &header(9, Some(7))), Some(9));
+    }
+
+    #[test]
+    fn resync_with_missed_batch_is_not_complete() {
+        let mut witness = SyncTracker::default();
+        let numbers = [(0, 0), (1, 1), (3, 2), (4, 4)].map(|(number, since)| {
+            witness.on_batch(0, A, &header(number, Some(since)));
+            witness.last_resync(A, 1).number
+        });
+        assert_eq!(numbers, [0, 1, 1, 4]);
+        assert_eq!(witness.last_resync(A, 0), BatchId { director: A, boot: 1, number: 4 });
+        assert_eq!(witness.last_resync(A, 2), BatchId { director: A, boot: 2, number: 0 });
     }
 
     #[test]

@@ -49,7 +49,8 @@ async fn a_young_session_outlives_its_director() {
     for n in 0..200 {
         owners[0].open(opened(n, &owners[0]));
     }
-    let held = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.records).sum() };
+    let held =
+        || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.copies.records).sum() };
     lab.until("registered", || held() >= 400).await;
     let dead = lab.kill(0).await;
     // Query immediately, long before the killed director is declared down.
@@ -60,38 +61,14 @@ async fn a_young_session_outlives_its_director() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn witnesses_replicate_established_sessions_of_dead_director() {
-    let mut lab = Lab::new(4).await;
-    let owners = Owner::all(&lab);
-    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
-    for n in 0..50 {
-        owners[0].open(record(n, owners[0].store.me().unwrap()));
-    }
-    let held = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.records).sum() };
-    lab.until("registered", || held() >= 100).await;
+async fn table_learns_that_an_owner_is_down() {
+    let mut lab = Lab::new(3).await;
+    let _owners = Owner::all(&lab);
+    let (owner, table) = (lab.nodes[0].id(), lab.nodes[1].table.clone());
+    let is_live = || table.copies.resyncs.lock().iter().any(|batch| batch.director == owner);
+    lab.until("the owner is live", is_live).await;
     drop(lab.kill(0).await);
-    lab.until("replicated", || lab.nodes.iter().all(|n| n.sessions() >= 50)).await;
-    let held =
-        || -> u64 { owners[1..].iter().map(|o| o.store.young_stats().unwrap().1.records).sum() };
-    lab.until("dropped by the witnesses", || held() == 0).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn witnesses_stop_answering_with_session_of_removed_backend() {
-    let lab = Lab::new(4).await;
-    let owners = Owner::all(&lab);
-    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
-    let session = opened(1, &owners[0]);
-    owners[0].open(session.clone());
-    let held = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.records).sum() };
-    lab.until("registered", || held() == 2).await;
-    for node in &lab.nodes {
-        *node.table.removed_backend.lock() = Some(session.backend);
-        node.table.sessions.lock().clear();
-    }
-    for owner in &owners {
-        assert!(!found(&owner.store, key(1)).await);
-    }
+    lab.until("the owner is down", || !is_live()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -101,7 +78,7 @@ async fn duplicate_registration_adopts_the_first_session() {
     lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
     let first = opened(1, &owners[0]);
     owners[0].open(first.clone());
-    let held = |owner: &Owner| owner.store.young_stats().unwrap().1.records == 1;
+    let held = |owner: &Owner| owner.store.young_stats().unwrap().1.copies.records == 1;
     lab.until("registered", || owners[1..].iter().all(held)).await;
     let mut second = opened(1, &owners[1]);
     second.incarnation.stamp = 9;
@@ -127,7 +104,7 @@ async fn third_director_finds_the_duplicate_that_the_client_acknowledges() {
     };
     let (older, newer) = (answered(0, 100), answered(1, 200));
     owners[0].open(older.clone());
-    let held = |owner: &Owner| owner.store.young_stats().unwrap().1.records == 1;
+    let held = |owner: &Owner| owner.store.young_stats().unwrap().1.copies.records == 1;
     lab.until("registered", || owners[1..].iter().all(held)).await;
     owners[1].open(newer.clone());
     lab.until("recognised", || owners[2].store.young_stats().unwrap().1.duplicates > 0).await;
@@ -223,7 +200,7 @@ async fn lost_registrations_are_resent() {
         }
     }
     lab.network.heal();
-    let held = |owner: &Owner| owner.store.young_stats().unwrap().1.records;
+    let held = |owner: &Owner| owner.store.young_stats().unwrap().1.copies.records;
     lab.until("all registrations received", || held(&owners[1]) == 300 && held(&owners[2]) == 300)
         .await;
     lab.until("authority regained", || owners.iter().all(has_authority)).await;
@@ -238,40 +215,9 @@ async fn lost_registrations_are_resent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_witness_does_not_deny_sessions() {
-    let small = |c: &mut holdfast_state_store::StoreConfig| c.limits.young_sessions = 10;
-    let lab = Lab::with(2, small).await;
+    let lab = Lab::new(2).await;
     let owners = Owner::all(&lab);
     lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
-    // Register sessions that are not in their owner's table.
-    for n in 0..200 {
-        owners[0].store.registrar().unwrap().on_opened(&[record(n, lab.nodes[0].id())]);
-    }
-    let stats = || owners[1].store.young_stats().unwrap().1;
-    lab.until("registrations rejected", || stats().rejected >= 190).await;
-    assert_eq!((stats().records, stats().capacity), (10, 10));
-    assert!(stats().incomplete_buckets > 0);
-    let mut unknown = 0;
-    for n in 0..200 {
-        let verdict = look_up(&owners[1].store, key(n), None).await;
-        unknown += usize::from(verdict == Verdict::Unknown);
-        assert!(matches!(verdict, Verdict::Found(_) | Verdict::Unknown), "{verdict:?}");
-    }
-    assert_eq!(unknown, 190, "no rejected session is denied");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn witnesses_drop_replicated_sessions() {
-    let lab = Lab::new(3).await;
-    let owners = Owner::all(&lab);
-    lab.until("witnesses are in sync", || owners.iter().all(has_authority)).await;
-    let held = || -> u64 { owners.iter().map(|o| o.store.young_stats().unwrap().1.records).sum() };
-    for n in 0..50 {
-        // The record that is proposed below is identical to the record that is registered here.
-        owners[0].store.registrar().unwrap().on_opened(&[record(n, lab.nodes[0].id())]);
-    }
-    lab.until("registered", || held() >= 100).await;
-    (0..50).for_each(|n| lab.create(0, n));
-    lab.until("applied", || lab.nodes.iter().all(|n| n.sessions() == 50)).await;
-    lab.until("forgotten", || held() == 0).await;
-    find(&owners[1].store, key(7)).await;
+    lab.nodes[1].table.copies.is_incomplete.store(true, std::sync::atomic::Ordering::Relaxed);
+    assert_eq!(look_up(&owners[1].store, key(1), None).await, Verdict::Unknown);
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_director::session::SessionTable;
 use holdfast_schema::bucket::{BucketKey, ShardId, ShardTable};
+use holdfast_schema::copies::CopyTable;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{
     Incarnation, SessionLookup, SessionRecord, SessionSink, SessionUpdate,
@@ -130,8 +131,8 @@ impl SessionSink for CountingSink {
         self.table.registered(records);
     }
 
-    fn is_removed(&self, record: &SessionRecord) -> bool {
-        self.table.is_removed(record)
+    fn copies(&self) -> Option<&dyn CopyTable> {
+        self.table.copies()
     }
 
     fn find(&self, key: &FlowKey) -> SessionLookup {

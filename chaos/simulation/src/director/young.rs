@@ -9,25 +9,23 @@ use std::sync::Arc;
 use holdfast_director::session::{SessionTable, Slot, YoungScan};
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::copies::CopyTable;
 use holdfast_schema::session::SessionRecord;
 use holdfast_state_store::codec::wire::{Register, Registration};
-use holdfast_state_store::witness::{
-    self, Registrar, Roles, WitnessLookup, WitnessStore, bucket_of,
-};
-use parking_lot::Mutex;
+use holdfast_state_store::witness::{self, Registrar, Roles, Witness};
 
 use super::message::Message;
 use crate::plan::Without;
 
-/// The maximum number of young sessions that a witness stores. `MAX_PENDING` is the maximum number of registrations
+/// The maximum number of young sessions that a witnesss. `MAX_PENDING` is the maximum number of registrations
 /// that may wait to be sent to one witness.
-const MAX_STORED: usize = 512;
+pub const MAX_COPIES: u32 = 512;
 const MAX_PENDING: usize = 256;
 
 /// The number of session table slots that are examined in one step of a walk over all sessions.
 const SLOTS_PER_STEP: usize = 256;
 
-/// A director's two roles: the registrar sends the director's own young sessions to witnesses, and the witness store
+/// A director's two roles: the registrar sends the director's own young sessions to witnesses, and the witness
 /// holds the young sessions for which the director is a witness.
 pub struct YoungSessions {
     table: Arc<SessionTable>,
@@ -53,29 +51,24 @@ impl YoungSessions {
             duplicates: without == Some(Without::DuplicateDetection),
             authority: without == Some(Without::Authority),
         };
-        let (mut registrar, mut witness_store) =
-            (Registrar::new(me, incarnation, MAX_PENDING), WitnessStore::new(me, MAX_STORED));
+        let (mut registrar, mut witness) =
+            (Registrar::new(me, incarnation, MAX_PENDING), Witness::new(me));
         registrar.disable(disabled);
-        witness_store.disable(disabled);
+        witness.disable(disabled);
         YoungSessions {
             table: table.clone(),
-            state: Roles::new(registrar, witness_store, Some(cluster)),
+            state: Roles::new(registrar, witness, Some(cluster)),
             walk: None,
             expired_duplicates: 0,
             received: 0,
         }
     }
 
-    /// The witness store. The replicated store reports each change that it applies to the witness store.
-    pub fn witness_store(&self) -> Arc<Mutex<WitnessStore>> {
-        self.state.witness_store().clone()
-    }
-
     /// Applies the last committed membership. Returns whether the witnesses changed for any bucket of which this
-    /// director's witness store holds sessions.
+    /// director has copies.
     pub fn apply_membership(&mut self, now_ms: u64, cluster: &ClusterState) -> bool {
         let stored: BTreeSet<_> =
-            self.records(now_ms).iter().map(|(r, _)| r.bucket(&cluster.bucket_key)).collect();
+            self.records().iter().map(|(r, _)| r.bucket(&cluster.bucket_key)).collect();
         let witnesses = || -> Vec<_> {
             stored.iter().map(|bucket| self.witnesses_of(now_ms, *bucket)).collect()
         };
@@ -114,6 +107,7 @@ impl YoungSessions {
         } else {
             self.walk = None;
         }
+        self.state.report_owners(Some(&*self.table));
         let batches = self.state.batches(now_ms, false, |_| false);
         out.extend(batches.into_iter().map(|(to, batch)| (to, Message::Register(batch))));
     }
@@ -126,12 +120,6 @@ impl YoungSessions {
     /// Whether registrations or a full resync are pending.
     pub fn has_pending(&self) -> bool {
         self.state.registrar().lock().stats().queued > 0 || self.walk.is_some()
-    }
-
-    /// Returns the orphans: established young sessions whose director has failed. The caller proposes them to the
-    /// store.
-    pub fn orphans(&mut self, now_ms: u64) -> Vec<SessionRecord> {
-        self.state.orphans(now_ms, Some(&*self.table))
     }
 
     /// Handles another director's registration of young sessions.
@@ -159,53 +147,41 @@ impl YoungSessions {
             .unwrap_or_default()
     }
 
-    /// The underlying registrar and witness store.
+    /// The underlying registrar and witness.
     pub fn state(&self) -> &Roles {
         &self.state
     }
 
-    /// Whether the witness store holds this session of a dead director.
-    pub fn has_session(&self, now_ms: u64, cluster: &ClusterState, record: &SessionRecord) -> bool {
-        match self.state.witness_store().lock().find(
-            now_ms,
-            bucket_of(cluster, &record.key),
-            &record.key,
-        ) {
-            WitnessLookup::Session(young) => young.incarnation == record.incarnation,
-            _ => false,
-        }
+    /// Whether this witness has a copy of the session.
+    pub fn has_session(&self, record: &SessionRecord) -> bool {
+        self.table
+            .copy(&record.key)
+            .is_some_and(|copy| copy.record.incarnation == record.incarnation)
     }
 
-    /// Whether the witness store holds a session that was opened by the same SYN.
-    pub fn has_session_of_same_syn(
-        &self,
-        now_ms: u64,
-        cluster: &ClusterState,
-        record: &SessionRecord,
-    ) -> bool {
-        match self.state.witness_store().lock().find(
-            now_ms,
-            bucket_of(cluster, &record.key),
-            &record.key,
-        ) {
-            WitnessLookup::Session(young) => young.incarnation.isn == record.incarnation.isn,
-            _ => false,
-        }
+    /// Whether this witness has a copy of a session that was opened by the same SYN.
+    pub fn has_session_of_same_syn(&self, record: &SessionRecord) -> bool {
+        let copy = self.table.copy(&record.key);
+        copy.is_some_and(|copy| copy.record.incarnation.isn == record.incarnation.isn)
     }
 
-    /// The young sessions in the witness store, each with the director and incarnation that registered it.
-    pub fn records(&self, now_ms: u64) -> Vec<(SessionRecord, (DirectorId, u64))> {
-        self.state.witness_store().lock().records(now_ms)
+    /// This witness's copies, each with the director and incarnation that registered it.
+    pub fn records(&self) -> Vec<(SessionRecord, (DirectorId, u64))> {
+        self.table
+            .all_copies()
+            .map(|copy| (copy.record, (copy.batch.director, copy.batch.boot)))
+            .collect()
     }
 
     /// Whether this witness may recently have refused live young sessions for lack of room. If so, the witness cannot
     /// answer authoritatively that a session does not exist.
-    pub fn may_lack_sessions(&self, now_ms: u64) -> bool {
-        self.state.witness_store().lock().stats(now_ms).incomplete_buckets > 0
+    pub fn may_lack_sessions(&self) -> bool {
+        self.table.copy_stats().incomplete_buckets > 0
     }
 
-    /// Number of young sessions in the witness store.
-    pub fn stored(&self, now_ms: u64) -> u64 {
-        self.state.witness_store().lock().stats(now_ms).records
+    /// The number of copies.
+    pub fn stored(&self) -> u64 {
+        let stats = self.table.copy_stats();
+        stats.records + stats.finished
     }
 }

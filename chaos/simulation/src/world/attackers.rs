@@ -144,11 +144,8 @@ impl World {
     /// Whether a flood has left a witness without room for live sessions. A witness is a director that keeps copies of
     /// other directors' sessions until they are replicated.
     pub(super) fn witnesses_are_flooded(&self) -> bool {
-        let now_us = self.queue.now_us();
-        let may_lack_sessions = |d: &Director| {
-            let local_ms = d.clock.local_us(now_us) / 1_000;
-            d.process.as_deref().is_some_and(|p| p.young.may_lack_sessions(local_ms))
-        };
+        let may_lack_sessions =
+            |d: &Director| d.process.as_deref().is_some_and(|p| p.young.may_lack_sessions());
         self.attackers.flooded && self.directors.iter().any(may_lack_sessions)
     }
 

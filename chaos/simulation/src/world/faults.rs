@@ -228,7 +228,7 @@ impl World {
             };
             self.director(id).memory = self.plan.keeps_memory.then(memory);
         }
-        let mut witnessed = process.young.records(now_ms);
+        let mut witnessed = process.young.records();
         witnessed.retain(|(young, _)| {
             !known.iter().any(|(record, _)| witnesses::same_opening(record, young))
         });

@@ -42,8 +42,7 @@ impl World {
             };
             let local_ms = director.clock.local_us(now_us) / 1_000;
             process.table.for_each(local_ms, |record, _| known |= is_match(record));
-            known =
-                known || process.young.records(local_ms).iter().any(|(record, _)| is_match(record));
+            known = known || process.young.records().iter().any(|(record, _)| is_match(record));
         }
         known
     }

@@ -283,12 +283,11 @@ impl World {
         let is_isolated =
             |d: &Director| self.isolated_since(d).is_some_and(|at| now_us > at + DECLARED_DOWN_US);
         let others = self.directors.iter().filter(|d| d.id != id && !d.dead && !is_isolated(d));
-        let mut processes = others.filter_map(|d| d.process.as_deref().map(|p| (d, p)));
-        processes.any(|(director, process)| {
-            let local_ms = director.clock.local_us(now_us) / 1_000;
+        let mut processes = others.filter_map(|d| d.process.as_deref());
+        processes.any(|process| {
             let same = process.table.find(&record.key).session();
             same.is_some_and(|same| same.incarnation == record.incarnation)
-                || process.young.has_session(local_ms, process.cluster(), record)
+                || process.young.has_session(record)
         })
     }
 

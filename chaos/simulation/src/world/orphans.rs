@@ -171,7 +171,7 @@ impl World {
         let others = self.directors.iter().filter(|d| d.id != id && !d.dead);
         let mut processes = others.filter_map(|d| d.process.as_deref());
         processes.any(|process| {
-            process.young.has_session(0, process.cluster(), record)
+            process.young.has_session(record)
                 || match process.table.find(&record.key) {
                     SessionLookup::Session(other) => other.incarnation == record.incarnation,
                     // The lookup is inconclusive, so assume that the director has the session.

@@ -187,12 +187,10 @@ impl World {
 
     /// Describes the session state that remains on any director.
     fn remaining_state(&self) -> Vec<String> {
-        let now_us = self.queue.now_us();
         let mut remaining_state = Vec::new();
         for director in &self.directors {
             let Some(process) = &director.process else { continue };
-            let now_ms = director.clock.local_us(now_us) / 1_000;
-            for (count, description) in process.remaining_state(now_ms) {
+            for (count, description) in process.remaining_state() {
                 remaining_state.push(format!("director {} has {count} {description}", director.id));
             }
         }

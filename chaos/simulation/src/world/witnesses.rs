@@ -75,12 +75,10 @@ impl World {
 
     /// Whether another director, even a frozen one, has a session that was opened by the same SYN.
     fn opening_known_elsewhere(&self, id: u32, record: &SessionRecord) -> bool {
-        let now_us = self.queue.now_us();
         let others = self.directors.iter().filter(|d| d.id != id && !d.dead);
-        let mut processes = others.filter_map(|d| d.process.as_deref().map(|p| (d, p)));
-        processes.any(|(director, process)| {
-            let local_ms = director.clock.local_us(now_us) / 1_000;
-            process.young.has_session_of_same_syn(local_ms, process.cluster(), record)
+        let mut processes = others.filter_map(|d| d.process.as_deref());
+        processes.any(|process| {
+            process.young.has_session_of_same_syn(record)
                 || match process.table.find(&record.key) {
                     SessionLookup::Session(other) => same_opening(&other, record),
                     // The lookup is inconclusive, so assume that the director has the session.

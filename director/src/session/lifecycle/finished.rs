@@ -107,8 +107,10 @@ impl SessionTable {
         if (old ^ new) & state::FINISHED != 0 {
             let change = if new & state::FINISHED != 0 { 1 } else { -1 };
             self.finished.count.fetch_add(change, Ordering::Relaxed);
-            let class = self.classes.counter_index(&record.key(Side::Backend));
-            self.classes.add_finished(class, change);
+            if new & state::COPY == 0 {
+                let class = self.classes.counter_index(&record.key(Side::Backend));
+                self.classes.add_finished(class, change);
+            }
         }
     }
 
@@ -243,6 +245,7 @@ impl Step<'_> {
             if table.is_current(entry)
                 && record.last_packet() < entry.queued_at
                 && self.owns_port(record)
+                && !record.is_copy()
                 && table.end_finished(record)
             {
                 table.queue_reregistration(entry.slot);

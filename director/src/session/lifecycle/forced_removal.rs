@@ -97,7 +97,7 @@ impl SessionTable {
                     && predicate(&self.session(slot))
                     && self.free(slot, version, Wait::Yes)
                 {
-                    removed += 1;
+                    removed += usize::from(!self.record(slot).is_copy());
                 }
             }
         }

@@ -33,8 +33,9 @@ impl OneQueryCounts {
 
     /// Updates the listener's count after a state word has changed from `old` to `new`.
     pub(in crate::session) fn update(&self, record: Record<'_>, old: u64, new: u64) {
-        let counts =
-            |bits: u64| bits & state::DEAD == 0 && SessionFlags(bits as u16).is_one_query();
+        let counts = |bits: u64| {
+            bits & (state::DEAD | state::COPY) == 0 && SessionFlags(bits as u16).is_one_query()
+        };
         let change = i32::from(counts(new)) - i32::from(counts(old));
         if change != 0 {
             self.of(record).fetch_add(change, Ordering::Relaxed);

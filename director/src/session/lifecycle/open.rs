@@ -234,13 +234,17 @@ impl SessionTable {
             taken.map_err(|Busy| self.contended())
         };
         // Count the port before inserting the entry, because the thread that removes the entry decrements the count.
-        let class = self.classes.counter_index(&self.record(slot).key(Side::Backend));
-        self.classes.occupy(class);
+        let record = self.record(slot);
+        let class =
+            (!record.is_copy()).then(|| self.classes.counter_index(&record.key(Side::Backend)));
+        if let Some(class) = class {
+            self.classes.occupy(class);
+        }
         let backend = link(Side::Backend).and_then(|taken| match taken {
             Some(_) => Err(OpenError::ReplyTaken),
             None => Ok(()),
         });
-        if backend.is_err() {
+        if let Some(class) = class.filter(|_| backend.is_err()) {
             self.classes.release(class);
         }
         let outcome = backend.and_then(|()| match old {

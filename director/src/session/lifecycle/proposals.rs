@@ -103,7 +103,7 @@ impl Step<'_> {
     }
 
     /// Proposes a session that the store is not known to have, once the session is old enough.
-    pub(super) fn promote(
+    pub(in crate::session) fn promote(
         &mut self,
         slot: Slot,
         record: Record<'_>,
@@ -121,7 +121,7 @@ impl Step<'_> {
         let proposed = bits & state::PROPOSED != 0;
         let propose_at = if proposed {
             due
-        } else if self.should_flush(bits) {
+        } else if self.should_flush(bits) || bits & state::INHERITED != 0 {
             self.now
         } else if flags.established() {
             record.get(word::CREATED) + self.replicate_after_ms(record)

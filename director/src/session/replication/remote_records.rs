@@ -280,6 +280,37 @@ impl SessionTable {
         record.0[word::REPORTED].fetch_or(u64::from(flags.0), Relaxed);
     }
 
+    /// Begins to write another director's session into an unused slot. The caller adds the last packets and the state.
+    pub(in crate::session) fn begin_remote(
+        &self,
+        slot: Slot,
+        (key, reply): (&PackedKey, &PackedKey),
+        remote: &SessionRecord,
+        now: u64,
+    ) -> Record<'_> {
+        let record = self.record(slot);
+        record.begin_write();
+        record.put_keys(key, reply, remote.mode, self.bucket_of(remote));
+        record.put_counters(
+            self.counter_slots.slot_for(remote.listener, Some(remote.backend)),
+            self.load.client_bits(remote.listener),
+        );
+        record.put(word::TARGET, pack(remote.listener.0, remote.backend.0));
+        record.put_incarnation(&remote.incarnation);
+        record.put_cookie(Cookie::of(remote));
+        record.put(word::CREATED, now.saturating_sub(u64::from(remote.created_age_ms)).max(1));
+        record.put(word::TIMES, pack(remote.idle_timeout_ms, LISTENER_REPLICATE_AFTER));
+        record.put(word::FLOW_ENTRIES, 0);
+        record.put(word::OWNER, pack(remote.owner.0, remote.generation));
+        for first in [word::CLIENT, word::BACKEND] {
+            record.put(first + half::LOCAL, 0);
+            record.put(first + half::REMOTE, 0);
+        }
+        record.put(word::REFRESHED, now);
+        record.put(word::DUE, 0);
+        record
+    }
+
     fn insert_remote(
         &self,
         key: &PackedKey,
@@ -299,24 +330,7 @@ impl SessionTable {
             return Err(OpenError::Full);
         }
         let slot = self.take_slot().ok_or(OpenError::Full)?;
-        let record = self.record(slot);
-        record.begin_write();
-        record.put_keys(key, reply, remote.mode, self.bucket_of(remote));
-        record.put_counters(
-            self.counter_slots.slot_for(remote.listener, Some(remote.backend)),
-            self.load.client_bits(remote.listener),
-        );
-        record.put(word::TARGET, pack(remote.listener.0, remote.backend.0));
-        record.put_incarnation(&remote.incarnation);
-        record.put_cookie(Cookie::of(remote));
-        record.put(word::CREATED, now.saturating_sub(u64::from(remote.created_age_ms)).max(1));
-        record.put(word::TIMES, pack(remote.idle_timeout_ms, LISTENER_REPLICATE_AFTER));
-        record.put(word::FLOW_ENTRIES, 0);
-        record.put(word::OWNER, pack(remote.owner.0, remote.generation));
-        for first in [word::CLIENT, word::BACKEND] {
-            record.put(first + half::LOCAL, 0);
-            record.put(first + half::REMOTE, 0);
-        }
+        let record = self.begin_remote(slot, (key, reply), remote, now);
         let max_age_ms = if expiring { remote.idle_limit_ms() } else { u32::MAX };
         let capped =
             |half: &DirectionState| DirectionState { age_ms: half.age_ms.min(max_age_ms), ..*half };
@@ -324,8 +338,6 @@ impl SessionTable {
         if backend_was_seen(remote) {
             record.store_report(word::BACKEND, &capped(&remote.backend_seen), now);
         }
-        record.put(word::REFRESHED, now);
-        record.put(word::DUE, 0);
         let mut bits = u64::from(remote.flags.0);
         if expiring {
             count(&self.counts.expired);

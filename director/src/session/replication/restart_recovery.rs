@@ -192,6 +192,7 @@ impl SessionTable {
         let recovered = previous.records().filter(recover).count();
         count_many(&self.counts.recovered, recovered as u64);
         self.restore_subscribed(previous, now);
+        previous.records().for_each(|old| self.recover_copy(old, now));
         Ok(recovered)
     }
 
@@ -257,7 +258,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 10_051_765_836_370_057_848),
+            (3, 72_721_593_105_329_448),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }

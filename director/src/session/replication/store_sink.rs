@@ -9,6 +9,7 @@ use std::collections::HashMap;
 
 use ahash::RandomState;
 use holdfast_schema::bucket::ShardId;
+use holdfast_schema::copies::CopyTable;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{
     CLOSE_LINGER_MS, Incarnation, SessionLookup, SessionRecord, SessionSink, SessionUpdate,
@@ -43,9 +44,12 @@ impl SessionSink for SessionTable {
                 }
             }
         }
+        // End the witness's copy last, so that a concurrent query finds the session in one of the two places.
+        self.end_copy(&record.key, &record.incarnation);
     }
 
     fn refused(&self, key: &FlowKey, incarnation: &Incarnation) {
+        self.end_copy(key, incarnation);
         // The store knows that the session has closed. This director missed the close, because it was restarting or was
         // not subscribed to the session. The local copy must go, because every flush would wait for it to be
         // replicated. Once the store had forgotten the close, it would even accept the copy as an open session.
@@ -100,6 +104,7 @@ impl SessionSink for SessionTable {
     }
 
     fn expired(&self, key: &FlowKey, incarnation: &Incarnation) {
+        self.end_copy(key, incarnation);
         let key = PackedKey::new(key);
         if let Some(mut refused) = self.refused.lock_if_nonempty() {
             refused.remove(&key, incarnation);
@@ -158,8 +163,8 @@ impl SessionSink for SessionTable {
         }
     }
 
-    fn is_removed(&self, record: &SessionRecord) -> bool {
-        self.check_configured(record.listener, record.backend, Wait::Yes).is_err()
+    fn copies(&self) -> Option<&dyn CopyTable> {
+        Some(self)
     }
 
     fn find(&self, key: &FlowKey) -> SessionLookup {

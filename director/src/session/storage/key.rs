@@ -11,6 +11,9 @@ pub(in crate::session) const KEY_WORDS: usize = 5;
 /// The mask of the bits in the last word that belong to the key. Session records store other fields in the higher bits.
 pub(in crate::session) const LAST_WORD: u64 = (1 << 40) - 1;
 
+/// Marks the keys of a witness's copies. No supported protocol number has this bit.
+const COPY_MARK: u64 = 1 << 39;
+
 /// A [`FlowKey`] packed into words: two for the source address, two for the destination address, and one for the ports
 /// and protocol.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -47,6 +50,12 @@ impl PackedKey {
         PackedKey([a, b, c, d, last])
     }
 
+    /// The key under which a witness's copy is indexed.
+    pub(in crate::session) fn of_copy(key: &FlowKey) -> PackedKey {
+        let PackedKey([a, b, c, d, last]) = PackedKey::new(key);
+        PackedKey([a, b, c, d, last | COPY_MARK])
+    }
+
     /// Restores the flow key. The protocol byte is always TCP or UDP, because only valid keys are packed.
     #[inline]
     pub(in crate::session) fn unpack(&self) -> FlowKey {
@@ -56,7 +65,7 @@ impl PackedKey {
             dst: join(c, d),
             src_port: last as u16,
             dst_port: (last >> 16) as u16,
-            protocol: if (last >> 32) as u8 == Protocol::Udp.number() {
+            protocol: if ((last & !COPY_MARK) >> 32) as u8 == Protocol::Udp.number() {
                 Protocol::Udp
             } else {
                 Protocol::Tcp

@@ -129,6 +129,10 @@ pub(in crate::session) mod state {
     pub const REOPENED: u64 = 1 << 35;
     /// This director has adopted the session, and the store has not applied that change.
     pub const OWNER_UNCONFIRMED: u64 = 1 << 36;
+    /// The record is a witness's copy of another director's session (`copies`).
+    pub const COPY: u64 = 1 << 37;
+    /// The session was a copy until its owner failed. It is replicated regardless of its age.
+    pub const INHERITED: u64 = 1 << 38;
     /// The session may belong to a flood, and counts as half-open even if it is established (`lifecycle/tentative.rs`).
     pub const TENTATIVE: u64 = 1 << 39;
     /// All bits that describe an expiry in progress.

@@ -88,7 +88,6 @@ fn remote_records_of_removed_backend_are_rejected() {
     );
     // A session of a backend that is newer than this director's configuration is accepted.
     let newer = SessionRecord { backend: BackendId(4), ..record(2, 2, 1_000, established()) };
-    assert_eq!((table.is_removed(&remote), table.is_removed(&newer)), (true, false));
     assert!(table.install(&newer, 0).is_ok());
     assert_eq!(table.stats().sessions, 1);
 }
@@ -145,4 +144,14 @@ fn worker_does_not_block_during_forced_removal() {
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.half_open, table.class_used(&reply(1))), (0, 0, 0));
     assert!(open(&table, 1, 1).is_ok() && table.install(&remote, 0).is_ok());
+}
+
+#[test]
+fn removal_ends_and_rejects_copies() {
+    let (table, _handle) = table(8);
+    copies::register(&table, &record(1, 1, 1_000, established()));
+    assert_eq!(table.sessions(), 1);
+    table.configure(&without_backend_2());
+    copies::register(&table, &record(2, 2, 1_000, established()));
+    assert_eq!(table.sessions(), 0);
 }

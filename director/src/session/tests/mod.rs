@@ -1,6 +1,7 @@
 //! Tests the session table as a whole, and provides the helpers that these tests share.
 
 mod basics;
+mod copies;
 mod deadlines;
 mod flush;
 mod forced_removal;

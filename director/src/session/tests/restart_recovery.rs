@@ -1,6 +1,7 @@
 //! Tests the recovery of sessions from the memory of a director's previous process.
 
 use holdfast_schema::bucket::{BucketKey, ShardId, ShardSet, ShardTable};
+use holdfast_schema::copies::CopyTable;
 use holdfast_schema::session::SessionSink;
 
 use super::*;
@@ -165,4 +166,13 @@ fn ports_are_inherited_only_with_their_stored_sessions() {
     assert_eq!(next.inherited_ports(&slab_of(&table)), [!block, 6]);
     next.created(&stored);
     assert_eq!(next.inherited_ports(&slab_of(&table)), [!0, 6]);
+}
+
+#[test]
+fn copies_of_silent_owner_survive_restarts() {
+    let table = start_process(ME, 1_000);
+    copies::register(&table, &record(1, 1, 900, established()));
+    assert_eq!(restart(&table, 2_000).0.sessions(), 0, "the owner will register the session again");
+    let (third, _) = restart(&restart(&table, 100_000).0, 101_000);
+    assert_eq!(third.copy(&key(1)).unwrap().record.client.age_ms, 100_100);
 }

@@ -428,19 +428,19 @@ fn store(node: &Node, out: &mut Scrape) {
             ("held", registrar.pauses),
             ("tellings", registrar.resyncs),
             ("received", witness.received),
-            ("turned_away", witness.rejected),
-            ("evicted", witness.evicted),
-            ("handed_over", witness.handed_over),
+            ("turned_away", witness.copies.rejected),
+            ("evicted", witness.copies.evicted),
+            ("handed_over", witness.copies.inherited),
             ("twins", witness.duplicates),
         ] {
             out.count("holdfast_young_registrations_total", &[event], value);
         }
         out.count("holdfast_young_registrations_queued", &[], registrar.queued);
-        out.count("holdfast_young_sessions", &[], witness.records);
-        out.count("holdfast_young_half_open_sessions", &[], witness.half_open);
-        out.count("holdfast_young_half_open_capacity", &[], witness.half_open_capacity);
-        out.count("holdfast_young_orphans", &[], witness.orphans);
-        out.count("holdfast_young_unsure_buckets", &[], witness.incomplete_buckets);
+        out.count("holdfast_young_sessions", &[], witness.copies.records);
+        out.count("holdfast_young_half_open_sessions", &[], witness.copies.half_open);
+        out.count("holdfast_young_half_open_capacity", &[], witness.copies.half_open_capacity);
+        out.count("holdfast_young_orphans", &[], witness.copies.orphans);
+        out.count("holdfast_young_unsure_buckets", &[], witness.copies.incomplete_buckets);
         out.flag("holdfast_young_authority", &[], witness.authority);
     }
     let (buckets, sum_us) = metrics.commit_latency.read();

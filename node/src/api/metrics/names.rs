@@ -110,11 +110,11 @@ definitions! {
         "Registrations of young sessions with witnesses. As the sender: `sent`, `dropped` (the queue for a witness \
          was full), `held` (sending was paused because the link to a witness was congested), `tellings` (full resyncs \
          of a witness, which replace dropped, lost or unsent registrations). As a witness: `received`, `turned_away` \
-         (rejected at the limit), `evicted` (replaced by another session at a limit), `twins` (duplicates: another \
+         (rejected at the limit), `evicted` (half-open, and replaced by another session at a limit), `twins` (duplicates: another \
          director had already registered the connection), `handed_over` (submitted to the shard because the session's \
          director is gone).";
     gauge "holdfast_young_registrations_queued" [] "New sessions queued for registration, summed over all witnesses.";
-    gauge "holdfast_young_sessions" [] "Young sessions of other directors that this director holds as a witness.";
+    gauge "holdfast_young_sessions" [] "Live young sessions of other directors that this director holds as a witness.";
     gauge "holdfast_young_half_open_sessions" []
         "Half-open sessions that this director holds as a witness. They may use at most a quarter of the capacity for \
          young sessions.";
@@ -122,12 +122,12 @@ definitions! {
         "Maximum number of half-open sessions that this director holds as a witness.";
     gauge "holdfast_young_orphans" []
         "Established young sessions on this witness whose directors are gone and which are not in their shards yet. \
-         While any exist or may exist, this witness denies no session (holdfast_young_authority is 0).";
+         While any exist, this witness denies no session (holdfast_young_authority is 0).";
     gauge "holdfast_young_unsure_buckets" []
         "Buckets (of 64) in which this witness has rejected or evicted sessions, and for which it therefore cannot \
          deny a session authoritatively.";
     gauge "holdfast_young_authority" []
-        "1 if this witness is in sync with every live director and has no orphans to find or submit, so that its \
+        "1 if this witness is in sync with every live director and has no orphans to submit, so that its \
          denials of sessions are authoritative.";
     gauge "holdfast_half_open_sessions" [] "Half-open sessions that this director opened.";
     gauge "holdfast_half_open_capacity" [] "Maximum number of half-open sessions that this director opens.";

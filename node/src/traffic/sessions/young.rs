@@ -137,7 +137,8 @@ impl Registration {
             self.walk = Some(YoungScan::default());
         }
         self.continue_resync(table, registrar, now_ms);
-        registrar.send(behind) || many || behind || self.walk.is_some()
+        registrar.send(behind);
+        many || behind || self.walk.is_some()
     }
 
     fn continue_resync(&mut self, table: &SessionTable, registrar: &RegistrarHandle, now_ms: u64) {

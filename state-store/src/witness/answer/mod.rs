@@ -5,8 +5,8 @@ use holdfast_schema::session::{SessionLookup, SessionRecord};
 use super::WitnessLookup;
 use super::duplicates::{AckTag, outranks};
 
-/// Builds a director's answer from its witness store and its session table. The caller must look in the witness store
-/// first, because a session moves from there to the table when it is replicated and could otherwise be missed in both.
+/// Builds a director's answer from its copy and its ordinary session. The caller must look for the copy first, because
+/// an ordinary session replaces it on replication, and both could otherwise be missed.
 pub fn local_answer(witnessed: WitnessLookup, table: SessionLookup) -> Answer {
     match (witnessed, table) {
         (WitnessLookup::Session(young), SessionLookup::Session(record)) => {

@@ -15,7 +15,7 @@ fn not_found(as_leader: bool, as_witness: bool) -> Answer {
 }
 
 #[test]
-fn answer_combines_witness_store_and_session_table() {
+fn answer_combines_copy_and_ordinary_session() {
     let (old, new) = (record(1, 5, 0), record(1, 6, 0));
     let witnessed = |r: &SessionRecord| WitnessLookup::Session(Box::new(r.clone()));
     let table = |r: &SessionRecord| SessionLookup::Session(Box::new(r.clone()));

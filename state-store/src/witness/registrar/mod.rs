@@ -4,6 +4,7 @@
 //! young sessions again, found by a scan of the session table (a *walk*). A witness is in sync if it has received a
 //! full resync and has missed no batch since. Only a witness that is in sync can answer authoritatively that a session
 //! does not exist. A missed batch, a queue overflow and every membership change therefore require another full resync.
+//! Resyncs are also periodic, because a witness ends the copies that a resync omits.
 //!
 //! Every live director receives batches even when there is nothing new, because a witness that receives nothing from an
 //! owner can no longer answer authoritatively.
@@ -12,6 +13,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use holdfast_schema::bucket::{Bucket, BucketKey};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::copies::RESYNC_INTERVAL_MS;
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{ForwardingMode, SessionRecord};
 use holdfast_schema::witness::WitnessTable;
@@ -42,10 +44,6 @@ pub const HEARTBEAT_MS: u64 = 90;
 /// The time for which the previous witnesses still receive registrations and queries after the assignment has changed,
 /// in milliseconds.
 pub const TRANSITION_MS: u64 = 10_000;
-
-/// The interval at which all young sessions are registered again, in milliseconds. Witnesses expire records that are
-/// not registered again.
-pub const REPEAT_MS: u64 = 10_000;
 
 /// The delay of the full resync after a queue overflow, in milliseconds. Without the delay, the queue would overflow
 /// again at once.
@@ -106,8 +104,8 @@ impl WitnessAssignment {
 enum ResyncState {
     /// A resync is needed, but must not begin before this time.
     Needed(u64),
-    /// A walk is under way. The value is the number of the batch with which the walk began.
-    Walking(u64),
+    /// A walk is under way.
+    Walking,
     /// The walk has ended, and the resync is complete as soon as the queue is empty. The value is the number of the
     /// batch with which the resync began.
     Complete(u64),
@@ -120,6 +118,8 @@ struct Queue {
     resync: ResyncState,
     /// Whether the current walk includes this witness. The periodic walk includes witnesses that are in sync already.
     walking: bool,
+    /// The number of the batch with which the last walk began.
+    walked_from: u64,
     paused: bool,
     last_sent_ms: Option<u64>,
     last_synced_since: Option<u64>,
@@ -148,6 +148,7 @@ impl Queue {
             number,
             resync: ResyncState::Needed(now_ms),
             walking: false,
+            walked_from: number,
             paused: false,
             last_sent_ms: None,
             last_synced_since: None,
@@ -364,7 +365,7 @@ impl Registrar {
     /// [`Registrar::queue_walked`].
     pub fn is_walk_due(&self, now_ms: u64) -> bool {
         let needed = |q: &Queue| matches!(q.resync, ResyncState::Needed(from) if now_ms >= from);
-        let repeat = now_ms >= self.repeated_ms + REPEAT_MS && !self.queues.is_empty();
+        let repeat = now_ms >= self.repeated_ms + RESYNC_INTERVAL_MS && !self.queues.is_empty();
         !self.is_walking() && (repeat || self.queues.values().any(needed))
     }
 
@@ -375,16 +376,17 @@ impl Registrar {
 
     /// Begins a walk.
     pub fn begin_walk(&mut self, now_ms: u64) {
-        let repeat = now_ms >= self.repeated_ms + REPEAT_MS;
+        let repeat = now_ms >= self.repeated_ms + RESYNC_INTERVAL_MS;
         if repeat {
             self.repeated_ms = now_ms;
         }
         for queue in self.queues.values_mut() {
+            // The resync begins with the next batch. Records that are already queued are sent in that batch or later,
+            // and the walk repeats them anyway.
+            queue.walked_from = queue.number;
             match queue.resync {
                 ResyncState::Needed(from) if now_ms >= from => {
-                    // The resync begins with the next batch. Records that are already queued are sent in that batch or
-                    // later, and the walk repeats them anyway.
-                    queue.resync = ResyncState::Walking(queue.number);
+                    queue.resync = ResyncState::Walking;
                     queue.walking = true;
                 }
                 ResyncState::Complete(_) => queue.walking = repeat,
@@ -408,10 +410,8 @@ impl Registrar {
     pub fn end_walk(&mut self) {
         for queue in self.queues.values_mut().filter(|q| q.walking) {
             queue.walking = false;
-            if let ResyncState::Walking(since) = queue.resync {
-                queue.resync = ResyncState::Complete(since);
-                self.resyncs += 1;
-            }
+            self.resyncs += u64::from(queue.resync == ResyncState::Walking);
+            queue.resync = ResyncState::Complete(queue.walked_from);
         }
     }
 

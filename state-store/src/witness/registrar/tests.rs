@@ -10,7 +10,7 @@ use holdfast_schema::format::Format;
 use holdfast_schema::session::{DirectionState, SessionFlags};
 use proptest::prelude::*;
 
-use super::super::table::tests::record;
+use super::super::fixture::record;
 use super::*;
 use crate::control::tests::Cluster;
 
@@ -166,18 +166,20 @@ fn previous_witnesses_get_registrations_for_a_while() {
     let four = clusters.record.cluster.clone();
     let mut registrar = registrar(&four, 1_000);
     resync_all(&mut registrar, 0);
-    registrar.begin_walk(REPEAT_MS);
+    registrar.begin_walk(RESYNC_INTERVAL_MS);
     for n in 5..=8 {
         clusters.issue(n);
         clusters.join(n).unwrap();
     }
     let eight = clusters.record.cluster.clone();
-    registrar.set_membership(REPEAT_MS, &eight);
+    registrar.set_membership(RESYNC_INTERVAL_MS, &eight);
     assert!(!registrar.is_walking(), "a membership change ends the walk");
-    assert!(registrar.tick(REPEAT_MS).iter().all(|(_, b)| b.synced_from.is_none()));
+    assert!(registrar.tick(RESYNC_INTERVAL_MS).iter().all(|(_, b)| b.synced_from.is_none()));
     let moved = (0..500).map(|n| record(n, 1, 1, 1));
     let moved = moved.filter(|r| witnesses_of(&four, r) != witnesses_of(&eight, r)).take(20);
-    for (at, in_transition) in [(REPEAT_MS + 10, true), (REPEAT_MS + TRANSITION_MS, false)] {
+    for (at, in_transition) in
+        [(RESYNC_INTERVAL_MS + 10, true), (RESYNC_INTERVAL_MS + TRANSITION_MS, false)]
+    {
         for session in moved.clone() {
             registrar.on_opened(at, &session);
             let batches = registrar.tick(at + 2);
@@ -216,14 +218,16 @@ fn overflow_is_counted_and_triggers_delayed_resync() {
 fn young_sessions_are_registered_periodically() {
     let mut registrar = registrar(&cluster(2), 1_000);
     resync_all(&mut registrar, 0);
-    assert!(!registrar.is_walk_due(REPEAT_MS - 1));
-    assert!(registrar.is_walk_due(REPEAT_MS));
-    registrar.begin_walk(REPEAT_MS);
-    registrar.queue_walked(REPEAT_MS, &record(1, 1, 1, 1));
-    let batch = &registrar.tick(REPEAT_MS)[0].1;
+    assert!(!registrar.is_walk_due(RESYNC_INTERVAL_MS - 1));
+    assert!(registrar.is_walk_due(RESYNC_INTERVAL_MS));
+    registrar.begin_walk(RESYNC_INTERVAL_MS);
+    registrar.queue_walked(RESYNC_INTERVAL_MS, &record(1, 1, 1, 1));
+    let batch = &registrar.tick(RESYNC_INTERVAL_MS)[0].1;
     assert_eq!((batch.records.len(), batch.synced_from), (1, Some(0)), "the witness stays in sync");
     registrar.end_walk();
-    assert!(!registrar.is_walk_due(REPEAT_MS + 1));
+    assert!(!registrar.is_walk_due(RESYNC_INTERVAL_MS + 1));
+    let batch = &registrar.tick(RESYNC_INTERVAL_MS + INTERVAL_MS)[0].1;
+    assert_eq!(batch.synced_from, Some(1), "the witness learns that the resync is complete");
 }
 
 #[test]
@@ -306,8 +310,8 @@ fn congested_witness_does_not_delay_others() {
     let mut registrar = registrar(&cluster(3), 1_000);
     resync_all(&mut registrar, 0);
     let (b, c) = (DirectorId(2), DirectorId(3));
-    registrar.begin_walk(REPEAT_MS);
-    let now = REPEAT_MS + 1;
+    registrar.begin_walk(RESYNC_INTERVAL_MS);
+    let now = RESYNC_INTERVAL_MS + 1;
     registrar.pause_congested(now, |witness| witness == b);
     registrar.on_opened(now, &record(1, 1, 1, 1));
     assert_eq!(registrar.tick(now).iter().map(|(witness, _)| *witness).collect::<Vec<_>>(), [c]);
@@ -337,8 +341,8 @@ fn congested_witness_does_not_delay_others() {
 fn periodic_walk_does_not_delay_new_sessions() {
     let mut registrar = registrar(&cluster(2), 16_384);
     resync_all(&mut registrar, 0);
-    registrar.begin_walk(REPEAT_MS);
-    let (mut now, mut queued) = (REPEAT_MS, 0);
+    registrar.begin_walk(RESYNC_INTERVAL_MS);
+    let (mut now, mut queued) = (RESYNC_INTERVAL_MS, 0);
     while queued < 2_000 {
         let in_transition = (queued + registrar.walk_capacity()).min(2_000);
         (queued..in_transition)

@@ -1,5 +1,7 @@
 //! Provides the lab: a test cluster of several stores in one process, connected by an in-memory network.
 
+mod copies;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -10,6 +12,7 @@ use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{
     BackendId, ClusterState, ControlCommand, ControlOutcome, DirectorId, ListenerId, MemberState,
 };
+use holdfast_schema::copies::CopyTable;
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{
     DirectionState, ForwardingMode, Incarnation, SessionChange, SessionFlags, SessionLookup,
@@ -28,7 +31,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 pub struct Table {
     pub sessions: Mutex<HashMap<FlowKey, SessionRecord>>,
     pub installs: Mutex<Vec<(ShardId, usize)>>,
-    pub removed_backend: Mutex<Option<BackendId>>,
+    pub copies: copies::MemoryCopies,
     cluster: OnceLock<watch::Receiver<Option<Arc<ClusterState>>>>,
 }
 
@@ -84,8 +87,8 @@ impl SessionSink for Table {
             *own = first.clone();
         }
     }
-    fn is_removed(&self, record: &SessionRecord) -> bool {
-        *self.removed_backend.lock() == Some(record.backend)
+    fn copies(&self) -> Option<&dyn CopyTable> {
+        Some(&self.copies)
     }
     fn find(&self, key: &FlowKey) -> SessionLookup {
         let sessions = self.sessions.lock();

@@ -44,7 +44,7 @@ use crate::director::packets::{MAX_SESSIONS, PacketOutcome, PacketPath};
 use crate::director::sink::{CountingSink, StoreEvents};
 use crate::director::stateless::StatelessSyns;
 use crate::director::store::{Disks, DriverKind, SimStore};
-use crate::director::young::YoungSessions;
+use crate::director::young::{MAX_COPIES, YoungSessions};
 use crate::plan::forwarding::canonical_ip;
 use crate::plan::{Without, cluster};
 
@@ -227,13 +227,10 @@ impl Process {
     pub fn start(params: StartParams, now_us: u64) -> Process {
         let StartParams { me, incarnation, .. } = params;
         let now_ms = now_us / 1_000;
-        let table = Arc::new(SessionTable::seeded(
-            MAX_SESSIONS,
-            MAX_SESSIONS / 4,
-            me,
-            incarnation,
-            params.seed,
-        ));
+        let table = Arc::new(
+            SessionTable::seeded(MAX_SESSIONS, MAX_SESSIONS / 4, me, incarnation, params.seed)
+                .with_max_copies(MAX_COPIES),
+        );
         table.tick(now_ms);
         match params.without {
             Some(Without::ExpiryCancellation) => table.disable_expiry_cancellation(),
@@ -264,7 +261,7 @@ impl Process {
         let young = YoungSessions::new(me, incarnation, &table, &cluster, params.without);
         let counting_sink = CountingSink::new(&table, tables.cluster_keys());
         let event_counters = counting_sink.events.clone();
-        let sink = (Arc::new(counting_sink) as Arc<dyn SessionSink>, young.witness_store());
+        let sink = Arc::new(counting_sink) as Arc<dyn SessionSink>;
         let StartParams { disks, seed, unclean, without, .. } = params;
         let store = SimStore::start(me, disks.clone(), sink, seed, unclean, without, now_us);
         let known = previous.map(|previous| table.inherited_ports(&previous)).unwrap_or_default();
@@ -538,15 +535,8 @@ impl Process {
     fn sweep(&mut self, now_us: u64, out: &mut Effects) {
         let peers = At(self, now_us / 1_000).peers();
         let is_planned = self.is_change_under_way(now_us / 1_000);
-        let Process { store, without, young, cluster, .. } = self;
+        let Process { store, without, cluster, .. } = self;
         let skip_proposals = *without == Some(Without::Replication);
-        for orphan in young.orphans(now_us / 1_000) {
-            out.orphans.push(orphan.incarnation);
-            let shard = cluster.shards.shard(orphan.bucket(&cluster.bucket_key));
-            // If the store has no room, the orphans are returned again later.
-            let _ =
-                skip_proposals || store.propose(now_us, shard, vec![SessionChange::Create(orphan)]);
-        }
         self.table.set_stored_shards(store.shards_stored());
         let leads = store.shards_led();
         let context = pass::StepInputs {
@@ -561,6 +551,12 @@ impl Process {
             flushes: &self.flushes,
         };
         let requests = self.sweep_pass.step(&self.table, &context, |shard, changes| {
+            out.orphans.extend(changes.iter().filter_map(|change| match change {
+                SessionChange::Create(record) if self.table.is_inherited(&record.key) => {
+                    Some(record.incarnation)
+                }
+                _ => None,
+            }));
             skip_proposals || store.propose(now_us, shard, changes.to_vec())
         });
         if requests.resync {
@@ -583,7 +579,7 @@ impl Process {
     }
 
     /// Returns a count and a description for each kind of session state that remains in this process.
-    pub fn remaining_state(&self, now_ms: u64) -> Vec<(u64, &'static str)> {
+    pub fn remaining_state(&self) -> Vec<(u64, &'static str)> {
         let stats = self.table.stats();
         let (changes, confirming) = self.store.waiting();
         let mut remaining_state = vec![
@@ -596,7 +592,7 @@ impl Process {
             (self.store.sessions(), "sessions in the store"),
             (changes, "changes that wait for the store"),
             (u64::from(self.sweep_pass.behind()), "sweep steps that wait for room in the store"),
-            (self.young.stored(now_ms), "witness entries"),
+            (self.young.stored(), "witness entries"),
             (self.young.queued(), "pending registrations"),
         ];
         remaining_state.retain(|(count, _)| *count > 0);

@@ -30,9 +30,8 @@ use holdfast_state_store::simulation::{
     ShardContext, ShardMachine, View, control_routes, create_empty, message, session_routes,
     snapshot, stored_replica,
 };
-use holdfast_state_store::witness::WitnessStore;
 use holdfast_state_store::{Limits, StoreError};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 
 use super::message::Message;
 use crate::plan::Without;
@@ -72,7 +71,6 @@ pub struct SimStore {
     seed: u64,
     without: Option<Without>,
     sink: Arc<dyn SessionSink>,
-    witness_store: Arc<Mutex<WitnessStore>>,
     control: Driver<ControlMachine>,
     sessions: Option<Driver<ShardMachine>>,
     states: Vec<Arc<GroupState>>,
@@ -120,7 +118,7 @@ impl SimStore {
     pub fn start(
         me: DirectorId,
         disks: Disks,
-        (sink, witness_store): (Arc<dyn SessionSink>, Arc<Mutex<WitnessStore>>),
+        sink: Arc<dyn SessionSink>,
         seed: u64,
         unclean: bool,
         without: Option<Without>,
@@ -177,7 +175,6 @@ impl SimStore {
             seed,
             without,
             sink,
-            witness_store,
             control,
             sessions: None,
             states: Vec::new(),
@@ -225,7 +222,6 @@ impl SimStore {
         let context = ShardContext {
             published: self.published.clone(),
             sink: Arc::new(RwLock::new(Some(self.sink.clone()))),
-            witness_store: self.witness_store.clone(),
             feed: self.feed.clone(),
             metrics: self.metrics.clone(),
         };

@@ -31,7 +31,7 @@ use crate::session::table::SessionTable;
 use crate::tables::ForwardingTables;
 
 /// If the store has not confirmed the creation or closing of a session after this time, the change is proposed again.
-pub(super) const REPEAT_MS: u64 = 1_000;
+pub(in crate::session) const REPEAT_MS: u64 = 1_000;
 
 /// The time for which a session is kept beyond its expiry if the store has not yet confirmed its creation.
 const UNCONFIRMED_MS: u64 = 5_000;
@@ -270,6 +270,10 @@ impl Step<'_> {
             return None;
         };
         let bits = self.finish_if_quiet(slot, version)?;
+        if bits & state::COPY != 0 {
+            record.put(word::DUE, self.review_copy(slot, version));
+            return None;
+        }
         let flags = SessionFlags((bits & state::FLAGS) as u16);
         if self.forwarding.has_dead() {
             if bits & state::IN_FAST_LANE != 0 {
@@ -402,7 +406,7 @@ impl Step<'_> {
         self.quorum_since.get(usize::from(shard.0)).copied().flatten()
     }
 
-    pub(super) fn has_quorum(&self, record: Record<'_>) -> bool {
+    pub(in crate::session) fn has_quorum(&self, record: Record<'_>) -> bool {
         self.quorum_everywhere || self.quorum_since(record).is_some()
     }
 

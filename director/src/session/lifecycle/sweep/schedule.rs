@@ -35,6 +35,7 @@ impl Schedule {
         if replace(&mut self.departed, step.policy.departed.iter().copied())
             | replace(&mut self.ending_backends, step.forwarding.ending_backends())
             | replace(&mut self.leased_backends, step.forwarding.leased_backends())
+            | step.table.copies.take_lost_owner()
         {
             self.deadlines.make_all_due();
         }
@@ -90,6 +91,11 @@ impl Step<'_> {
         let bits = record.get(word::STATE);
         let flags = SessionFlags((bits & state::FLAGS) as u16);
         let due = record.get(word::DUE).min(record.finishes_at(bits).unwrap_or(u64::MAX));
+        if bits & state::COPY != 0 {
+            let may_need_probes =
+                self.forwarding.may_end_sessions(self.table.session(slot).backend());
+            return NextVisit { at: due, unsettled: may_need_probes };
+        }
         NextVisit {
             at: if self.is_watched(slot, bits) { 0 } else { due },
             unsettled: !flags.established()

@@ -109,7 +109,7 @@ pub static NODE: Section = Section {
             "max-young-sessions",
             Kind::Integer(limits::MAX_YOUNG_SESSIONS),
             "The maximum number of young (not yet replicated) sessions that this director holds as a witness for \
-             other directors. Each uses about 500 bytes, allocated on demand. At the limit the director rejects new \
+             other directors. Each uses a slot of the session table. If live sessions reach the limit, the director rejects new \
              sessions, and for a while its \"no such session\" answers are not authoritative.",
         ).absent("a quarter of `max-sessions`"),
         Key::new(

@@ -1,19 +1,21 @@
-//! Implements the witness store, which holds the young sessions that other directors register and answers queries for
-//! them.
+//! Receives the young sessions that other directors register, detects duplicates among them, and answers queries for them.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use holdfast_schema::bucket::{Bucket, BucketKey};
+use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::copies::{BatchId, CopyStats, CopyTable, RESYNC_INTERVAL_MS, SessionCopy};
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::session::{Incarnation, SessionLookup, SessionRecord};
+use holdfast_schema::session::SessionRecord;
+use parking_lot::Mutex;
 
 use super::duplicates::{AckTag, Duplicates};
+use super::precedence::{self, Outcome};
 use super::sync::{BatchHeader, SyncTracker};
-use super::table::{Orphan, RETENTION_MS, RegisterOutcome, YoungTable};
 use crate::codec::wire::{Register, Registration};
 
-/// The result of looking up a packet's key in the witness store.
+/// The result of looking up a packet's key among the copies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WitnessLookup {
     /// The witness has this young session.
@@ -28,20 +30,24 @@ pub enum WitnessLookup {
     Unknown,
 }
 
-/// The state of a witness. Times are milliseconds of any monotonic clock.
-pub struct WitnessStore {
+/// The state of a witness, apart from its copies. Times are milliseconds of any monotonic clock.
+pub struct Witness {
     me: DirectorId,
-    young: YoungTable,
-    duplicates: Duplicates,
+    owners: Mutex<Owners>,
+    duplicates: Mutex<Duplicates>,
+    received: AtomicU64,
+    duplicates_detected: AtomicU64,
+    #[cfg(feature = "simulation")]
+    disabled: super::DisabledMechanisms,
+}
+
+/// The directors that register sessions.
+#[derive(Default)]
+struct Owners {
     sync: SyncTracker,
     epoch: u64,
     /// The members that are not down, and their boot counts.
     live: BTreeMap<DirectorId, u64>,
-    bucket_key: BucketKey,
-    received: u64,
-    duplicates_detected: u64,
-    #[cfg(feature = "simulation")]
-    disabled: super::DisabledMechanisms,
 }
 
 /// The actions that result from a batch of registrations.
@@ -56,123 +62,104 @@ pub struct RegisterActions {
 /// Statistics of a witness.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct WitnessStats {
-    /// The number of records that the witness currently holds.
-    pub records: u64,
-    /// Maximum number of records.
-    pub capacity: u64,
-    /// The number of half-open records that the witness currently holds.
-    pub half_open: u64,
-    /// Maximum number of half-open records.
-    pub half_open_capacity: u64,
-    /// The number of orphans that have been found and that their shards do not have yet.
-    pub orphans: u64,
-    /// The number of buckets that may currently lack records, because registrations were rejected or records evicted.
-    pub incomplete_buckets: u64,
+    /// The copies in the session table.
+    pub copies: CopyStats,
     /// Registrations received.
     pub received: u64,
-    /// Registrations rejected for lack of room.
-    pub rejected: u64,
-    /// Records evicted to make room for others.
-    pub evicted: u64,
-    /// Orphaned records handed to their shards. Retries are not counted.
-    pub handed_over: u64,
     /// Registrations of a connection that another director had registered before.
     pub duplicates: u64,
     /// Whether the witness's denials are authoritative now.
     pub authority: bool,
 }
 
-impl WitnessStore {
-    /// Creates an empty witness store with room for `capacity` records.
-    pub fn new(me: DirectorId, capacity: usize) -> WitnessStore {
-        WitnessStore {
+impl Witness {
+    /// Creates a witness that has received nothing.
+    pub fn new(me: DirectorId) -> Witness {
+        Witness {
             me,
-            young: YoungTable::new(capacity),
-            duplicates: Duplicates::default(),
-            sync: SyncTracker::default(),
-            epoch: 0,
-            live: BTreeMap::new(),
-            bucket_key: BucketKey([0; 16]),
-            received: 0,
-            duplicates_detected: 0,
+            owners: Mutex::default(),
+            duplicates: Mutex::default(),
+            received: AtomicU64::new(0),
+            duplicates_detected: AtomicU64::new(0),
             #[cfg(feature = "simulation")]
             disabled: super::DisabledMechanisms::default(),
         }
     }
 
     /// Applies the last committed membership.
-    pub fn set_membership(&mut self, cluster: &ClusterState) {
-        self.bucket_key = cluster.bucket_key;
-        self.epoch = cluster.membership_epoch;
+    pub fn set_membership(&self, cluster: &ClusterState) {
+        let mut owners = self.owners.lock();
+        owners.epoch = cluster.membership_epoch;
         let live = cluster.members.values().filter(|m| !m.down);
-        self.live = live.map(|m| (m.id, m.incarnation)).collect();
-        self.sync.retain(|owner| cluster.members.contains_key(&owner));
-        self.young.set_live(&self.live);
+        owners.live = live.map(|m| (m.id, m.incarnation)).collect();
+        owners.sync.retain(|owner| cluster.members.contains_key(&owner));
     }
 
-    /// Stores a batch from an owner. For each record of the batch, `local_sessions` holds the session with the same key
-    /// in this director's session table, if there is one.
+    /// The argument for [`CopyTable::set_resyncs`].
+    pub fn resyncs(&self) -> Vec<BatchId> {
+        let owners = self.owners.lock();
+        owners.live.iter().map(|(id, boot)| owners.sync.last_resync(*id, *boot)).collect()
+    }
+
+    /// Stores a batch from an owner. `find_local` returns this director's ordinary session with a given key.
     pub fn register(
-        &mut self,
+        &self,
         now_ms: u64,
         from: DirectorId,
-        batch: Register,
-        local_sessions: &[Option<SessionRecord>],
+        batch: &Register,
+        copies: &dyn CopyTable,
+        find_local: impl Fn(&FlowKey) -> Option<SessionRecord>,
     ) -> RegisterActions {
+        let id = BatchId { director: from, boot: batch.incarnation, number: batch.sequence };
+        let (mut actions, mut duplicates) = (RegisterActions::default(), Vec::new());
+        self.received.fetch_add(batch.records.len() as u64, Ordering::Relaxed);
+        for record in &batch.records {
+            match find_local(&record.key) {
+                Some(local) if self.are_duplicates(&local, record) => {
+                    self.duplicates_detected.fetch_add(1, Ordering::Relaxed);
+                    let local_wins = own_session_wins(&local, record);
+                    if !local_wins || must_notify_both(&local, record) {
+                        actions.adopt.push(record.clone());
+                    }
+                    if local_wins {
+                        self.duplicates.lock().insert(now_ms, record);
+                        duplicates.push(local);
+                        continue;
+                    }
+                }
+                Some(local) if is_hidden_by(&local, record) => duplicates.push(local),
+                Some(local)
+                    if makes_redundant(&local, record) && copies.copy(&record.key).is_none() =>
+                {
+                    continue;
+                }
+                _ => {}
+            }
+            let notice = || Registration { duplicates: vec![record.clone()], resync: None };
+            match precedence::register(copies, &SessionCopy { record: record.clone(), batch: id }) {
+                Outcome::LostTo(winner) if self.detects_duplicates() => {
+                    self.duplicates_detected.fetch_add(1, Ordering::Relaxed);
+                    self.duplicates.lock().insert(now_ms, record);
+                    if must_notify_both(&winner.record, record) {
+                        actions.replies.push((winner.batch.director, notice()));
+                    }
+                    duplicates.push(winner.record);
+                }
+                Outcome::Replaced(loser) if self.detects_duplicates() => {
+                    self.duplicates.lock().insert(now_ms, &loser.record);
+                    actions.replies.push((loser.batch.director, notice()));
+                }
+                _ => {}
+            }
+        }
+        // Record the batch last, so that a concurrent lookup cannot deny one of its sessions.
         let header = BatchHeader {
             incarnation: batch.incarnation,
             epoch: batch.epoch,
             number: batch.sequence,
             synced_since: batch.synced_from,
         };
-        let mut actions = RegisterActions::default();
-        let resync = self.sync.on_batch(now_ms, from, &header);
-        let mut duplicates = Vec::new();
-        self.received += batch.records.len() as u64;
-        let local_sessions =
-            local_sessions.iter().map(Option::as_ref).chain(std::iter::repeat(None));
-        for (record, local_session) in batch.records.into_iter().zip(local_sessions) {
-            if let Some(local_session) =
-                local_session.filter(|local_session| self.are_duplicates(local_session, &record))
-            {
-                self.duplicates_detected += 1;
-                let local_wins = own_session_wins(local_session, &record);
-                if !local_wins || must_notify_both(local_session, &record) {
-                    actions.adopt.push(record.clone());
-                }
-                if local_wins {
-                    self.duplicates.insert(now_ms, &record);
-                    duplicates.push(local_session.clone());
-                    continue;
-                }
-            }
-            duplicates.extend(local_session.filter(|local| is_hidden_by(local, &record)).cloned());
-            let bucket = record.bucket(&self.bucket_key);
-            if local_session.is_some_and(|local| makes_redundant(local, &record))
-                && self.young.find(now_ms, bucket, &record.key).session().is_none()
-            {
-                continue;
-            }
-            let source = (from, batch.incarnation);
-            let duplicate_reply =
-                |duplicate| Registration { duplicates: vec![duplicate], resync: None };
-            match self.young.register(now_ms, bucket, source, record.clone()) {
-                RegisterOutcome::Duplicate { winner, by } if self.detects_duplicates() => {
-                    self.duplicates_detected += 1;
-                    self.duplicates.insert(now_ms, &record);
-                    let notify_both = must_notify_both(&winner, &record);
-                    duplicates.push(*winner);
-                    if notify_both {
-                        actions.replies.push((by, duplicate_reply(record)));
-                    }
-                }
-                RegisterOutcome::Replaced(loser, replaced) if self.detects_duplicates() => {
-                    self.duplicates.insert(now_ms, &replaced);
-                    actions.replies.push((loser, duplicate_reply(record)));
-                }
-                _ => {}
-            }
-        }
+        let resync = self.owners.lock().sync.on_batch(now_ms, from, &header);
         if resync.is_some() || !duplicates.is_empty() {
             actions.replies.push((from, Registration { duplicates, resync }));
         }
@@ -191,12 +178,11 @@ impl WitnessStore {
     /// a half-open duplicate is not returned. Reporting it would make this director register `local_session` again,
     /// which would repeat this lookup.
     pub fn duplicate_of(
-        &mut self,
-        now_ms: u64,
+        &self,
+        copies: &dyn CopyTable,
         local_session: &SessionRecord,
     ) -> Option<SessionRecord> {
-        let bucket = local_session.bucket(&self.bucket_key);
-        let known = self.young.find(now_ms, bucket, &local_session.key).session()?;
+        let known = copies.copy(&local_session.key)?.record;
         let relevant = !local_session.flags.established() || known.flags.established();
         (relevant && known.key == local_session.key && self.are_duplicates(&known, local_session))
             .then_some(known)
@@ -215,82 +201,58 @@ impl WitnessStore {
         self.disabled = disabled;
     }
 
-    /// All records, each with the director that registered it and that director's boot count.
-    #[cfg(feature = "simulation")]
-    pub fn records(&mut self, now_ms: u64) -> Vec<(SessionRecord, (DirectorId, u64))> {
-        self.young.records(now_ms)
-    }
-
     /// Looks up the session for a packet with this bucket and key.
-    pub fn find(&mut self, now_ms: u64, bucket: Bucket, key: &FlowKey) -> WitnessLookup {
-        match self.young.find(now_ms, bucket, key) {
-            SessionLookup::Session(record) => WitnessLookup::Session(record),
-            SessionLookup::Inconclusive => WitnessLookup::Unknown,
-            SessionLookup::NotFound => {
-                WitnessLookup::Absent { authority: self.has_authority(now_ms) }
-            }
+    pub fn find(
+        &self,
+        now_ms: u64,
+        copies: &dyn CopyTable,
+        bucket: Bucket,
+        key: &FlowKey,
+    ) -> WitnessLookup {
+        let authority = self.has_authority(now_ms, copies);
+        match copies.copy(key) {
+            Some(copy) => WitnessLookup::Session(Box::new(copy.record)),
+            None if copies.may_lack_copies(key.protocol, bucket) => WitnessLookup::Unknown,
+            None => WitnessLookup::Absent { authority },
         }
     }
 
     /// Returns the session with this client key that waits for the ACK identified by `tag`, among the sessions that
     /// this witness set aside in favour of a duplicate.
     pub fn find_duplicate(&self, now_ms: u64, key: &FlowKey, tag: AckTag) -> Option<SessionRecord> {
-        self.duplicates.find(now_ms, key, tag)
+        self.duplicates.lock().find(now_ms, key, tag)
     }
 
-    /// Returns up to `limit` sessions whose owners are gone, which this witness must hand to their shards. Also
-    /// continues the search for such sessions ([`YoungTable::orphans`]).
-    pub fn orphans(&mut self, now_ms: u64, limit: usize) -> Vec<Orphan> {
-        self.young.orphans(now_ms, limit)
-    }
-
-    /// Forgets a session because this director's Raft replica now has the session and answers queries for it.
-    pub fn on_replicated(&mut self, record: &SessionRecord) {
-        self.young.on_replicated(record);
-    }
-
-    /// Forgets a session that is now stored elsewhere or has ended.
-    pub fn forget(&mut self, key: &FlowKey, incarnation: &Incarnation) {
-        self.young.forget(key, incarnation);
-    }
-
-    /// Expires outdated records and returns the statistics.
-    pub fn stats(&mut self, now_ms: u64) -> WitnessStats {
-        self.young.expire(now_ms);
+    /// The statistics so far.
+    pub fn stats(&self, now_ms: u64, copies: &dyn CopyTable) -> WitnessStats {
         WitnessStats {
-            records: self.young.len() as u64,
-            capacity: self.young.capacity() as u64,
-            half_open: self.young.half_open() as u64,
-            half_open_capacity: self.young.half_open_capacity() as u64,
-            orphans: self.young.waiting_orphans() as u64,
-            incomplete_buckets: self.young.incomplete_buckets(now_ms) as u64,
-            received: self.received,
-            rejected: self.young.rejected(),
-            evicted: self.young.evicted(),
-            handed_over: self.young.handed_over(),
-            duplicates: self.duplicates_detected,
-            authority: self.has_authority(now_ms),
+            copies: copies.copy_stats(),
+            received: self.received.load(Ordering::Relaxed),
+            duplicates: self.duplicates_detected.load(Ordering::Relaxed),
+            authority: self.has_authority(now_ms, copies),
         }
     }
 
-    fn has_authority(&self, now_ms: u64) -> bool {
+    fn has_authority(&self, now_ms: u64, copies: &dyn CopyTable) -> bool {
         #[cfg(feature = "simulation")]
         if self.disabled.authority {
             return true;
         }
-        let me = self.me;
-        let others = self.live.iter().filter(|(id, _)| **id != me);
         // The witnesses may have been reassigned since a dead owner registered its sessions, so queries for those
-        // sessions may now go to witnesses that never received them. A witness that still has orphans to find or hand
-        // over must therefore not contribute to an authoritative denial.
-        self.live.contains_key(&me)
-            && !self.young.has_orphans()
-            && self.sync.has_authority(now_ms, self.epoch, others.map(|(id, i)| (*id, *i)))
+        // sessions may now go to witnesses that never received them. A witness that still has orphans to replicate
+        // must therefore not contribute to an authoritative denial.
+        if copies.copy_stats().orphans > 0 {
+            return false;
+        }
+        let owners = self.owners.lock();
+        let others = owners.live.iter().filter(|(id, _)| **id != self.me);
+        owners.live.contains_key(&self.me)
+            && owners.sync.has_authority(now_ms, owners.epoch, others.map(|(id, i)| (*id, *i)))
     }
 }
 
 /// Whether the witness can skip storing `record` because the session table already has that session as `local_session`.
-/// The table must keep the session at least as long as the witness would. The session is not at risk, because an open
+/// The table must keep the session until it is registered again. The session is not at risk, because an open
 /// session in the table is either replicated or will be proposed by this director.
 fn makes_redundant(local_session: &SessionRecord, record: &SessionRecord) -> bool {
     let (flags, idle_ms) = (local_session.flags, local_session.idle_ms());
@@ -298,7 +260,7 @@ fn makes_redundant(local_session: &SessionRecord, record: &SessionRecord) -> boo
         && record.flags.established()
         && flags.has(record.flags)
         && !flags.closing()
-        && u64::from(idle_ms) + RETENTION_MS <= local_session.idle_limit_ms().into()
+        && u64::from(idle_ms) + 3 * RESYNC_INTERVAL_MS <= local_session.idle_limit_ms().into()
 }
 
 /// Whether `record` is a new handshake that reuses the key of the established connection `local_session`. If so, the
@@ -331,7 +293,7 @@ mod tests {
 
     use super::*;
     use crate::control::tests::Cluster;
-    use crate::witness::table::tests::record;
+    use crate::witness::fixture::{MemoryCopies, record};
 
     fn batch(
         epoch: u64,
@@ -346,13 +308,13 @@ mod tests {
     fn witness_reports_the_open_connection_that_a_syn_hides() {
         let (syn, open) = (record(1, 2, 9, 7), SessionFlags::ESTABLISHED);
         for (flags, is_reported) in [(open, true), (open.with(SessionFlags::RESET), false)] {
-            let mut witness = WitnessStore::new(DirectorId(1), 100);
+            let (witness, copies) = (Witness::new(DirectorId(1)), MemoryCopies::default());
             let known = Some(SessionRecord { flags, ..record(1, 3, 1, 8) });
             let batch = batch(0, 0, Some(0), vec![syn.clone()]);
-            let actions = witness.register(0, DirectorId(2), batch, std::slice::from_ref(&known));
+            let actions = witness.register(0, DirectorId(2), &batch, &copies, |_| known.clone());
             let reported = actions.replies.into_iter().flat_map(|(_, reply)| reply.duplicates);
             assert!(reported.eq(known.filter(|_| is_reported)));
-            assert_eq!(witness.stats(0).records, 1, "the SYN may begin a real connection");
+            assert_eq!(copies.copy_stats().records, 1, "the SYN may begin a real connection");
         }
     }
 
@@ -360,41 +322,58 @@ mod tests {
     fn witness_answers_queries_and_reports_duplicates() {
         let cluster = Cluster::of(3).record.cluster;
         let epoch = cluster.membership_epoch;
-        let mut witness = WitnessStore::new(DirectorId(1), 100);
+        let (witness, copies) = (Witness::new(DirectorId(1)), MemoryCopies::default());
         witness.set_membership(&cluster);
         let registered = record(1, 2, 1, 7);
         let absent = record(2, 2, 1, 7).key;
         let bucket = registered.bucket(&cluster.bucket_key);
         let (b, c) = (DirectorId(2), DirectorId(3));
         assert_eq!(
-            witness.register(0, b, batch(epoch, 0, Some(0), vec![registered.clone()]), &[]),
+            witness.register(
+                0,
+                b,
+                &batch(epoch, 0, Some(0), vec![registered.clone()]),
+                &copies,
+                |_| None
+            ),
             RegisterActions::default()
         );
-        let WitnessLookup::Session(found) = witness.find(5, bucket, &registered.reply) else {
+        let WitnessLookup::Session(found) = witness.find(5, &copies, bucket, &registered.reply)
+        else {
             panic!("not stored")
         };
         assert_eq!(found.incarnation, registered.incarnation);
         assert_eq!(
-            witness.find(20, bucket, &absent),
+            witness.find(20, &copies, bucket, &absent),
             WitnessLookup::Absent { authority: false },
             "C has not sent a batch yet"
         );
-        witness.register(20, c, batch(epoch, 0, Some(0), vec![]), &[]);
-        assert_eq!(witness.find(40, bucket, &absent), WitnessLookup::Absent { authority: true });
+        witness.register(20, c, &batch(epoch, 0, Some(0), vec![]), &copies, |_| None);
+        assert_eq!(
+            witness.find(40, &copies, bucket, &absent),
+            WitnessLookup::Absent { authority: true }
+        );
         // After a membership change, every owner must send all of its young sessions again.
         let mut later = cluster.clone();
         later.membership_epoch += 1;
         witness.set_membership(&later);
-        assert_eq!(witness.find(50, bucket, &absent), WitnessLookup::Absent { authority: false });
+        assert_eq!(
+            witness.find(50, &copies, bucket, &absent),
+            WitnessLookup::Absent { authority: false }
+        );
         for owner in [b, c] {
-            witness.register(60, owner, batch(epoch + 1, 1, Some(1), vec![]), &[]);
+            witness.register(60, owner, &batch(epoch + 1, 1, Some(1), vec![]), &copies, |_| None);
         }
-        assert_eq!(witness.find(70, bucket, &absent), WitnessLookup::Absent { authority: true });
+        assert_eq!(
+            witness.find(70, &copies, bucket, &absent),
+            WitnessLookup::Absent { authority: true }
+        );
         // Director C registers a session for the same SYN as B. Each director is notified of the other's session. The
         // witness also detects that C's batch numbers have a gap.
         let second = || record(1, 3, 2, 7);
         let actions =
-            witness.register(80, c, batch(epoch + 1, 3, Some(1), vec![second()]), &[None]);
+            witness
+                .register(80, c, &batch(epoch + 1, 3, Some(1), vec![second()]), &copies, |_| None);
         let [(first, first_reply), (to, second_reply)] = &actions.replies[..] else {
             panic!("{actions:?}")
         };
@@ -405,23 +384,23 @@ mod tests {
         // Both directors also learn of the duplicate if the witness itself owns the first session.
         let local = record(1, 1, 1, 7);
         let second_again = batch(epoch + 1, 3, Some(1), vec![second()]);
-        let actions = witness.register(81, c, second_again, &[Some(local.clone())]);
+        let actions = witness.register(81, c, &second_again, &copies, |_| Some(local.clone()));
         let [(to, local_reply)] = &actions.replies[..] else { panic!("{actions:?}") };
         assert_eq!((*to, local_reply.duplicates.as_slice()), (c, std::slice::from_ref(&local)));
         assert_eq!(actions.adopt, [second()]);
         assert_eq!(
-            witness.duplicate_of(82, &local).map(|t| t.incarnation),
+            witness.duplicate_of(&copies, &local).map(|t| t.incarnation),
             Some(registered.incarnation)
         );
         assert_eq!(
-            witness.duplicate_of(82, &registered),
+            witness.duplicate_of(&copies, &registered),
             None,
             "a session is not its own duplicate"
         );
         let mut local_established = local.clone();
         local_established.flags = local_established.flags.with(SessionFlags::ESTABLISHED);
         assert_eq!(
-            witness.duplicate_of(82, &local_established),
+            witness.duplicate_of(&copies, &local_established),
             None,
             "the local session is established"
         );
@@ -429,22 +408,20 @@ mod tests {
         // adopts B's session and reports no duplicate to B.
         let late = record(1, 1, 9, 7);
         let earlier = batch(epoch + 1, 1, Some(1), vec![registered.clone()]);
-        let actions = witness.register(82, b, earlier, &[Some(late)]);
+        let actions = witness.register(82, b, &earlier, &copies, |_| Some(late.clone()));
         assert_eq!(actions.adopt, std::slice::from_ref(&registered));
         assert!(actions.replies.iter().all(|(_, answer)| answer.duplicates.is_empty()));
         // If the client has completed the handshake of the later session, that session wins against all others.
         let mut established = record(1, 3, 2, 7);
         established.flags = established.flags.with(SessionFlags::ESTABLISHED);
         let batch = batch(epoch + 1, 4, Some(4), vec![established.clone()]);
-        let actions = witness.register(83, c, batch, &[Some(local)]);
+        let actions = witness.register(83, c, &batch, &copies, |_| Some(local.clone()));
         assert_eq!(actions.adopt, std::slice::from_ref(&established));
         assert_eq!(actions.replies.len(), 1);
         assert_eq!(actions.replies[0].0, b, "B registered the first session");
         assert_eq!(actions.replies[0].1.duplicates, std::slice::from_ref(&established));
-        let stats = witness.stats(84);
-        assert_eq!((stats.records, stats.received, stats.duplicates), (1, 5, 4));
-        witness.forget(&established.key, &established.incarnation);
-        assert_eq!(witness.stats(84).records, 0, "a forgotten session must be removed");
+        let stats = witness.stats(84, &copies);
+        assert_eq!((stats.copies.records, stats.received, stats.duplicates), (1, 5, 4));
     }
 
     #[test]
@@ -453,17 +430,18 @@ mod tests {
         open.flags = open.flags.with(SessionFlags::ESTABLISHED);
         let closed = SessionRecord { flags: open.flags.with(SessionFlags::RESET), ..open.clone() };
         let expiring = SessionRecord { idle_timeout_ms: 1_000, ..open.clone() };
-        for (local, registered, copies) in
+        for (local, registered, count) in
             [(&open, &open, 0), (&open, &closed, 1), (&expiring, &open, 1)]
         {
-            let mut witness = WitnessStore::new(DirectorId(1), 100);
+            let (witness, copies) = (Witness::new(DirectorId(1)), MemoryCopies::default());
             witness.register(
                 0,
                 DirectorId(2),
-                batch(1, 0, None, vec![registered.clone()]),
-                &[Some(local.clone())],
+                &batch(1, 0, None, vec![registered.clone()]),
+                &copies,
+                |_| Some(local.clone()),
             );
-            assert_eq!(witness.stats(0).records, copies);
+            assert_eq!(copies.copy_stats().records, count);
         }
     }
 
@@ -476,12 +454,12 @@ mod tests {
         for (order, local_session) in
             [([0, 1, 2], None), ([2, 1, 0], None), ([1, 2, 0], Some(answered(1, 100)))]
         {
-            let mut witness = WitnessStore::new(DirectorId(1), 100);
+            let (witness, copies) = (Witness::new(DirectorId(1)), MemoryCopies::default());
             witness.set_membership(&cluster);
             for session in order.map(|n| sessions[n].clone()) {
                 let from = session.owner;
                 let batch = batch(cluster.membership_epoch, 0, Some(0), vec![session]);
-                witness.register(0, from, batch, std::slice::from_ref(&local_session));
+                witness.register(0, from, &batch, &copies, |_| local_session.clone());
             }
             for newer in &sessions[1..] {
                 let found =
@@ -492,35 +470,11 @@ mod tests {
     }
 
     #[test]
-    fn denial_is_not_authoritative_until_orphan_search_ends() {
-        let mut cluster = Cluster::of(3).record.cluster;
-        let mut witness = WitnessStore::new(DirectorId(1), 100);
-        witness.set_membership(&cluster);
-        let (b, c) = (DirectorId(2), DirectorId(3));
-        witness.register(
-            0,
-            b,
-            batch(cluster.membership_epoch, 0, Some(0), vec![record(1, 2, 1, 7)]),
-            &[],
-        );
-        let absent = record(2, 2, 1, 7);
-        let bucket = absent.bucket(&cluster.bucket_key);
-        cluster.membership_epoch += 1;
-        cluster.members.get_mut(&b).unwrap().down = true;
-        witness.set_membership(&cluster);
-        witness.register(10, c, batch(cluster.membership_epoch, 0, Some(0), vec![]), &[]);
-        // The witness is in sync with all live owners, but may still hold sessions of the dead one.
-        assert_eq!(
-            witness.find(50, bucket, &absent.key),
-            WitnessLookup::Absent { authority: false }
-        );
-        let stats = witness.stats(50);
-        assert_eq!((stats.orphans, stats.authority), (0, false));
-        assert!(witness.orphans(50, 16).is_empty(), "a half-open session is not an orphan");
-        assert_eq!(
-            witness.find(50, bucket, &absent.key),
-            WitnessLookup::Absent { authority: true }
-        );
-        assert!(witness.stats(50).authority);
+    fn denial_is_not_authoritative_while_orphans_wait() {
+        let (witness, copies) = (Witness::new(DirectorId(1)), MemoryCopies::default());
+        witness.set_membership(&Cluster::of(1).record.cluster);
+        assert!(witness.stats(0, &copies).authority);
+        copies.orphans.store(1, Ordering::Relaxed);
+        assert!(!witness.stats(0, &copies).authority);
     }
 }

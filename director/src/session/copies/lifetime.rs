@@ -1,0 +1,113 @@
+//! Decides when a copy ends, and when this director *inherits* it as an ordinary session.
+//!
+//! A copy ends when the store has its session, or when its owner omits it from a completed resync. An owner's silence
+//! never ends a copy before the idle timeout.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::copies::{BatchId, RESYNC_INTERVAL_MS};
+use holdfast_schema::session::HALF_OPEN_LINGER_MS;
+
+use crate::session::lifecycle::sweep::{REPEAT_MS, Step};
+use crate::session::stats::count;
+use crate::session::storage::record::{Record, TIME_BASE_MS, high, state, word};
+use crate::session::table::SessionTable;
+use crate::session::transition::Transition;
+use crate::session::{OpenError, Slot};
+
+/// How long a copy outlives its last registration even if a resync omits it. The owner may have evicted a handshake that
+/// is still under way, or the session may not have reached this director's replica yet.
+pub(super) const GRACE_MS: u64 = HALF_OPEN_LINGER_MS as u64;
+
+/// What is known of the director that registered a copy.
+#[derive(Clone, Copy, PartialEq)]
+enum Sender {
+    /// It may still have the session.
+    Holds,
+    /// It has since completed a resync without the session.
+    Omitted,
+    /// It was declared down or removed, or has restarted.
+    Gone,
+}
+
+impl SessionTable {
+    fn sender(&self, batch: BatchId) -> Sender {
+        let resyncs = self.copies.resyncs.read();
+        match resyncs.iter().find(|resync| resync.director == batch.director) {
+            None if resyncs.is_empty() => Sender::Holds,
+            None => Sender::Gone,
+            Some(resync) if resync.boot > batch.boot => Sender::Gone,
+            Some(resync) if resync.boot == batch.boot && resync.number > batch.number => {
+                Sender::Omitted
+            }
+            Some(_) => Sender::Holds,
+        }
+    }
+
+    /// Imports a copy from the previous process if its owner is silent. Any other owner registers its sessions again.
+    #[cfg(not(all(test, feature = "loom")))]
+    pub(in crate::session) fn recover_copy(&self, old: Record<'_>, now: u64) {
+        if old.live_version().is_some()
+            && old.is_copy()
+            && old.flags().is_ongoing()
+            && (old.last_packet() + RESYNC_INTERVAL_MS..old.expires_at()).contains(&now)
+        {
+            let _guest = self.slab.epochs.guest();
+            let _ = self.insert_copy(&old.describe_copy(now));
+        }
+    }
+}
+
+impl Step<'_> {
+    /// Ends or inherits a copy if its time has come. Returns the time of the next review.
+    pub(in crate::session) fn review_copy(&mut self, slot: Slot, version: u64) -> u64 {
+        let session = self.table.session(slot);
+        let (record, flags) = (session.record, session.flags());
+        let (registered, sender) = (record.get(word::REFRESHED), self.table.sender(record.batch()));
+        // The owner may have forwarded packets until its next resync was due.
+        let idle_at = registered + RESYNC_INTERVAL_MS + u64::from(high(record.get(word::TIMES)));
+        // An owner that is merely unreachable may close its sessions unseen, and an inherited session would later be
+        // replicated as open. So its copies are inherited only once their endpoints need to be probed.
+        let needs_probes = || {
+            sender == Sender::Holds
+                && self.has_departed(record.owner())
+                && !self.has_quorum(record)
+                && (self.now >= idle_at || self.forwarding.may_end_sessions(session.backend()))
+        };
+        let is_open = flags.established() && !flags.closing() && !flags.is_transient();
+        let is_orphan = is_open && (sender == Sender::Gone || needs_probes());
+        let has_ended =
+            self.now >= registered + GRACE_MS && (sender == Sender::Omitted || self.now >= idle_at);
+        if is_orphan && self.inherit(record) || has_ended {
+            self.free(slot, version);
+            0
+        } else if is_orphan {
+            self.now + REPEAT_MS
+        } else if self.now < registered + GRACE_MS {
+            registered + GRACE_MS
+        } else {
+            idle_at.min(self.now + RESYNC_INTERVAL_MS)
+        }
+    }
+
+    /// Makes an ordinary session of a copy, and proposes it at once, because the next change of the membership can
+    /// send its queries to other witnesses. Returns false if the copy is still needed.
+    fn inherit(&mut self, copy: Record<'_>) -> bool {
+        let table = self.table;
+        let slot = match table.install(&copy.describe(self.now), self.now - TIME_BASE_MS) {
+            Ok(slot) => slot,
+            // An unverified successor may stem from a forged SYN.
+            Err(OpenError::Exists(successor)) => {
+                return table.record(successor).flags().is_verified();
+            }
+            Err(error) => return matches!(error, OpenError::ReplyTaken | OpenError::Removed),
+        };
+        let record = table.record(slot);
+        if record.get(word::STATE) & (state::ACKED | state::PROPOSED | state::INHERITED) == 0 {
+            count(&table.copies.inherited);
+            let bits = table.apply_transition(record, Transition::Inherited);
+            let due = self.promote(slot, record, bits, 0, self.now);
+            record.put(word::DUE, due);
+        }
+        true
+    }
+}

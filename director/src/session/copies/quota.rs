@@ -1,0 +1,187 @@
+//! Counts the copies, and limits those of live sessions. Finished copies need no limit, because they yield their slots.
+#![forbid(unsafe_code)]
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
+
+use holdfast_schema::bucket::{BUCKETS, Bucket};
+use holdfast_schema::copies::CopyStats;
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::session::{SessionFlags, SessionRecord};
+use parking_lot::Mutex;
+
+use super::lifetime::GRACE_MS;
+use crate::session::Slot;
+use crate::session::lifecycle::tentative::is_udp;
+use crate::session::stats::count;
+use crate::session::storage::index::Wait;
+use crate::session::storage::record::{Record, state, word};
+use crate::session::table::SessionTable;
+
+/// Half-open copies may use the limit divided by this number, so that a flood leaves room for other sessions.
+const HALF_OPEN_DIVISOR: u64 = 4;
+
+/// The state that TCP and UDP keep apart, so that a flood of one protocol spares the other.
+struct ByProtocol {
+    half_open: AtomicI32,
+    /// The slots and versions of the half-open copies, oldest first. Entries outlive the handshakes.
+    queue: Mutex<VecDeque<(Slot, u64)>>,
+    /// For each bucket, the time until which a live session may lack its copy.
+    incomplete_until: [AtomicU64; BUCKETS],
+}
+
+pub(in crate::session) struct Quota {
+    limit: u64,
+    verified: AtomicI32,
+    finished: AtomicI32,
+    orphans: AtomicI32,
+    protocols: [ByProtocol; 2],
+    rejected: AtomicU64,
+    evicted: AtomicU64,
+}
+
+fn read(gauge: &AtomicI32) -> u64 {
+    u64::try_from(gauge.load(Ordering::Relaxed)).unwrap_or(0)
+}
+
+fn is_half_open(bits: u64) -> bool {
+    !SessionFlags(bits as u16).is_verified() && !state::may_finish(bits)
+}
+
+impl Quota {
+    pub(super) fn new(limit: u32) -> Quota {
+        Quota {
+            limit: limit.into(),
+            verified: AtomicI32::new(0),
+            finished: AtomicI32::new(0),
+            orphans: AtomicI32::new(0),
+            protocols: std::array::from_fn(|_| ByProtocol {
+                half_open: AtomicI32::new(0),
+                queue: Mutex::default(),
+                incomplete_until: [const { AtomicU64::new(0) }; BUCKETS],
+            }),
+            rejected: AtomicU64::new(0),
+            evicted: AtomicU64::new(0),
+        }
+    }
+
+    fn of(&self, is_udp: bool) -> &ByProtocol {
+        &self.protocols[usize::from(is_udp)]
+    }
+
+    /// Updates the gauges after a state word has changed from `old` to `new`.
+    #[inline]
+    pub(in crate::session) fn update(&self, record: Record<'_>, old: u64, new: u64) {
+        const ORPHAN: u64 = state::INHERITED | state::UNREPLICATED;
+        for (bits, change) in [(old, -1), (new, 1)] {
+            let gauge = match bits & (state::COPY | state::DEAD) {
+                state::COPY if state::may_finish(bits) => &self.finished,
+                state::COPY if is_half_open(bits) => &self.of(is_udp(record)).half_open,
+                state::COPY => &self.verified,
+                _ if bits & ORPHAN == ORPHAN => &self.orphans,
+                _ => continue,
+            };
+            gauge.fetch_add(change, Ordering::Relaxed);
+        }
+    }
+
+    fn half_open(&self) -> u64 {
+        self.protocols.iter().map(|protocol| read(&protocol.half_open)).sum()
+    }
+
+    fn half_open_limit(&self) -> u64 {
+        (self.limit / HALF_OPEN_DIVISOR).max(1)
+    }
+
+    fn live(&self) -> u64 {
+        read(&self.verified) + self.half_open()
+    }
+
+    pub(in crate::session) fn total(&self) -> u32 {
+        (self.live() + read(&self.finished)) as u32
+    }
+
+    pub(super) fn is_incomplete(&self, protocol: Protocol, bucket: Bucket, now: u64) -> bool {
+        let until = &self.of(protocol == Protocol::Udp).incomplete_until[bucket.index()];
+        until.load(Ordering::Acquire) > now
+    }
+
+    pub(super) fn stats(&self, now: u64) -> CopyStats {
+        let is_incomplete = |bucket: &Bucket| {
+            [Protocol::Tcp, Protocol::Udp].iter().any(|p| self.is_incomplete(*p, *bucket, now))
+        };
+        CopyStats {
+            records: self.live(),
+            capacity: self.limit,
+            finished: read(&self.finished),
+            half_open: self.half_open(),
+            half_open_capacity: self.half_open_limit(),
+            orphans: read(&self.orphans),
+            incomplete_buckets: Bucket::all().filter(is_incomplete).count() as u64,
+            rejected: self.rejected.load(Ordering::Relaxed),
+            evicted: self.evicted.load(Ordering::Relaxed),
+            inherited: 0,
+        }
+    }
+}
+
+impl SessionTable {
+    /// Takes a slot for a copy with the state word `bits`. At a limit, the oldest half-open copy makes room.
+    pub(super) fn take_slot_for_copy(&self, remote: &SessionRecord, bits: u64) -> Option<Slot> {
+        let quota = &self.copies.quota;
+        if state::may_finish(bits) {
+            return if self.is_nearly_full() { None } else { self.take_slot() };
+        }
+        let is_at_limit = quota.live() >= quota.limit
+            || is_half_open(bits)
+                && (quota.half_open() >= quota.half_open_limit() || self.is_nearly_full());
+        let slot =
+            if !is_at_limit || self.evict_half_open_copy() { self.take_slot() } else { None };
+        if slot.is_none() {
+            count(&quota.rejected);
+            self.mark_incomplete(
+                quota.of(remote.key.protocol == Protocol::Udp),
+                self.bucket_of(remote),
+            );
+        }
+        slot
+    }
+
+    fn mark_incomplete(&self, protocol: &ByProtocol, bucket: Bucket) {
+        protocol.incomplete_until[bucket.index()].store(self.now() + GRACE_MS, Ordering::Release);
+    }
+
+    fn is_half_open_copy(&self, (slot, version): (Slot, u64)) -> bool {
+        let record = self.record(slot);
+        record.live_version() == Some(version) && is_half_open(record.get(word::STATE))
+    }
+
+    /// Makes a new copy a candidate for eviction if its client may be forged.
+    pub(super) fn queue_if_half_open(&self, slot: Slot, version: u64) {
+        if !self.is_half_open_copy((slot, version)) {
+            return;
+        }
+        let protocol = self.copies.quota.of(is_udp(self.record(slot)));
+        let mut queue = protocol.queue.lock();
+        if queue.len() as u64 > 2 * read(&protocol.half_open) {
+            queue.retain(|entry| self.is_half_open_copy(*entry));
+        }
+        queue.push_back((slot, version));
+    }
+
+    /// Evicts the oldest half-open copy of the protocol that has more of them. A real handshake needs its copy for only
+    /// one round trip.
+    fn evict_half_open_copy(&self) -> bool {
+        let quota = &self.copies.quota;
+        let [tcp, udp] = &quota.protocols;
+        let protocol = if read(&tcp.half_open) > read(&udp.half_open) { tcp } else { udp };
+        let mut entries = std::iter::from_fn(|| protocol.queue.lock().pop_front());
+        let Some((slot, version)) = entries.find(|entry| self.is_half_open_copy(*entry)) else {
+            return false;
+        };
+        self.mark_incomplete(protocol, self.record(slot).bucket());
+        count(&quota.evicted);
+        self.free(slot, version, Wait::Yes);
+        true
+    }
+}
