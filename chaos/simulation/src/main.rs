@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use holdfast_schema::config::SessionCopies;
+use holdfast_simulation::plan::steady::Steady;
 use holdfast_simulation::plan::{Plan, Without};
 use holdfast_simulation::run;
 use holdfast_simulation::scale::Cost;
@@ -78,6 +79,18 @@ enum Command {
     },
     /// Measures a director's work for each session in clusters of 3, 8 and 32 directors.
     Scale,
+    /// Runs ordinary traffic for minutes, in healthy clusters and with failures that are never repaired.
+    Steady {
+        /// Run only the cases whose names contain this text, such as `dns/voter/dead` or `/bgp/`.
+        #[arg(default_value = "/")]
+        filter: String,
+        /// The seed.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// The rate, the session table and the local ports, in 63rds of their full size.
+        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=63))]
+        size: u32,
+    },
 }
 
 /// A value of `--without`.
@@ -131,6 +144,38 @@ fn print_costs() -> Result<(), String> {
     Ok(())
 }
 
+/// Runs a plan, prints the details, and returns whether it passed.
+fn replay(plan: Plan) -> bool {
+    let mut outcome = run::plan(plan.clone());
+    // Run again with a detailed trace of the affected flow.
+    let watch = outcome.violation.as_ref().and_then(|violation| violation.flow);
+    if watch.is_some() {
+        outcome = run::plan(Plan { watch, ..plan });
+    }
+    print_line(&outcome.report());
+    print_line(&outcome.coverage.reached());
+    outcome.violation.is_none()
+}
+
+/// Runs the matching cases of steady traffic, and returns whether all passed. A single case is printed in detail.
+fn run_steady(filter: &str, seed: u64, size: u32) -> bool {
+    let cases = Vec::from_iter(Steady::all(size).filter(|case| case.to_string().contains(filter)));
+    if let [case] = cases[..] {
+        return replay(case.plan(seed));
+    }
+    let mut failed = 0;
+    for case in &cases {
+        let outcome = run::plan(case.plan(seed));
+        failed += usize::from(outcome.violation.is_some());
+        let verdict = outcome
+            .violation
+            .map_or("passed".to_owned(), |violation| format!("VIOLATION at {violation}"));
+        print_line(&format!("{case:30} {:5.1} s  {verdict}", outcome.elapsed.as_secs_f64()));
+    }
+    print_line(&format!("{} cases contain `{filter}`, {failed} failed", cases.len()));
+    failed == 0 && !cases.is_empty()
+}
+
 fn main() -> ExitCode {
     let passed = match Args::parse().command {
         Command::Run { seed, without, mild, distant, fair } => {
@@ -142,16 +187,9 @@ fn main() -> ExitCode {
             };
             let plan = Plan { without: without.map(|disabled| disabled.0), ..plan };
             print_line(&format!("{plan:#?}"));
-            let mut outcome = run::plan(plan.clone());
-            // Run again with a detailed trace of the affected flow.
-            let watch = outcome.violation.as_ref().and_then(|violation| violation.flow);
-            if watch.is_some() {
-                outcome = run::plan(Plan { watch, ..plan });
-            }
-            print_line(&outcome.report());
-            print_line(&outcome.coverage.reached());
-            outcome.violation.is_none()
+            replay(plan)
         }
+        Command::Steady { filter, seed, size } => run_steady(&filter, seed, size),
         Command::Scale => print_costs().inspect_err(|reason| print_line(reason)).is_ok(),
         Command::Soak {
             seeds,

@@ -13,6 +13,9 @@ use crate::world::coverage::Coverage;
 use crate::world::losses::LossCounts;
 use crate::world::rules::Violation;
 
+/// The command that runs `holdfast-simulate` from within the repository.
+const PROGRAM: &str = "cargo run --release --locked -p holdfast-simulation --";
+
 /// The result of a run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
@@ -49,6 +52,10 @@ pub fn seed(seed: u64, without: Option<Without>) -> Outcome {
 fn replay_command(plan: &Plan) -> Option<String> {
     let same = |drawn| Plan { without: plan.without, watch: plan.watch, ..drawn } == *plan;
     let seed = plan.seed;
+    if let Some(steady) = plan.steady {
+        return same(steady.plan(seed))
+            .then(|| format!("{PROGRAM} steady {steady} --seed {seed} --size {}", steady.size));
+    }
     let drawn = [
         (Plan::from_seed(seed), ""),
         (Plan::distant(seed), " --distant"),
@@ -57,7 +64,7 @@ fn replay_command(plan: &Plan) -> Option<String> {
     ];
     let (_, flag) = drawn.into_iter().find(|(drawn, _)| same(drawn.clone()))?;
     let off = plan.without.map_or(String::new(), |off| format!(" --without {}", off.name()));
-    Some(format!("cargo run --release --locked -p holdfast-simulation -- run {seed}{off}{flag}"))
+    Some(format!("{PROGRAM} run {seed}{off}{flag}"))
 }
 
 /// Runs a plan.

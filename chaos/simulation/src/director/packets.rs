@@ -22,7 +22,7 @@ const QUEUE_FRAMES: usize = 256;
 /// Tailroom of a frame, so that a reply can be built in place.
 const TAILROOM_BYTES: usize = 128;
 
-/// Capacity of a director's session table.
+/// Capacity of a director's session table, unless the traffic is steady.
 pub const MAX_SESSIONS: u32 = 1_024;
 
 /// The outcome of processing a packet.
@@ -63,16 +63,16 @@ pub struct PacketPath {
 }
 
 /// Returns a core configuration with the limits of a small director.
-fn config(workers: u16, unix_ms_at_zero: u64) -> CoreConfig {
+fn config(max_sessions: u32, workers: u16, unix_ms_at_zero: u64) -> CoreConfig {
     CoreConfig {
-        flow_cache_sessions: MAX_SESSIONS,
+        flow_cache_sessions: max_sessions,
         waiting_packets: 64,
         waiting_flows: 32,
         waiting_packets_per_flow: 8,
         waiting_bytes: 2_304,
         pending_cookies: 4_096,
         unix_ms_at_zero,
-        ..CoreConfig::for_workers(MAX_SESSIONS, workers)
+        ..CoreConfig::for_workers(max_sessions, workers)
     }
 }
 
@@ -84,10 +84,11 @@ impl PacketPath {
         seed: u64,
         unix_ms_at_zero: u64,
     ) -> PacketPath {
+        let max_sessions = table.stats().capacity;
         let key = [1, 2, 3, 4].map(|n| mix(seed ^ n) as u32);
-        let fast_lane = Arc::new(FastLane::without_program_for(MAX_SESSIONS, key));
+        let fast_lane = Arc::new(FastLane::without_program_for(max_sessions, key));
         let worker = |n: u16| {
-            let config = config(workers, unix_ms_at_zero);
+            let config = config(max_sessions, workers, unix_ms_at_zero);
             let shared = Arc::new(SharedCounters::default());
             let handle = table.register_worker();
             let seed = mix(seed ^ u64::from(n));

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use super::datagram::Datagram;
+use super::deadlines::Deadlines;
 use super::dialogue::{Ending, GREETING};
 use super::event::{ConnectionId, Event, EventKind, OpenConnection, Stray, Summary};
 use super::history::{ConnectionHistory, Sockets};
@@ -36,6 +37,8 @@ pub struct BackendConfig {
     pub expects_header: bool,
     /// Whether the server speaks first.
     pub greets: bool,
+    /// The time between the last response and the close, if the server closes first.
+    pub keep_alive_us: u64,
 }
 
 /// A TCP connection with its service.
@@ -46,6 +49,8 @@ struct Connection {
     header: Vec<u8>,
     reported_client: Option<SocketAddr>,
     address_checked: bool,
+    /// The time at which the server closes, once it has answered everything.
+    close_at_us: Option<u64>,
     ended: bool,
 }
 
@@ -72,7 +77,8 @@ impl Connection {
 
     fn next_us(&self) -> Option<u64> {
         let service = (!self.ended).then(|| self.service.next_us()).flatten();
-        self.tcp.next_us().into_iter().chain(service).min()
+        let close = self.close_at_us.filter(|_| self.tcp.state() == State::Established);
+        self.tcp.next_us().into_iter().chain(service).chain(close).min()
     }
 }
 
@@ -104,6 +110,7 @@ pub struct Backend {
     config: BackendConfig,
     rng: Rng,
     connections: BTreeMap<Sockets, Connection>,
+    deadlines: Deadlines,
     history: ConnectionHistory,
     /// The source address of each UDP flow.
     sources: BTreeMap<ConnectionId, SocketAddr>,
@@ -123,6 +130,7 @@ impl Backend {
             config,
             rng,
             connections: BTreeMap::new(),
+            deadlines: Deadlines::default(),
             history: ConnectionHistory::default(),
             sources: BTreeMap::new(),
             log: Log::default(),
@@ -221,8 +229,10 @@ impl Backend {
             header: Vec::new(),
             reported_client: None,
             address_checked: false,
+            close_at_us: None,
             ended: false,
         };
+        self.deadlines.set(sockets, connection.next_us());
         self.connections.insert(sockets, connection);
         self.summary.opened += 1;
         self.log.note(now_us, None, sockets, EventKind::Opened);
@@ -321,13 +331,7 @@ impl Backend {
         if self.down {
             return None;
         }
-        let due: Vec<Sockets> = self
-            .connections
-            .iter()
-            .filter(|(_, connection)| connection.next_us().is_some_and(|at_us| at_us <= now_us))
-            .map(|(sockets, _)| *sockets)
-            .collect();
-        for sockets in due {
+        for sockets in self.deadlines.due(now_us) {
             let Some(connection) = self.connections.get_mut(&sockets) else { continue };
             let had_outstanding_work = connection.has_outstanding_work();
             connection.tcp.tick(now_us, out);
@@ -339,8 +343,7 @@ impl Backend {
     /// The time at which [`Backend::tick`] must be called next.
     #[must_use]
     pub fn next_us(&self) -> Option<u64> {
-        let next = || self.connections.values().filter_map(Connection::next_us).min();
-        if self.down { None } else { next() }
+        self.deadlines.next_us()
     }
 
     /// Handles a connection's TCP signals and continues to serve the connection. `had_outstanding_work` is the result
@@ -481,19 +484,24 @@ impl Backend {
                 .dialogue()
                 .is_some_and(|dialogue| dialogue.ending.backend_closes());
             let peer_closed = connection.tcp.peer_closed();
-            if closes && connection.service.all_answered()
+            if closes
+                && connection.service.all_answered()
+                && now_us
+                    >= *connection.close_at_us.get_or_insert(now_us + self.config.keep_alive_us)
                 || peer_closed && connection.service.idle()
             {
                 connection.tcp.close();
             }
         }
         connection.tcp.flush(now_us, out);
+        self.deadlines.set(sockets, connection.next_us());
         if connection.tcp.state() == State::Closed {
             self.forget(sockets);
         }
     }
 
     fn forget(&mut self, sockets: Sockets) {
+        self.deadlines.set(sockets, None);
         if let Some(connection) = self.connections.remove(&sockets) {
             self.history.add(connection.id(), &connection.tcp);
         }

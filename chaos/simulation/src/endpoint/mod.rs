@@ -8,6 +8,7 @@
 mod backend;
 mod client;
 pub mod datagram;
+mod deadlines;
 pub mod dialogue;
 pub mod event;
 mod exchange;

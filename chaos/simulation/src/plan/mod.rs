@@ -10,6 +10,7 @@ pub mod lan;
 pub mod placement;
 mod schedule;
 pub mod scheduling;
+pub mod steady;
 pub mod upgrade;
 
 use holdfast_schema::config::{ClientAddress, SynCookies};
@@ -214,6 +215,8 @@ pub struct Plan {
     /// The time at which all faults heal and clients stop opening connections, in microseconds. The run's first phase,
     /// called the safety phase, ends at this time.
     pub heal_us: u64,
+    /// The steady traffic that replaces the drawn connections. With it, no fault heals.
+    pub steady: Option<steady::Steady>,
     /// The faults to inject.
     pub faults: Vec<PlannedFault>,
 }
@@ -393,6 +396,7 @@ impl Plan {
             huge_transfers: false,
             clients_from_us: 2 * S,
             heal_us: rng.between(30, 40) * S,
+            steady: None,
             faults: Vec::new(),
         }
     }

@@ -72,6 +72,10 @@ impl Hosts {
             };
             let mut drawn = ClientPlan::draw(&params, rng.draw());
             drawn.connections.retain(|connection| plan.reuses_ports || connection.after.is_none());
+            if let Some(steady) = plan.steady {
+                drawn.connections = steady.connections(plan, n, &mut rng);
+                drawn.stall_timeout_us = steady.keep_alive_us() + super::steady::STALL_US;
+            }
             drawn.awaits_greeting = plan.greetings;
             if plan.huge_transfers {
                 let volume = [Volume::HugeUp, Volume::HugeDown, Volume::HugeBoth][n as usize % 3];
@@ -92,6 +96,7 @@ impl Hosts {
                 tcp,
                 expects_address: plan.client_address == ClientAddress::Toa,
                 greets: plan.greetings,
+                keep_alive_us: plan.steady.map_or(0, |steady| steady.keep_alive_us()),
                 expects_header: plan.client_address == ClientAddress::ProxyV2,
             };
             Host { host: Backend::new(config, rng.draw()), wake_us: None }
@@ -193,6 +198,7 @@ impl World {
         out.iter().for_each(|packet| self.plan_replay(packet));
         self.send_from_host(out);
         for event in events {
+            self.note_steady(forwarding::encode_socket(event.local), &event.kind);
             self.check_host_event(Location::Client(n), event);
         }
     }

@@ -160,6 +160,7 @@ impl World {
         let (now_us, mac) = (self.queue.now_us(), self.lan.mac(id));
         let carrier = self.lan.failures(id).all(|(_, failure)| failure != LinkFailure::Down);
         let checks_second_link = self.interface(true) == Interface::Second;
+        let offers = self.offers_of(id);
         let director = &mut self.directors[id as usize - 1];
         let (now_ms, is_running) = (director.clock.local_us(now_us) / 1_000, director.is_running());
         let thread = self.lan.threads.get_mut(&id).filter(|t| is_running && t.step_us == now_us);
@@ -186,7 +187,7 @@ impl World {
             has_neighbours: true,
             checks_second_link,
         });
-        let offered = (thread.term, self.router.routes_of(id));
+        let offered = (thread.term, offers);
         if offered != thread.offered {
             thread.machine.offer(offered.0, &offered.1);
             thread.offered = offered;

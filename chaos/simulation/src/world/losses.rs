@@ -365,6 +365,9 @@ impl World {
         connection: Option<ConnectionId>,
         loss: Loss,
     ) -> bool {
+        if self.plan.steady.is_some() {
+            return self.arrivals.in_failover.contains(&flow);
+        }
         let at_client = matches!(location, Location::Client(_));
         if !at_client
             && let Some(lost_at_client) = self.losses.is_earlier_loss_permitted(flow, connection)

@@ -28,6 +28,7 @@ mod replays;
 mod router;
 pub mod rules;
 mod stalled_streams;
+mod steady;
 pub mod trace;
 pub mod trace_event;
 mod unanswered;
@@ -46,8 +47,11 @@ use crate::director::Director;
 use crate::director::batches::WriteBatches;
 use crate::director::clock::Clock;
 use crate::director::message::Message;
+use crate::director::packets::MAX_SESSIONS;
 use crate::director::process::{Effects, Miss, Process, StartParams, TURN_US};
 use crate::director::store::{Disks, DriverKind};
+use crate::director::young::MAX_COPIES;
+use crate::plan::steady::Steady;
 use crate::plan::{PacketConditions, Plan, cluster};
 use crate::rng::Rng;
 use attackers::Attackers;
@@ -153,6 +157,7 @@ pub struct World {
     /// Checks that packets go to the right backend.
     oracle: Oracle,
     privacy: privacy::Privacy,
+    arrivals: steady::Arrivals,
     /// The periods in which the directors can agree on a backend.
     calm: Calm,
     /// The backends that clients must keep because of persistence.
@@ -239,6 +244,7 @@ impl World {
             healed: false,
             losses: LossTracker::default(),
             privacy: privacy::Privacy::default(),
+            arrivals: steady::Arrivals::default(),
             oracle: Oracle::new(&plan),
             calm: Calm::new(&plan),
             promises: Promises::default(),
@@ -309,6 +315,7 @@ impl World {
             (self.queue.now_us(), self.plan.workers, self.plan.without);
         let seed = Rng::new(self.plan.seed, &format!("director {id}")).draw();
         let (fast_lane, greetings) = (self.plan.fast_lane, self.plan.greetings);
+        let steady = self.plan.steady;
         let director = self.director(id);
         director.boot_count += 1;
         director.dead = false;
@@ -327,6 +334,9 @@ impl World {
             unclean,
             workers,
             fast_lane,
+            max_sessions: steady.map_or(MAX_SESSIONS, Steady::max_sessions),
+            max_copies: steady.map_or(MAX_COPIES, |steady| steady.max_sessions() / 4),
+            port_blocks: steady.map(|steady| steady.size),
             round_trip_us,
             assumes_heavy_flood: !losses::Cause::SilentInFlood.applies_if(greetings),
             seed: seed.wrapping_add(u64::from(director.boot_count)),
@@ -426,7 +436,7 @@ impl World {
         let next_us = process.next_in_us(local_us, max_us);
         self.apply_effects(id, effects);
         self.note_quorum(Some(id));
-        if cut {
+        if cut && self.plan.steady.is_none() {
             self.permit_stranded(id);
         }
         self.trace_watched(id);

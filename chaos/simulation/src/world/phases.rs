@@ -29,7 +29,7 @@ impl World {
     /// Runs all phases. Stops early if a rule is broken.
     pub fn run(&mut self) {
         self.serve_clients();
-        if self.violations.is_empty() {
+        if self.violations.is_empty() && self.plan.steady.is_none() {
             self.conservation();
         }
         self.collect_coverage();
@@ -42,6 +42,9 @@ impl World {
     }
 
     fn serve_clients(&mut self) {
+        if let Some(steady) = self.plan.steady {
+            return self.run_steady(steady);
+        }
         self.begin();
         self.safety();
         if self.violations.is_empty() {

@@ -52,6 +52,8 @@ pub enum Rule {
     /// Every replica of a shard has all of that shard's replicated sessions. Any other director has only the sessions
     /// that it needs.
     Copies,
+    /// Under steady traffic, a new connection or query needs no retransmission, except during a failover.
+    Steady,
     /// Rule 4: a director never panics. A panic would break all other rules too.
     NoPanic,
 }
@@ -99,6 +101,7 @@ impl fmt::Display for Rule {
             }
             Rule::Placement => "placement: when faults have healed, the shards are spread evenly",
             Rule::Copies => "placement: a session is on its replicas and its forwarders only",
+            Rule::Steady => "steady traffic: new clients are served at the first attempt",
             Rule::NoPanic => "rule 4: a director never panics",
         })
     }

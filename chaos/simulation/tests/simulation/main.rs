@@ -7,4 +7,5 @@ mod links;
 mod placement;
 mod regressions;
 mod scheduling;
+mod steady;
 mod wraps;

@@ -40,11 +40,11 @@ pub use scheduling::SchedulingMessage;
 use crate::director::announcer::Announcer;
 use crate::director::frame::{ROUTER_MAC, backend_mac, mac};
 use crate::director::message::Message;
-use crate::director::packets::{MAX_SESSIONS, PacketOutcome, PacketPath};
+use crate::director::packets::{PacketOutcome, PacketPath};
 use crate::director::sink::{CountingSink, StoreEvents};
 use crate::director::stateless::StatelessSyns;
 use crate::director::store::{Disks, DriverKind, SimStore};
-use crate::director::young::{MAX_COPIES, YoungSessions};
+use crate::director::young::YoungSessions;
 use crate::plan::forwarding::canonical_ip;
 use crate::plan::{Without, cluster};
 
@@ -124,6 +124,12 @@ pub struct StartParams {
     pub round_trip_us: u64,
     /// Number of workers.
     pub workers: u16,
+    /// The capacity of the session table.
+    pub max_sessions: u32,
+    /// The value of `max-young-sessions`.
+    pub max_copies: u32,
+    /// The number of blocks of local ports, if the director may not use them all.
+    pub port_blocks: Option<u32>,
     /// Whether the fast lane is enabled.
     pub fast_lane: bool,
     /// Whether the XDP program issues all SYN cookies.
@@ -225,11 +231,11 @@ fn next_hops(me: DirectorId, cluster: &ClusterState) -> Arc<NextHops> {
 impl Process {
     /// Starts a process. `now_us` is on the machine's own clock.
     pub fn start(params: StartParams, now_us: u64) -> Process {
-        let StartParams { me, incarnation, .. } = params;
+        let StartParams { me, incarnation, max_sessions, .. } = params;
         let now_ms = now_us / 1_000;
         let table = Arc::new(
-            SessionTable::seeded(MAX_SESSIONS, MAX_SESSIONS / 4, me, incarnation, params.seed)
-                .with_max_copies(MAX_COPIES),
+            SessionTable::seeded(max_sessions, max_sessions / 4, me, incarnation, params.seed)
+                .with_max_copies(params.max_copies),
         );
         table.tick(now_ms);
         match params.without {
@@ -265,7 +271,8 @@ impl Process {
         let StartParams { disks, seed, unclean, without, .. } = params;
         let store = SimStore::start(me, disks.clone(), sink, seed, unclean, without, now_us);
         let known = previous.map(|previous| table.inherited_ports(&previous)).unwrap_or_default();
-        let ports = Ports::new((me, incarnation), disks, known, without, now_ms);
+        let ports =
+            Ports::new((me, incarnation), disks, known, params.port_blocks, without, now_ms);
         let mut packets =
             PacketPath::new(&table, params.workers, params.seed, params.unix_ms_at_zero);
         packets.set_without_eviction(without == Some(Without::Eviction));

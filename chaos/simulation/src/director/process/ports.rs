@@ -1,5 +1,6 @@
 //! Connects the ledger of local ports to a simulated director.
 
+use holdfast_director::tables::{PortBlocks, PortGrant};
 use holdfast_node::traffic::ports::ledger::{Blocks, Inputs, Ledger, Record};
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::flow::Protocol;
@@ -11,6 +12,8 @@ use crate::plan::Without;
 pub(super) struct Ports {
     ledger: Ledger,
     disks: Disks,
+    /// The number of blocks to which each grant is reduced.
+    max_blocks: Option<u32>,
     /// The time at which the next step is due.
     due_ms: u64,
 }
@@ -20,6 +23,7 @@ impl Ports {
         start: (DirectorId, u64),
         disks: Disks,
         known: Blocks,
+        max_blocks: Option<u32>,
         without: Option<Without>,
         now_ms: u64,
     ) -> Ports {
@@ -30,6 +34,7 @@ impl Ports {
         Ports {
             ledger: Ledger::new(start, Record { blocks, is_durable: true }, known, now_ms),
             disks,
+            max_blocks,
             due_ms: now_ms,
         }
     }
@@ -37,7 +42,7 @@ impl Ports {
 
 impl Process {
     pub(super) fn grant_ports(&mut self, now_ms: u64) {
-        let Ports { ledger, disks, due_ms } = &mut self.ports;
+        let Ports { ledger, disks, max_blocks, due_ms } = &mut self.ports;
         let ports = self.tables.ports();
         let is_loaded = [Protocol::Tcp, Protocol::Udp].map(|p| ports.peak_load(p, false)) != [0; 2];
         if ledger.has_caught_up() && now_ms < *due_ms && !is_loaded {
@@ -50,5 +55,14 @@ impl Process {
             true
         };
         *due_ms = now_ms + ledger.step(&inputs, record);
+        let Some(max_blocks) = *max_blocks else { return };
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            let grant = ports.grant(protocol);
+            let blocks =
+                (0..PortBlocks::BITS).map(|n| grant.usable & (1 << n)).filter(|block| *block != 0);
+            let usable = blocks.take(max_blocks as usize).sum();
+            ports.set_grant(protocol, PortGrant { usable, ..grant });
+        }
+        self.table.set_class_ports(ports.grant(Protocol::Tcp).class_ports());
     }
 }

@@ -164,6 +164,7 @@ const BACKEND: &str = "198.51.100.1";
 fn backend_config(identity: u32, address: &str) -> BackendConfig {
     BackendConfig {
         greets: false,
+        keep_alive_us: 0,
         identity,
         address: address.parse().unwrap(),
         tcp_ports: vec![80],
