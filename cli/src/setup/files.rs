@@ -7,10 +7,11 @@ use std::fmt::Write;
 use std::path::Path;
 
 use holdfast_schema::config::DEFAULT_ADMIN_SOCKET;
+use holdfast_schema::config::limits::DEFAULT_SESSIONS;
 use sha2::{Digest, Sha256};
 
 use super::host::Host;
-use super::settings::{DEFAULT_SESSIONS, Settings};
+use super::settings::Settings;
 
 /// The environment file of the daemon's unit, which passes the join token to the daemon.
 pub const ENVIRONMENT: &str = "/etc/holdfast/environment";

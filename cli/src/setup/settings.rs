@@ -3,6 +3,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use holdfast_schema::config::limits::{DEFAULT_SESSIONS, LAN_SESSIONS};
 use holdfast_schema::config::{AnnounceMode, PeerSpec, PolicySpec};
 use holdfast_schema::join_token::TokenFields;
 
@@ -13,12 +14,6 @@ use crate::machine::bird::Peering;
 use crate::machine::{Facts, Link, interface_name, list};
 
 const DEFAULT_PORT: u16 = 7_400;
-
-/// The default of `max-sessions`.
-pub const DEFAULT_SESSIONS: u32 = 1_000_000;
-
-/// The value of `max-sessions` in LAN mode, whose sites are usually small.
-const LAN_SESSIONS: u32 = 100_000;
 
 /// An upper estimate of the memory for one replicated session.
 const SESSION_BYTES: u64 = 1_000;

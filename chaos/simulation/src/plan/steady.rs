@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 use holdfast_director::tables::ALL_BLOCKS;
+use holdfast_schema::config::limits::{DEFAULT_SESSIONS, LAN_SESSIONS};
 use holdfast_schema::config::{
     ClientAddress, ClusterSpec, ListenerSpec, NewUdp, ReplicateAfter, UnknownSession,
 };
@@ -21,9 +22,6 @@ use crate::endpoint::ConnectionId;
 use crate::endpoint::dialogue::{Dialogue, Ending, Volume};
 use crate::endpoint::plan::{ConnectionPlan, Kind};
 use crate::rng::Rng;
-
-const LAN_SESSIONS: u32 = 100_000;
-const DEFAULT_SESSIONS: u32 = 1_000_000;
 
 /// Connections or queries a second, at full size.
 const RATE: u32 = 3_000;

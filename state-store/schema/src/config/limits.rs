@@ -69,6 +69,10 @@ pub const HTTP_STATUS: RangeInclusive<u32> = 100..=599;
 pub const WORKERS: RangeInclusive<u32> = 1..=64;
 /// The range of a director's session capacity.
 pub const MAX_SESSIONS: RangeInclusive<u32> = 1_024..=64_000_000;
+/// The default of `max-sessions`.
+pub const DEFAULT_SESSIONS: u32 = 1_000_000;
+/// The value of `max-sessions` that `setup` chooses in LAN mode, whose sites are usually small.
+pub const LAN_SESSIONS: u32 = 100_000;
 /// The range of the limits on the number of queries per second that a director sends to other directors about unknown
 /// sessions.
 pub const ASKS_PER_SECOND: RangeInclusive<u32> = 1..=10_000_000;
