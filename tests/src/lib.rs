@@ -34,6 +34,7 @@ pub mod quic;
 pub mod reply_routes;
 pub mod run;
 pub mod site;
+pub mod steady;
 pub mod traces;
 pub mod web;
 

@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The time after which a datagram counts as lost and is sent again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The addresses of [`Clients`].
-const CLIENT_PREFIX: &str = "10.80.0.0/16";
+pub const CLIENT_PREFIX: &str = "10.80.0.0/16";
 
 /// A server on one port of a backend. Dropping it closes the TCP port; open connections continue.
 pub struct Server {

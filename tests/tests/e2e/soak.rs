@@ -1,13 +1,20 @@
-//! Runs traffic, edits and random faults for a long time. The resources of d1, which never restarts, must level off.
+//! Runs steady traffic, edits and lasting faults on the README's pair for a long time. The resources of the director
+//! that never restarts must level off.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use holdfast_tests::numbered::paced;
+use holdfast_schema::config::limits::LAN_SESSIONS;
+use holdfast_tests::numbered::{CLIENT_PREFIX, paced};
 use holdfast_tests::prelude::*;
-use rand::{Rng, SeedableRng};
+use holdfast_tests::steady::Traffic;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
 const RESOURCES: [&str; 4] = ["descriptors", "threads", "KiB of memory", "KiB on disk"];
+
+/// Each round has one healthy minute. Its fault then lasts twice as long as a finished session can.
+const ROUND_MINUTES: u32 = 5;
 
 /// The number that follows `key` in one of the daemon's files in `/proc`.
 fn figure(director: &Director, file: &str, key: &str) -> Result<u64> {
@@ -35,75 +42,145 @@ fn resources(director: &Director) -> Result<[u64; 4]> {
     ])
 }
 
-/// Opens ten connections a second, and keeps each until it is replicated. Returns the total number of connections and
-/// the number that failed.
-fn run_client(front: std::net::SocketAddr, has_ended: &AtomicBool) -> [u64; 2] {
-    let (mut open, mut counts) = (std::collections::VecDeque::new(), [0; 2]);
-    for _ in paced(u32::MAX, 10).take_while(|_| !has_ended.load(Relaxed)) {
-        open.push_back(std::net::TcpStream::connect_timeout(&front, Duration::from_secs(10)));
-        if let Some(stream) = (open.len() > 50).then(|| open.pop_front()).flatten() {
-            let works = stream.is_ok_and(|s| {
-                s.set_read_timeout(Some(TIMEOUT)).is_ok() && net::echo(&s, 1).is_ok()
-            });
-            counts = [counts[0] + 1, counts[1] + u64::from(!works)];
-        }
-    }
-    counts
+fn setting(name: &str, default: u32) -> Result<u32> {
+    std::env::var(name).map_or(Ok(default), |text| text.parse()).context(name.to_owned())
 }
 
-/// Injects one fault in each minute, and returns the samples.
-fn run_faults(cluster: &mut Cluster, d1: &Director, minutes: u32) -> Result<Vec<[u64; 4]>> {
-    let (mut rng, mut samples) = (rand::rngs::StdRng::seed_from_u64(1), Vec::new());
-    for (minute, _) in paced(minutes * 60, 1).step_by(60).enumerate() {
-        net::filter(&d1.netns, "input", "")?;
-        d1.wait_until_settled(TIMEOUT)?;
-        samples.push(resources(d1)?);
-        println!(
-            "minute {minute}: {:?}, {} KiB written",
-            samples[minute],
-            figure(d1, "io", "write_bytes:")? >> 10
-        );
-        d1.holdfast(&format!("listener set probe --idle-timeout {}s", 60 + minute % 2))?;
-        let name = format!("d{}", rng.random_range(2..=3));
-        match rng.random_range(0..4) {
-            0 => cluster.kill(&name).and_then(|director| cluster.restart(director))?,
-            1 => cluster.stop(&name).and_then(|director| cluster.restart(director))?,
-            2 => ["drain", "undrain"]
-                .iter()
-                .try_for_each(|verb| d1.text(&format!("node {verb} {name}")).map(drop))?,
-            _ => net::filter(
-                &d1.netns,
-                "input",
-                &format!("ip saddr {} drop", d1.node(&name)?.address.ip()),
-            )?,
-        }
+fn port(traffic: Traffic) -> u16 {
+    7100 + traffic as u16
+}
+
+/// Gives the pair the sizes that `setup --lan` and the README choose, and a listener for each kind of traffic. Returns
+/// the name of the voter, which holds the VIP.
+fn configure(lab: &Lab, cluster: &mut Cluster) -> Result<String> {
+    cluster.edit_configuration(|text| {
+        text.replace("lips-per-director = 2", "lips-per-director = 1")
+    })?;
+    let client = lab.client_address(0)?;
+    run_in(lab.client(), &format!("ip route add local {CLIENT_PREFIX} dev lo"))?;
+    for name in ["d2", "d1"] {
+        let director = cluster.stop(name)?;
+        let file = director.file("node.toml");
+        run_in(&director.netns, &format!("sed -i '/^max-sessions/d' {}", file.display()))?;
+        director.add_node_keys(&format!("max-sessions = {LAN_SESSIONS}"))?;
+        run_in(&director.netns, &format!("ip route add {CLIENT_PREFIX} via {client}"))?;
+        cluster.restart(director)?;
     }
-    Ok(samples)
+    lab.settle()?;
+    let voter = cluster.leader()?;
+    let health = format!("--health-port {}", port(Traffic::Short));
+    for traffic in Traffic::ALL {
+        let (name, port) = (format!("{traffic:?}").to_lowercase(), port(traffic));
+        let protocol = if traffic == Traffic::Dns { "udp" } else { "tcp" };
+        let options = format!("--protocol {protocol} --preferred-holder {voter} --return-after 0s");
+        lab.add_group(&name, &health, &[0, 1].map(|index| lab.server(index, port)))?;
+        lab.add_listener(&name, lab.front(port), &options)?;
+    }
+    cluster.wait_until_applied(&[])?;
+    eventually("the VIP is served", TIMEOUT, || {
+        net::connect(lab.client(), lab.front(port(Traffic::Short)), Duration::from_secs(1))
+    })?;
+    Ok(voter)
+}
+
+/// Makes `victim` fail once in each round. Returns a sample for each minute, and the periods whose new connections may
+/// be lost.
+fn run_faults(
+    cluster: &mut Cluster,
+    victim: &str,
+    survivor: &Director,
+    rounds: u32,
+) -> Result<(Vec<[u64; 4]>, Vec<Range<Instant>>)> {
+    let (mut samples, mut failovers) = (Vec::new(), Vec::new());
+    let mut observe = |minutes: u32| -> Result<()> {
+        for _ in paced(minutes * 60 + 1, 1).step_by(60).skip(1) {
+            let (sample, written) = (resources(survivor)?, figure(survivor, "io", "write_bytes:")?);
+            samples.push(sample);
+            println!("minute {}: {sample:?}, {} KiB written", samples.len(), written >> 10);
+        }
+        Ok(())
+    };
+    let cut = format!("ip saddr {} drop", survivor.node(victim)?.address.ip());
+    // A director loses the sessions that have not reached its witness. It accepts them for 4.5 s after a cut.
+    let failover = |seconds| {
+        Instant::now() - Duration::from_millis(100)..Instant::now() + Duration::from_secs(seconds)
+    };
+    for round in 0..rounds {
+        survivor.holdfast(&format!("listener set short --idle-timeout {}s", 901 - round % 2))?;
+        observe(1)?;
+        // Only the second half has orderly stops, because they hand over the vote.
+        match round % if round < rounds / 2 { 3 } else { 4 } {
+            0 => {
+                failovers.push(failover(2));
+                let director = cluster.kill(victim)?;
+                observe(ROUND_MINUTES - 1)?;
+                cluster.restart(director)?;
+            }
+            1 => {
+                failovers.push(failover(5));
+                let _cut = Filter::add(&survivor.netns, &cut)?;
+                observe(ROUND_MINUTES - 1)?;
+            }
+            2 => {
+                survivor.text(&format!("node drain {victim}"))?;
+                observe(ROUND_MINUTES - 1)?;
+                survivor.text(&format!("node undrain {victim}"))?;
+            }
+            _ => {
+                let director = cluster.stop(victim)?;
+                observe(ROUND_MINUTES - 1)?;
+                cluster.restart(director)?;
+            }
+        }
+        survivor.wait_until_settled(TIMEOUT)?;
+    }
+    Ok((samples, failovers))
 }
 
 #[test]
 #[ignore = "make test-all: runs for two hours, or for HOLDFAST_SOAK_MINUTES"]
 fn resources_level_off() -> Result<()> {
-    let minutes = std::env::var("HOLDFAST_SOAK_MINUTES").map_or(Ok(120), |text| text.parse())?;
-    let lab = Lab::serving(3, 1, 1, &[])?;
-    let (mut cluster, front, has_ended) =
-        (Cluster::of(&lab), lab.front(7100), AtomicBool::new(false));
-    lab.listen("probe", front, lab.echo(0, 7100)?, "")?;
-    cluster.wait_until_applied(&[])?;
-    let (d1, netns) = (lab.director("d1")?, lab.client());
+    let (minutes, rate) =
+        (setting("HOLDFAST_SOAK_MINUTES", 120)?, setting("HOLDFAST_SOAK_RATE", 750)?);
+    let (_, descriptors) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, descriptors, descriptors)?;
+    let lab = Lab::serving(2, 2, 1, &["--lan"])?;
+    let (mut cluster, has_ended, mut servers) =
+        (Cluster::of(&lab), AtomicBool::new(false), Vec::new());
+    for (index, backend) in lab.backends.iter().enumerate() {
+        for traffic in Traffic::ALL {
+            servers.push(traffic.serve(&backend.netns, lab.server(index, port(traffic)))?);
+        }
+    }
+    let victim = configure(&lab, &mut cluster)?;
+    let survivor = cluster.live().iter().find(|d| d.id != victim).context("no survivor")?.clone();
     println!("{RESOURCES:?}");
-    let (samples, counts) = std::thread::scope(|scope| {
-        let clients = [(); 20]
-            .map(|()| scope.spawn(|| in_netns(netns, || Ok(run_client(front, &has_ended)))));
-        let samples = run_faults(&mut cluster, d1, minutes);
+    let (faults, tallies) = std::thread::scope(|scope| {
+        let run = |traffic: Traffic| {
+            traffic.run(lab.client(), lab.front(port(traffic)), rate, &has_ended)
+        };
+        let clients = scope.spawn(move || concurrently(Traffic::ALL, run));
+        let faults = run_faults(&mut cluster, &victim, &survivor, minutes.div_ceil(ROUND_MINUTES));
         has_ended.store(true, Relaxed);
-        (samples, clients.map(|client| client.join().expect("the client does not panic")))
+        (faults, clients.join().expect("the clients do not panic"))
     });
-    let (samples, counts) = (samples?, counts.into_iter().collect::<Result<Vec<_>>>()?);
-    let [all, failed] = [0, 1].map(|index| counts.iter().map(|counts| counts[index]).sum::<u64>());
-    println!("{failed} of {all} connections failed");
+    let ((samples, failovers), mut failed) = (faults?, 0);
+    for (traffic, mut tally) in Traffic::ALL.into_iter().zip(tallies?) {
+        let all = tally.failures.len();
+        tally.failures.retain(|(start, _)| !failovers.iter().any(|period| period.contains(start)));
+        println!(
+            "{traffic:?}: {all} of {} failed, {} outside the failovers",
+            tally.begun,
+            tally.failures.len()
+        );
+        for (start, error) in tally.failures.iter().take(5) {
+            println!("  begun {:.1?} ago: {error}", start.elapsed());
+        }
+        failed += tally.failures.len();
+    }
+    ensure!(failed <= minutes as usize / 4, "{failed} connections failed outside the failovers");
     eventually("all sessions have ended", Duration::from_secs(300), || {
-        let left = d1.sessions("")?;
+        let left = survivor.sessions("")?;
         ensure!(left.is_empty(), "{} remain, such as {:?}", left.len(), left[0]);
         Ok(())
     })?;
@@ -113,7 +190,5 @@ fn resources_level_off() -> Result<()> {
             [early, late].map(|half| half.iter().map(|sample| sample[index]).max().unwrap_or(0));
         ensure!(late <= early + early / 5, "the peak has grown from {early} to {late} {name}");
     }
-    // Permit a few failures, because a crash may lose a session that has not reached a witness yet.
-    ensure!(failed <= u64::from(minutes) / 4, "{failed} of {all} connections failed");
     lab.down()
 }
