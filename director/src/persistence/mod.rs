@@ -2,7 +2,8 @@
 //!
 //! The memory is allocated once, and divided into *sets* of a few bindings. A keyed hash of the client selects the set.
 //! Each set has a lock, for which workers never wait. In a full set, a new binding can displace only an expired or
-//! tentative binding, or one with less [`Evidence`]. Forged SYNs therefore displace no client that has connected.
+//! tentative binding, or one with less [`Evidence`]. Forged SYNs therefore displace no client that has connected. A
+//! verified client also displaces the binding that has been *idle*, that is, without a session, for the longest time.
 //!
 //! Times are `CLOCK_MONOTONIC` in milliseconds.
 #![forbid(unsafe_code)]
@@ -28,8 +29,10 @@ const MAX_QUEUED_USES: usize = 32_768;
 /// A binding that expires within this many milliseconds loses every conflict, because other directors may already have
 /// dropped it.
 const EXPIRY_MARGIN_MS: u64 = 200;
+/// The longest interval between two calls of [`Bindings::prolong`] for an open session, in milliseconds.
+pub const MAX_PROLONG_INTERVAL_MS: u64 = 15_000;
 
-/// A stored binding. Its field `ttl_ms` is not used.
+/// A stored binding. Its field `ttl_ms` holds the lifetime that remained at the last use.
 #[derive(Clone, Copy)]
 struct Entry {
     binding: Binding,
@@ -39,6 +42,12 @@ struct Entry {
 impl Entry {
     fn new(binding: Binding, now_ms: u64) -> Entry {
         Entry { binding, expires_ms: now_ms + u64::from(binding.ttl_ms) }
+    }
+
+    /// The time of the last use, if the client has no open session.
+    fn idle_since(&self, now_ms: u64) -> Option<u64> {
+        let used_ms = self.expires_ms - u64::from(self.binding.ttl_ms);
+        (now_ms >= used_ms + 2 * MAX_PROLONG_INTERVAL_MS).then_some(used_ms)
     }
 
     /// The binding with its remaining lifetime, unless it has expired.
@@ -53,6 +62,27 @@ struct Set([Option<Entry>; SET_SIZE]);
 impl Set {
     fn get(&self, key: &BindingKey, now_ms: u64) -> Option<Binding> {
         self.0.iter().flatten().find(|entry| entry.binding.key == *key)?.live(now_ms)
+    }
+
+    /// Like `get`, but also records that the client has a session.
+    fn touch(&mut self, key: &BindingKey, now_ms: u64) -> Option<Binding> {
+        let entry = self.0.iter_mut().flatten().find(|entry| entry.binding.key == *key)?;
+        entry.binding = entry.live(now_ms)?;
+        Some(entry.binding)
+    }
+
+    /// Removes the binding that has been idle for the longest time, if verified bindings fill the set. Other
+    /// bindings may stem from a flood, and must not cause a removal. Returns whether a binding was removed.
+    fn make_room(&mut self, now_ms: u64) -> bool {
+        let is_verified = |entry: Entry| {
+            entry.expires_ms > now_ms && entry.binding.evidence == Evidence::Verified
+        };
+        if !self.0.iter().all(|place| place.is_some_and(is_verified)) {
+            return false;
+        }
+        let rank = |entry: Entry| entry.idle_since(now_ms);
+        let idle = self.0.iter_mut().filter_map(|place| Some((place.and_then(rank)?, place)));
+        idle.min_by_key(|(rank, _)| *rank).and_then(|(_, place)| place.take()).is_some()
     }
 
     /// Stores a binding. Returns false if the set has no room for it.
@@ -113,6 +143,7 @@ pub struct Bindings {
     capacity: u32,
     uses: ArrayQueue<Use>,
     refused: AtomicU64,
+    evicted: AtomicU64,
 }
 
 impl Bindings {
@@ -126,6 +157,7 @@ impl Bindings {
             capacity,
             uses: ArrayQueue::new(MAX_QUEUED_USES.min(16 * capacity as usize).max(1)),
             refused: AtomicU64::new(0),
+            evicted: AtomicU64::new(0),
         }
     }
 
@@ -134,7 +166,14 @@ impl Bindings {
     }
 
     fn put(&self, set: &mut MutexGuard<'_, Set>, binding: Binding, now_ms: u64) -> Option<Binding> {
-        let stored = set.put(binding, now_ms);
+        let make_room = |set: &mut Set| {
+            let evicts = binding.evidence == Evidence::Verified && set.make_room(now_ms);
+            self.evicted.fetch_add(evicts.into(), Ordering::Relaxed);
+            evicts
+        };
+        let stored = set.put(binding, now_ms) || make_room(set) && set.put(binding, now_ms);
+        // Keep a place for the next client's claim, which may be forged and therefore cannot make room itself.
+        make_room(set);
         if !stored && binding.evidence > Evidence::Tentative {
             self.refused.fetch_add(1, Ordering::Relaxed);
         }
@@ -214,7 +253,7 @@ impl Bindings {
             evidence,
             ttl_ms: lifetime_ms(timeout_ms),
         };
-        let binding = match set.get(&key, now_ms) {
+        let binding = match set.touch(&key, now_ms) {
             None => new,
             Some(old) if same_server(old.backend) && old.evidence == Evidence::Tentative => {
                 Binding { evidence, ttl_ms: new.ttl_ms, ..old }
@@ -251,7 +290,7 @@ impl Bindings {
         same_server: impl Fn(BackendId) -> bool,
     ) -> Option<Binding> {
         let mut set = self.set(key).lock();
-        let old = set.get(key, now_ms).filter(|old| old.evidence > Evidence::Tentative)?;
+        let old = set.touch(key, now_ms).filter(|old| old.evidence > Evidence::Tentative)?;
         // The session may end just before the next call, which comes a sixteenth of the timeout later.
         let is_due =
             old.ttl_ms < timeout_ms.saturating_add(timeout_ms / 16) && same_server(old.backend);
@@ -326,6 +365,11 @@ impl Bindings {
     /// The number of bindings for which room was allocated.
     pub fn capacity(&self) -> u32 {
         self.capacity
+    }
+
+    /// The number of idle bindings that were removed early to make room.
+    pub fn evicted(&self) -> u64 {
+        self.evicted.load(Ordering::Relaxed)
     }
 
     /// The number of confirmed bindings that found no room.

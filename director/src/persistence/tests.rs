@@ -102,6 +102,34 @@ fn flood_displaces_no_real_client() {
 }
 
 #[test]
+fn idle_clients_yield_to_new_clients() {
+    const HOUR_MS: u32 = 3_600_000;
+    let (table, open) = (bindings(256), claim(0, 1, 0).key);
+    for client in 0..3_000 {
+        let (claim, now_ms) = (claim(client, 1, 0), u64::from(client) * 500);
+        assert!(table.claim(&claim, now_ms, |_| true).is_some(), "no room for claim {client}");
+        let session = Use { claim, evidence: Evidence::Verified, timeout_ms: HOUR_MS };
+        assert!(table.confirm(&session, now_ms, |_| true, |_| true).is_some());
+        if now_ms.is_multiple_of(MAX_PROLONG_INTERVAL_MS) {
+            table.prolong(&open, HOUR_MS, now_ms, |_| true);
+        }
+    }
+    let is_bound = |client| backend_of(&table, client, 1_500_000).is_some();
+    assert!(is_bound(0), "a client with an open session lost its binding");
+    assert!((2_850..3_000).all(is_bound) && !(1..1_000).any(is_bound));
+    assert_eq!(table.evicted(), (0..3_000).filter(|client| !is_bound(*client)).count() as u64);
+}
+
+#[test]
+fn clients_with_sessions_never_yield() {
+    let table = bindings(12);
+    let admitted = |n: &u32| connect(&table, claim(*n, 1, 0), Evidence::Verified, 0).is_some();
+    assert_eq!((0..100).filter(admitted).count(), SET_SIZE);
+    assert!(connect(&table, claim(100, 1, 0), Evidence::Unverified, 60_000).is_none());
+    assert!(connect(&table, claim(100, 1, 0), Evidence::Verified, 60_000).is_some());
+}
+
+#[test]
 fn nominal_capacity_refuses_under_one_in_a_thousand() {
     let table = bindings(50_000);
     (0..50_000).for_each(|client| _ = connect(&table, claim(client, 1, 0), Evidence::Verified, 0));

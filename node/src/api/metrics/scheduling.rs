@@ -53,6 +53,7 @@ pub(super) fn collect(api: &Api, out: &mut Scrape) {
     out.count("holdfast_persistence_capacity", &[], api.node.spec.max_persistence_entries.into());
     for (event, value) in [
         ("refused", tables.bindings().map_or(0, |bindings| bindings.refused())),
+        ("evicted", tables.bindings().map_or(0, |bindings| bindings.evicted())),
         ("copies", api.persistence.copies.load(Ordering::Relaxed)),
         ("claims_failed", api.persistence.claims_failed.load(Ordering::Relaxed)),
     ] {

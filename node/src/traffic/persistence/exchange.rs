@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use holdfast_director::persistence::Bindings;
+use holdfast_director::persistence::{Bindings, MAX_PROLONG_INTERVAL_MS};
 use holdfast_director::session::SessionTable;
 use holdfast_director::tables::ForwardingTables;
 use holdfast_schema::cluster::DirectorId;
@@ -189,7 +189,7 @@ impl Exchange {
 
 /// The interval at which [`prolong_open`] must run for a table with this timeout, in milliseconds.
 pub fn prolong_interval_ms(timeout_ms: u32) -> u64 {
-    u64::from(timeout_ms / 16).max(250)
+    u64::from(timeout_ms / 16).clamp(250, MAX_PROLONG_INTERVAL_MS)
 }
 
 /// Prolongs the bindings of the clients that have an open session. Returns the bindings to broadcast.
