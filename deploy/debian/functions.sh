@@ -14,6 +14,7 @@ control() {
 settings() {
     sed -E -e '/^(#|$|Description=|Documentation=|SupplementaryGroups=bird$|(Requires|Wants)=holdfast-rules.service$)/d' \
         -e '/^(RestartPreventExitStatus=3|FileDescriptorStoreMax=4|CapabilityBoundingSet=CAP_SETUID CAP_SETGID CAP_KILL)$/d' \
+        -e '/^ExecStartPre=.* net.ipv4.tcp_tw_reuse=1$/d' \
         -e 's|^ExecStart=[^ ]*/|ExecStart=|' "$1" | sort
 }
 
