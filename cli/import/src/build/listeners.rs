@@ -167,6 +167,7 @@ fn apply_settings(
     options.retries =
         clamp(context, origin, "retries", options.retries.into(), &limits::RETRIES) as u8;
     options.persistence_table = options.persistence_table.as_deref().map(valid_name);
+    options.udp_replies = options.udp_replies.filter(|_| !is_tcp);
     if !is_tcp && options.client_address != ClientAddress::None {
         context.note(origin, Class::LeftOut, "the PROXY protocol is not available for UDP");
     }

@@ -21,7 +21,6 @@ pub use service::{Method, VirtualService};
 /// The timeout of `-p` without a value. ipvsadm's manual gives 300 seconds, but the program uses 360.
 pub const PERSISTENCE_MS: u32 = 360_000;
 
-pub const ONE_PACKET_REASON: &str = "datagrams are scheduled by flow, not one by one";
 pub const LOWER_THRESHOLD_REASON: &str =
     "a backend gets sessions again as soon as it is below `max-connections`";
 
@@ -256,9 +255,7 @@ fn virtual_service(
     }
     // Always mark `--netmask` as translated. It has no effect without persistence, so ignoring it then loses nothing.
     option(command, "-M --netmask", prefix_length);
-    if let Some(index) = find(command, "-o --ops") {
-        context.explain_words(command, index..=index, Class::LeftOut, ONE_PACKET_REASON);
-    }
+    result.service.options.udp_replies = flag(command, "-o --ops").then_some(0);
     result
 }
 

@@ -274,9 +274,11 @@ fn virtual_server(
         result.hashes_port |= matches!(flag.take(0), "sh-port" | "mh-port" | "flag-2");
     }
     for statement in block.all("ops") {
-        match protocol {
-            Protocol::Udp => context.explain(statement, Class::LeftOut, ipvs::ONE_PACKET_REASON),
-            Protocol::Tcp => context.explain(statement, Class::NotNeeded, "applies only to UDP"),
+        if result.service.fronts.iter().any(|front| front.protocol == Protocol::Udp) {
+            statement.take(0);
+            result.service.options.udp_replies = Some(0);
+        } else {
+            context.explain(statement, Class::NotNeeded, "applies only to UDP");
         }
     }
     servers(context, block, programs, &mut result)?;

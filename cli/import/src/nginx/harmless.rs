@@ -77,7 +77,7 @@ const STREAM: &[Explanation] = &[
     (
         "proxy_responses proxy_requests",
         Class::Approximated,
-        "a UDP flow ends only after `idle-timeout`",
+        "a UDP flow ends only after `idle-timeout`, or after up to 100 `udp-replies` for each datagram",
     ),
     (
         "ssl_preread",

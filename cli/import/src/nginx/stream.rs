@@ -23,6 +23,7 @@ pub struct Settings<'s> {
     tls: Option<bool>,
     next_upstream: Option<bool>,
     tries: Option<u32>,
+    responses: Option<u8>,
     limit: Option<&'s Statement>,
     preread: Option<&'s Statement>,
     verify_client: Option<&'s Statement>,
@@ -48,6 +49,10 @@ impl<'s> Settings<'s> {
                 "proxy_next_upstream" => self.next_upstream = switch(),
                 "proxy_next_upstream_tries" => {
                     self.tries = statement.value(1, number).filter(|n| *n > 0)
+                }
+                "proxy_responses" => {
+                    let supported = |word| number(word).filter(|n| limits::UDP_REPLIES.contains(n));
+                    self.responses = statement.value(1, supported).map(|n| n as u8);
                 }
                 "limit_conn" => self.limit = Some(statement),
                 "ssl_preread" => self.preread = if_on,
@@ -168,6 +173,7 @@ fn server<'s>(
     (service.tcp_idle_ms, service.udp_idle_ms) = (timeout, timeout);
     let options = &mut service.options;
     options.scheduler = scheduler;
+    options.udp_replies = settings.responses;
     if settings.proxy_protocol == Some(true) {
         options.client_address = ClientAddress::ProxyV1;
     }

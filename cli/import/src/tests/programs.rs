@@ -234,3 +234,31 @@ fn file_without_services_is_refused() {
     assert!(refusal("vrrp_instance a {\n}", &[]).contains("no keepalived service"));
     assert!(refusal("kind = \"cluster\"", &[]).contains("not recognised"));
 }
+
+#[test]
+fn short_udp_flows_become_udp_replies() {
+    let nginx = |inherited: &str, own: &str| {
+        let listen = "listen 192.0.2.1:53 udp; listen 192.0.2.1:53;";
+        format!(
+            "stream {{\n{inherited}\nserver {{\n{listen}\nproxy_pass 10.0.0.1:53;\n{own}\n}}\n}}"
+        )
+    };
+    let ipvs = "-A -u 192.0.2.1:53 -s rr -o\n-a -u 192.0.2.1:53 -r 10.0.0.1:53 -g";
+    let keepalived =
+        "virtual_server 192.0.2.1 53 {\nprotocol UDP\nops\nreal_server 10.0.0.1 53 {\n}\n}";
+    for (text, expected) in [
+        (&*nginx("proxy_responses 1;", ""), &[None, Some(1)][..]),
+        (&nginx("proxy_responses 1;", "proxy_responses 0;"), &[None, Some(0)]),
+        (&nginx("proxy_responses 1;", "proxy_responses 1000;"), &[None, None]),
+        (ipvs, &[Some(0)]),
+        (keepalived, &[Some(0)]),
+    ] {
+        let outcome = imported(text);
+        let mut found =
+            Vec::from_iter(outcome.spec.listeners.iter().map(|l| l.options.udp_replies));
+        found.sort();
+        assert_eq!(found, expected, "{}", outcome.text);
+        assert!(outcome.notes.iter().all(|note| note.class != LeftOut), "{}", outcome.text);
+    }
+    imported(&nginx("", "proxy_responses 1000;")).notes(6, Approximated, "`idle-timeout`");
+}
