@@ -61,6 +61,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 mod transition;
+mod udp_replies;
 
 pub use flow_cache::{CacheStats, FlowCache};
 pub use handle::Session;

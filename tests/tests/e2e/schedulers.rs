@@ -253,3 +253,32 @@ fn least_connections_counts_whole_cluster_across_director_crash() -> Result<()> 
     ensure!(next.on(2) == 30, "{:?}", next.counts());
     lab.down()
 }
+
+#[test]
+fn udp_replies_spread_one_sockets_queries() -> Result<()> {
+    let lab = Lab::serving(2, 2, 1, &[])?;
+    let (cluster, front) = (Cluster::of(&lab), lab.front(9_000));
+    let servers = Server::on_all(&lab, 9_000)?;
+    (1..).zip(&servers).try_for_each(|(number, server)| serve_udp(&lab, number, server.address))?;
+    lab.listen("dns", front, servers[0].address, "--protocol udp --scheduler round-robin")?;
+    lab.holdfast(&format!("backend add dns b2 {}", servers[1].address))?;
+    cluster.wait_until_applied(&[])?;
+    cluster.wait_until_routed(front.ip())?;
+    for replies in [1, 0] {
+        cluster.holdfast(&format!("listener set dns --udp-replies {replies}"))?;
+        cluster.wait_until_applied(&[])?;
+        lab.settle()?;
+        let socket = in_netns(lab.client(), || Ok(std::net::UdpSocket::bind("0.0.0.0:0")?))?;
+        socket.connect(front)?;
+        socket.set_read_timeout(Some(std::time::Duration::from_secs(5)))?;
+        // Like glibc, the client sends two queries at once. It needs more flows than its port class has ports.
+        let mut answers = [[0]; 10_000];
+        for pair in answers.chunks_mut(2) {
+            pair.iter().try_for_each(|query| socket.send(query).map(drop))?;
+            pair.iter_mut().try_for_each(|answer| socket.recv(answer).map(drop))?;
+        }
+        let counts = tally(answers.concat());
+        ensure!(counts.values().all(|count| *count < 7_000), "{replies} replies: {counts:?}");
+    }
+    lab.down()
+}

@@ -15,3 +15,4 @@ pub(super) mod open_session;
 mod overload;
 pub(super) mod prediction;
 pub(super) mod time_wait;
+mod udp_replies;

@@ -6,7 +6,7 @@ use holdfast_schema::flow::{FlowKey, Protocol};
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::local_reply::{self, IcmpError};
-use crate::core::packet::packet_meta::{Content, Meta, Segment};
+use crate::core::packet::packet_meta::{Content, Meta, Segment, is_fragment};
 use crate::core::{BatchContext, Core};
 use crate::counter_slots::{CounterSlot, Sender};
 use crate::drop_reason::DropReason;
@@ -75,7 +75,12 @@ impl Core {
                         if side == Side::Client { Sender::Client } else { Sender::Backend };
                     self.table.counter_slots().count_reset(counter_slot, sender);
                 }
-                if in_fast_lane || may_enter && self.table.should_enter_fast_lane(slot) {
+                // The fast lane cannot count replies.
+                if in_fast_lane
+                    || may_enter
+                        && self.table.should_enter_fast_lane(slot)
+                        && self.udp_replies(ctx, key, slot).is_none()
+                {
                     self.update_fast_lane(ctx, (slot, side), in_fast_lane);
                 }
                 Verdict::Transmit
@@ -141,6 +146,11 @@ impl Core {
             }
             (Obstacle::Fragment(_), None) => self.drop(DropReason::TooBig),
             (Obstacle::Duplicate, _) => self.resolve_duplicate(ctx, frame, key, meta, slot),
+            (Obstacle::Reopen, Some(segment))
+                if key.protocol == Protocol::Udp && self.table.session(slot).is_ended_flow() =>
+            {
+                self.open_next_flow(ctx, frame, (key, meta, segment), slot)
+            }
             (Obstacle::Reopen, Some(segment)) => self.reopen(ctx, frame, key, meta, segment, slot),
             (Obstacle::PortReuse, Some(segment)) => {
                 self.reopen_for_port_reuse(ctx, frame, key, meta, segment, (slot, side))
@@ -182,8 +192,15 @@ impl Core {
             self.count_syn_ack(ctx, found.0);
             self.learn_offer(ctx, frame, (meta, segment), found.0);
         }
+        let counted = self.udp_replies(ctx, key, found.0).map(|n| (n, is_fragment(frame.packet())));
         self.rewrite(ctx, frame, key, (meta, segment), found, &admitted)?;
-        if admitted.is_at_rest { Ok(()) } else { self.track(ctx, key, segment, found, &admitted) }
+        if !admitted.is_at_rest {
+            self.track(ctx, key, segment, found, &admitted)?;
+        }
+        if let Some((replies, is_fragment)) = counted {
+            self.count_datagram(ctx, found, replies, is_fragment);
+        }
+        Ok(())
     }
 
     /// Forwards an ICMP error. The error neither refreshes nor ends the session (RFC 5508 REQ-7), because ICMP errors

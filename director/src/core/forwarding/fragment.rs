@@ -184,6 +184,7 @@ impl Core {
             }
         };
         let mut result = self.forward_later_fragment(ctx, frame, parsed, &key, (slot, side));
+        let is_last = result.is_ok() && !parsed.fragment.more;
         let reparsed;
         if let Err(Obstacle::Fragment(max_len)) = result {
             if let Err(reason) = self.split_packet(ctx, frame, max_len) {
@@ -202,6 +203,9 @@ impl Core {
         }
         self.counters.add(Count::FragmentsForwarded, 1);
         self.count_forwarded((slot, side), frame.len() as u64, false);
+        if side == Side::Client && is_last {
+            self.count_last_fragment(ctx, &key, slot);
+        }
         Verdict::Transmit
     }
 

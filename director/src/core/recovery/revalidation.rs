@@ -196,7 +196,11 @@ impl Core {
             }
             if side == Side::Backend && session.mode() == ForwardingMode::FullNat {
                 return session.cluster_idle_ms(side, now_ms) >= QUIET_MS
-                    && (key.protocol != Tcp || is_mismatch(&session, side, segment));
+                    && if key.protocol == Tcp {
+                        is_mismatch(&session, side, segment)
+                    } else {
+                        !session.accepts_late_replies()
+                    };
             }
             let unknown = idle_numbers(&session, side).next == [None, None];
             return client_midstream && (unknown || is_mismatch(&session, side, segment));

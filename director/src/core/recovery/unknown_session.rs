@@ -120,7 +120,9 @@ impl Core {
         key: &FlowKey,
         listener: &ListenerEntry,
     ) -> bool {
-        listener.choice_varies && listener.affinity.is_none()
+        listener.choice_varies
+            && listener.affinity.is_none()
+            && listener.options.udp_replies.is_none()
             || listener.has_limits && self.limit_reached(ctx, listener, &key.src, None).is_some()
     }
 

@@ -188,6 +188,7 @@ impl SessionTable {
         record.put(word::REPORTED, 0);
         record.put(word::REFRESHED, now);
         record.put(word::DUE, 0);
+        record.put(word::AWAITED, 0);
         let mut bits = u64::from(new.flags.0) | state::OWNED;
         if !new.flags.established() {
             bits |= state::HALF_OPEN;

@@ -62,8 +62,10 @@ pub(in crate::session) mod word {
     /// holds the time of the record's insertion. While the session is expiring, it holds the time of the expiry.
     pub const REFRESHED: usize = 30;
     /// If the session began with a SYN cookie, the high half holds `Cookie::options` and the low half holds
-    /// `Cookie::delta`. Otherwise the word is undefined.
+    /// `Cookie::delta`.
     pub const COOKIE: usize = 31;
+    /// The number of packets that a flow with `udp-replies` awaits. UDP has no cookies, so the word is shared.
+    pub const AWAITED: usize = COOKIE;
 }
 
 /// Offsets of the words within a direction. Local and remote observations have separate words and separate writers (a

@@ -15,3 +15,4 @@ mod retries;
 mod schedulers;
 mod split_handshake;
 mod split_syn;
+mod udp_replies;

@@ -210,7 +210,9 @@ settings! {
         "syn-cookies" syn_cookies: SynCookies => Kind::OneOf(SynCookies::WORDS), only(&[OVER_TCP]);
     }
     since 8 {
-        /// The number of replies that the backend sends for each datagram. The flow ends when all have arrived.
+        /// The number of replies that the backend sends for each datagram. When no reply is outstanding, the flow
+        /// ends, and the client's next datagram is scheduled again. With 0, every datagram is scheduled separately.
+        /// Such flows do not use the fast lane. See docs/how-to/listeners.md.
         "udp-replies" udp_replies: Option<u8> => Kind::Integer(limits::UDP_REPLIES),
             only(&[Only::Is("protocol", &["udp"])]), absent("flows end after `idle-timeout`");
     }
@@ -282,6 +284,10 @@ impl Settings for ListenerSpec {
                     "use \"auto\", and enable SYN cookies on the backends",
                 )
             }
+            "udp-replies" if options.udp_replies > Some(0) && self.mode.is_direct() => (
+                "can only be 0 with direct server return, whose replies bypass the directors",
+                "use 0 to schedule every datagram separately, or omit it",
+            ),
             "persistence" if options.scheduler == Scheduler::QuicLb => (
                 "cannot be combined with scheduler = \"quic-lb\"",
                 "omit it; the connection ID keeps a connection on its backend",

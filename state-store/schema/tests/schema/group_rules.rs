@@ -1,4 +1,4 @@
-//! Tests the errors about priorities, `single-active`, drain deadlines and QUIC-LB.
+//! Tests the errors about priorities, `single-active`, drain deadlines, `udp-replies` and QUIC-LB.
 
 use holdfast_schema::config::check_cluster;
 
@@ -19,6 +19,8 @@ fn invalid_keys_get_line_cause_and_remedy() {
         ("protocol = 'http'", "single-active = true #!", "", "proxies serve"),
         ("protocol = 'http'", "", "drain = true\ndrain-deadline = '1s' #!", "proxies serve"),
         ("scheduler = 'quic-lb' #!", "", ID, "only with protocol"),
+        ("udp-replies = 1 #!", "", "", "has no effect with protocol"),
+        ("protocol = 'udp'\nmode = 'dsr-l2'\nudp-replies = 1 #!", "", "", "can only be 0"),
         ("quic-config-id = 1 #!", "", "", "has no effect with scheduler"),
         (&format!("{QUIC}\npersistence = '1m' #!"), "", ID, "cannot be combined"),
         (&format!("{QUIC}\nquic-key = 'abcd' #!"), "", ID, "32 hexadecimal digits"),

@@ -34,6 +34,7 @@ pub const PERMITTED: &[&str] = &[
     "reset-dead-after",
     "unknown-session",
     "new-udp",
+    "udp-replies",
     "syn-cookies",
     "deny",
     "max-connections",
