@@ -561,6 +561,26 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastSessionsNearLimit", severity="critical", instance="d1"}', value: 1 }
 
+  - name: HoldfastResourceNearLimit
+    interval: 15s
+    input_series:
+      # Finished sessions fill the table from the start.
+      - { series: 'holdfast_sessions_used{job="holdfast", instance="d1"}', values: '940x40' }
+      - { series: 'holdfast_sessions_capacity{job="holdfast", instance="d1"}', values: '1000x40' }
+      - { series: 'holdfast_resource_used_ratio{job="holdfast", instance="d1", resource="session_slots"}', values: '0.2x20 0.92x20' }
+      - { series: 'holdfast_resource_used_ratio{job="holdfast", instance="d1", resource="local_ports"}', values: '0.7x8 0.95x11 0.1x20' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 2m }
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="HoldfastResourceNearLimit", severity="warning", instance="d1"}', value: 1 }
+      - expr: *firing
+        eval_time: 8m
+        exp_samples:
+          - { labels: '{alertname="HoldfastResourceNearLimit", severity="warning", instance="d1"}', value: 1 }
+          - { labels: '{alertname="HoldfastSessionsNearLimit", severity="critical", instance="d1"}', value: 1 }
+
   - name: HoldfastPersistenceFull
     interval: 15s
     input_series:

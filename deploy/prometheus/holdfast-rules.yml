@@ -228,8 +228,19 @@ groups:
         annotations:
           summary: "Directors of cluster {{ $labels.cluster_id }} use different forwarding tables."
           runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfasttablesdiffer
+      - alert: HoldfastResourceNearLimit
+        expr: holdfast_resource_used_ratio >= 0.8
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Live sessions use {{ $value | humanizePercentage }} of the {{ $labels.resource }} of {{ $labels.instance }}; `holdfast status` shows the remedy."
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastresourcenearlimit
       - alert: HoldfastSessionsNearLimit
-        expr: holdfast_sessions_used > 0.9 * holdfast_sessions_capacity
+        expr: |
+          max without (resource) (holdfast_resource_used_ratio{resource="session_slots"}) > 0.9
+          # In releases without that metric, finished sessions keep their slots.
+          or (holdfast_sessions_used > 0.9 * holdfast_sessions_capacity unless ignoring (resource) holdfast_resource_used_ratio)
         labels:
           severity: critical
         annotations:

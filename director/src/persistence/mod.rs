@@ -367,6 +367,19 @@ impl Bindings {
         self.capacity
     }
 
+    /// The number of confirmed bindings whose clients have a session, or have just had one. Reads the whole table.
+    pub fn in_use(&self, now_ms: u64) -> u64 {
+        let is_used = |entry: &&Entry| {
+            entry.expires_ms > now_ms
+                && entry.binding.evidence > Evidence::Tentative
+                && entry.idle_since(now_ms).is_none()
+        };
+        self.sets
+            .iter()
+            .map(|set| set.lock().0.iter().flatten().filter(is_used).count() as u64)
+            .sum()
+    }
+
     /// The number of idle bindings that were removed early to make room.
     pub fn evicted(&self) -> u64 {
         self.evicted.load(Ordering::Relaxed)

@@ -115,6 +115,7 @@ fn idle_clients_yield_to_new_clients() {
         }
     }
     let is_bound = |client| backend_of(&table, client, 1_500_000).is_some();
+    assert_eq!(table.in_use(1_500_000), 60);
     assert!(is_bound(0), "a client with an open session lost its binding");
     assert!((2_850..3_000).all(is_bound) && !(1..1_000).any(is_bound));
     assert_eq!(table.evicted(), (0..3_000).filter(|client| !is_bound(*client)).count() as u64);

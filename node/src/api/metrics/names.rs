@@ -99,7 +99,10 @@ definitions! {
         "Sessions on this director, including replicas: half_open, established, closing, expiring (expired, but kept \
          until their endpoints have been probed).";
     gauge "holdfast_sessions_capacity" [] "Maximum number of sessions that this director can hold.";
-    gauge "holdfast_sessions_used" [] "Sessions that this director currently holds.";
+    gauge "holdfast_sessions_used" [] "Sessions that this director currently holds, including finished ones.";
+    gauge "holdfast_resource_used_ratio" [resource]
+        "The share of a resource that live sessions use: session_slots, local_ports (for the backend that has the fewest \
+         left), persistence_entries. Finished sessions do not count, because they yield their resources.";
     gauge "holdfast_sessions_owned" [] "Sessions whose client side this director forwards.";
     gauge "holdfast_sessions_replicated" [] "Sessions that the store has acknowledged.";
     gauge "holdfast_sessions_unreplicated" []
@@ -229,6 +232,7 @@ definitions! {
     gauge "holdfast_persistence_capacity" [] "The node file's `max-persistence-entries`.";
     counter "holdfast_persistence_events_total" [event]
         "Events of session persistence: refused (an entry found no room), copies (of another director's entries), \
+         evicted (an entry without sessions made room), \
          claims_failed (the director that assigns a new client's backend did not do so in time).";
     gauge "holdfast_backend_sessions" [group, backend]
         "Open sessions of this backend that this director owns, half-open ones included.";

@@ -1,4 +1,4 @@
-//! Collects the metrics of backup backends, slow start, connection limits and session persistence.
+//! Collects the metrics of backup backends, slow start, connection limits, finite resources and session persistence.
 
 use std::sync::atomic::Ordering;
 
@@ -8,6 +8,7 @@ use holdfast_schema::availability::RAMP_STEPS;
 use super::scrape::Scrape;
 use crate::api::features::Api;
 use crate::os::clock::mono_ms;
+use crate::routing::outages::resources;
 
 /// Adds the metrics. A group or backend gets a series only if it uses the feature.
 pub(super) fn collect(api: &Api, out: &mut Scrape) {
@@ -42,6 +43,9 @@ pub(super) fn collect(api: &Api, out: &mut Scrape) {
                 );
             }
         }
+    }
+    for usage in resources::measure(&cluster, forwarder.sessions(), &tables, mono_ms()) {
+        out.put("holdfast_resource_used_ratio", &[usage.resource], usage.ratio());
     }
     let mut entries = 0;
     let count = |_| {

@@ -17,6 +17,7 @@ mod lan;
 pub mod packet;
 pub mod redirects;
 pub mod report;
+pub mod resources;
 mod routers;
 pub mod sessions;
 mod socket;

@@ -25,6 +25,7 @@ use super::delivery::{OUTAGE_LOSSES, Probe, Targets, Test, Traffic, family};
 use super::drops::{Drops, Sample};
 use super::redirects::Redirects;
 use super::report::{self, Finding, Merged, MtuAge, Report};
+use super::resources::{self, Shortages};
 use super::routers::Paths;
 use super::sessions::Sessions;
 use super::socket::Prober;
@@ -140,6 +141,7 @@ struct Watch {
     redirects: Redirects,
     mtu_age: MtuAge,
     drops: Drops,
+    shortages: Shortages,
     sessions: Sessions,
     tracker: Tracker,
     lan: super::lan::Outages,
@@ -196,6 +198,9 @@ impl Watch {
         let syns = self.check_syns(forwarder, &counted, &mut report);
         let traffic = self.check_connections(&context, &counted, &syns, &mut report);
         report.syns = syn_floods::select(syns);
+        report.warnings.extend_from_slice(self.shortages.warnings(|| {
+            resources::measure(cluster, forwarder.sessions(), &forwarder.tables(), mono_ms())
+        }));
         let network = node.network.borrow().clone();
         report.findings.extend(self.lan.findings(outages.lan.as_deref(), cluster));
         report.findings.extend(lost_peer_address(node.spec.peer_address.ip(), &network.connected));
