@@ -102,7 +102,7 @@ definitions! {
     gauge "holdfast_sessions_used" [] "Sessions that this director currently holds, including finished ones.";
     gauge "holdfast_resource_used_ratio" [resource]
         "The share of a resource that live sessions use: session_slots, local_ports (for the backend that has the fewest \
-         left), persistence_entries. Finished sessions do not count, because they yield their resources.";
+         left), witness_copies, persistence_entries. Finished sessions do not count, because they yield their resources.";
     gauge "holdfast_sessions_owned" [] "Sessions whose client side this director forwards.";
     gauge "holdfast_sessions_replicated" [] "Sessions that the store has acknowledged.";
     gauge "holdfast_sessions_unreplicated" []

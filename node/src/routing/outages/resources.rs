@@ -8,6 +8,7 @@ use holdfast_director::session::SessionTable;
 use holdfast_director::tables::{CLASS_PORTS, ForwardingTables};
 use holdfast_schema::bucket::BUCKETS;
 use holdfast_schema::cluster::ClusterState;
+use holdfast_schema::copies::CopyTable;
 use holdfast_schema::flow::FlowKey;
 
 /// The share from which a resource is nearly used up. The alert `HoldfastResourceNearLimit` has the same value.
@@ -57,6 +58,14 @@ pub fn measure(
     if live == 0 {
         return vec![slots];
     }
+    let stats = sessions.copy_stats();
+    let copies = Usage {
+        resource: "witness_copies",
+        name: "copies of other directors' young sessions".to_owned(),
+        remedy: "raise `max-young-sessions`, or shorten `replicate-after`",
+        used: stats.records.saturating_sub(stats.finished),
+        capacity: stats.capacity,
+    };
     let entries = tables.bindings().map(|bindings| Usage {
         resource: "persistence_entries",
         name: "persistence entries".to_owned(),
@@ -65,7 +74,11 @@ pub fn measure(
         used: bindings.in_use(now_ms).min(live.into()),
         capacity: bindings.capacity().into(),
     });
-    [slots].into_iter().chain(local_ports(cluster, sessions, tables)).chain(entries).collect()
+    [slots, copies]
+        .into_iter()
+        .chain(local_ports(cluster, sessions, tables))
+        .chain(entries)
+        .collect()
 }
 
 /// The local ports of this director for the backend that has the fewest left. For a listener with several ports, only
