@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use holdfast_schema::config::ClientAddress;
+use holdfast_schema::flow::Protocol;
 
 use super::coverage::CoveragePoint;
 use super::rules::Rule;
@@ -271,7 +272,8 @@ impl World {
                 );
                 match cluster::is_client(forwarding::canonical_ip(event.remote.ip())) {
                     true => Some(remote),
-                    false => self.replies.get(&(remote, local)).copied(),
+                    // Every valid datagram carries its ID, so the event concerns TCP.
+                    false => self.replies.get(&(remote, local, Protocol::Tcp.number())).copied(),
                 }
             }),
         };

@@ -136,8 +136,8 @@ pub struct World {
     working: BTreeSet<u32>,
     /// The directors whose data link is down, so that their packets are lost. The key is the index of the fault.
     data_links_down: BTreeMap<usize, u32>,
-    /// The client socket of each connection to a backend, keyed by that connection's two socket addresses.
-    replies: BTreeMap<(u64, u64), FlowId>,
+    /// The client socket of each connection to a backend, keyed by that connection's two socket addresses and protocol.
+    replies: BTreeMap<(u64, u64, u8), FlowId>,
     /// The initial owner of each local IP (LIP).
     owners: BTreeMap<Ipv4Addr, u32>,
     /// One LIP of each director. The router uses them as next hops for replies that are addressed to clients.

@@ -47,7 +47,7 @@ impl World {
 
     /// Like `flow_of`, but also for a packet that has the sequence numbers of a forged segment.
     pub(super) fn flow_by_addresses(&self, packet: &[u8]) -> Option<u64> {
-        let (src, dst, _) = frame::tuple(packet)?;
+        let (src, dst, protocol) = frame::tuple(packet)?;
         let client =
             |at: &SocketAddrV4| cluster::is_client(*at.ip()) || cluster::is_attacker(*at.ip());
         match (client(&src), client(&dst)) {
@@ -56,7 +56,7 @@ impl World {
             _ => {
                 let (lip, backend) =
                     if src.ip().octets()[1] == 9 { (src, dst) } else { (dst, src) };
-                let key = (frame::encode_socket(&lip), frame::encode_socket(&backend));
+                let key = (frame::encode_socket(&lip), frame::encode_socket(&backend), protocol);
                 self.replies.get(&key).copied()
             }
         }
@@ -220,14 +220,14 @@ impl World {
             }
             return;
         };
-        let Some((src, dst, _)) = frame::tuple(&packet) else { return };
+        let Some((src, dst, protocol)) = frame::tuple(&packet) else { return };
         let to_backend = outcome.backend;
         let forged = to_backend.is_some() && self.attackers.is_forged(&packet);
         self.coverage.reach(CoveragePoint::ForgedSegment, u64::from(forged));
         if to_backend.is_some()
             && let Some(flow) = flow
         {
-            let key = (frame::encode_socket(&src), frame::encode_socket(&dst));
+            let key = (frame::encode_socket(&src), frame::encode_socket(&dst), protocol);
             self.replies.insert(key, flow);
             let owner = self.owners.get(src.ip()).copied();
             self.coverage
