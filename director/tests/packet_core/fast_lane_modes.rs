@@ -339,7 +339,7 @@ fn finished_flows_yield_their_entries_and_busy_flows_do_not() {
         let flows = Vec::from_iter((0..=capacity).map(|_| open(&mut case, Udp)));
         assert!(xdp(&mut case, &flows[capacity]).is_none(), "a busy flow was displaced");
         case.lab.advance_ms(1_500);
-        case.lab.poll();
+        case.lab.table.tick(case.lab.now_ns / MS);
         assert!(xdp(&mut case, &flows[0]).is_some());
         let new = open(&mut case, Tcp);
         let forwarded =
