@@ -77,7 +77,7 @@ fn new_flow_entry_forwards_at_once_if_worker_is_idle() {
 }
 
 #[test]
-fn replicated_session_enters_fast_lane_on_first_tcp_or_second_udp_packet() {
+fn replicated_session_enters_fast_lane_on_first_packet() {
     for udp in [false, true] {
         let (f, mut lab) = (remote_session(44_000, udp), Lab::new());
         let mut record = f.record.clone();
@@ -87,9 +87,9 @@ fn replicated_session_enters_fast_lane_on_first_tcp_or_second_udp_packet() {
             true => Packet::udp(f.client, f.vip),
             false => Packet::tcp(f.client, f.vip, ACK, 101, 501),
         };
-        for expected in [!udp, true] {
+        for _ in 0..2 {
             lab.sent(&packet.bytes());
-            assert_eq!(lab.table.is_in_fast_lane(&record.key), expected, "udp: {udp}");
+            assert!(lab.table.is_in_fast_lane(&record.key), "udp: {udp}");
         }
         assert_eq!(lab.counters().count(Count::EstablishedByWorker), 2);
     }

@@ -162,6 +162,20 @@ fn steady_queries_are_neither_flood_nor_replicated() {
 }
 
 #[test]
+fn registration_displaces_earlier_flow_of_its_port() {
+    let (mut director, client) = (Director::new(1_000), at(CLIENT, 40_000));
+    director.exchange(client, "qr");
+    let table = &director.lab.table;
+    let mut record = table.session_of(client, at(VIP, DNS));
+    for remaining in [1, 0] {
+        table.registered(std::slice::from_ref(&record));
+        assert_eq!(table.sessions(), remaining);
+        record.key.src_port += 1;
+        record.incarnation.stamp += 1;
+    }
+}
+
+#[test]
 fn stale_copy_never_forwards_data_of_next_client() {
     let (mut owner, client) = (Director::new(1_000), at(CLIENT, 40_000));
     let endpoints = owner.connect(client);

@@ -47,6 +47,7 @@ impl Core {
             || session.mode() != ForwardingMode::FullNat
             || incarnation.creator != self.table.me()
             || session.had_foreign_syn()
+            || session.was_probed()
             || session.flags().is_verified()
         {
             return None;

@@ -11,8 +11,8 @@
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI32, Ordering};
 
-use holdfast_schema::flow::FlowKey;
-use holdfast_schema::session::{ForwardingMode, SessionFlags};
+use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord};
 use parking_lot::Mutex;
 
 use super::sweep::Step;
@@ -167,6 +167,23 @@ impl SessionTable {
         (record.get(word::STATE) & state::FINISHED != 0
             && self.now() >= record.last_packet() + QUIET_MS)
             .then_some((slot, version))
+    }
+
+    /// Frees a finished flow whose local port another director has given to `next`. This director may have missed the
+    /// flow's end, and no sequence number would reveal that.
+    pub(in crate::session) fn displace_finished_flow(&self, next: &SessionRecord) {
+        if next.key.protocol != Protocol::Udp || next.mode != ForwardingMode::FullNat {
+            return;
+        }
+        let _guest = self.slab.epochs.guest();
+        let _ = self.with_record(&PackedKey::new(&next.reply), Wait::Yes, |record, target| {
+            if let Some(version) = record.live_version()
+                && state::may_finish(record.get(word::STATE))
+                && record.incarnation() < next.incarnation
+            {
+                self.free(target.slot(), version, Wait::Yes);
+            }
+        });
     }
 
     /// Ends a finished session. Returns whether it must be registered, because its witnesses take it for an open one.

@@ -258,7 +258,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 72_721_593_105_329_448),
+            (3, 6_501_848_252_206_136_255),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }

@@ -160,6 +160,7 @@ impl SessionSink for SessionTable {
         for record in records {
             self.note_registration(&record.key);
             self.note_registration(&record.reply);
+            self.displace_finished_flow(record);
         }
     }
 
