@@ -17,7 +17,7 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{HALF_OPEN_LINGER_MS, TIME_WAIT_LINGER_MS, default_idle_timeout_ms};
 
 use super::lan::{Interface, LinkFailure, Wiring};
-use super::{Fault, MS, Plan, PlannedFault, S, Scheduling};
+use super::{Fault, MS, PacketConditions, Plan, PlannedFault, S, Scheduling};
 use crate::endpoint::ConnectionId;
 use crate::endpoint::dialogue::{Dialogue, Ending, Volume};
 use crate::endpoint::plan::{ConnectionPlan, Kind};
@@ -189,6 +189,8 @@ impl Steady {
             lan: is_pair.then_some(Wiring { two_interfaces: false, shared_peer_link: true }),
             lips: if is_pair { 1 } else { ClusterSpec::default().lips_per_director },
             backends: 2,
+            // A constant delay keeps packets in order, as an ordinary network does within a flow.
+            conditions: PacketConditions { min_us: 200, max_us: 200, lost: 0, duplicated: 0 },
             replicate_after_ms,
             idle_timeout_ms: listener.idle_timeout_ms,
             udp_idle_timeout_ms,
