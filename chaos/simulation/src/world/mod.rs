@@ -465,8 +465,10 @@ impl World {
             return;
         }
         if director.frozen_since.is_some() {
-            // The message waits in the socket until the process resumes.
-            self.queue.after(50_000, Event::Message(from, to, message));
+            // The message waits in the socket until the process resumes, which it never does with steady traffic.
+            if self.plan.steady.is_none() {
+                self.queue.after(50_000, Event::Message(from, to, message));
+            }
             return;
         }
         let (local_us, max_format) = (director.clock.local_us(now_us), director.max_format);
