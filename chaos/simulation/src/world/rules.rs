@@ -52,7 +52,7 @@ pub enum Rule {
     /// Every replica of a shard has all of that shard's replicated sessions. Any other director has only the sessions
     /// that it needs.
     Copies,
-    /// Under steady traffic, a new connection or query needs no retransmission, except during a failover.
+    /// Under steady traffic, new clients almost never retransmit, except during a failover.
     Steady,
     /// Rule 4: a director never panics. A panic would break all other rules too.
     NoPanic,

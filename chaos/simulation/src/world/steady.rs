@@ -9,10 +9,14 @@ use super::World;
 use super::rules::Rule;
 use super::trace::FlowId;
 use crate::endpoint::EventKind;
-use crate::plan::steady::{FAILURE_US, Steady};
+use crate::plan::steady::{FAILURE_US, Steady, Traffic};
 
 /// The time within which a new connection or query must be answered. No client retransmits that early.
 const ANSWER_US: u64 = 300_000;
+
+/// One TCP connection in this many may repeat its SYN. On one reused port in 4,096, the ACK from the backend's TIME_WAIT
+/// lies so shortly after the new SYN that it could belong to the new connection, and the director must not reset it.
+const REPEATED_ONE_IN: u32 = 1_000;
 
 /// The time for which an established connection may wait for data that is due.
 pub(super) const STALL_US: u64 = 5_000_000;
@@ -20,7 +24,7 @@ pub(super) const STALL_US: u64 = 5_000_000;
 /// The new connections of a run with steady traffic.
 #[derive(Default)]
 pub(super) struct Arrivals {
-    /// The deadline of each connection that has no answer yet.
+    /// The deadline of each connection that has no answer yet, or got it late.
     unanswered: BTreeMap<FlowId, u64>,
     /// The connections that began during the failover.
     pub(super) in_failover: BTreeSet<FlowId>,
@@ -75,14 +79,19 @@ impl World {
         }
     }
 
-    /// Reports a connection that has missed its deadline, and returns whether there is one.
+    /// Returns whether too many connections have missed their deadlines, and reports the latest one.
     fn check_arrivals(&mut self) -> bool {
-        let late = self.arrivals.unanswered.iter().find(|(_, due_us)| **due_us < self.now_us());
-        let Some((&flow, _)) = late else { return false };
+        let is_udp = self.plan.steady.is_some_and(|steady| steady.traffic == Traffic::Dns);
+        let permitted = if is_udp { 0 } else { self.plan.connections / REPEATED_ONE_IN };
+        let now_us = self.now_us();
+        let late = self.arrivals.unanswered.iter().filter(|(_, due_us)| **due_us < now_us);
+        let count = late.clone().count();
+        let latest = late.max_by_key(|(_, due_us)| **due_us).filter(|_| count > permitted as usize);
+        let Some((&flow, _)) = latest else { return false };
         let client = self.plan.forwarding.client_socket(flow);
         self.violate(
             Rule::Steady,
-            format!("the first packet of {client} got no answer"),
+            format!("{count} first packets got no answer, most recently that of {client}"),
             Some(flow),
         );
         true

@@ -5,12 +5,11 @@ use holdfast_simulation::plan::{Plan, Without};
 use holdfast_simulation::run;
 use holdfast_simulation::world::rules::Rule;
 
-/// Runs the traffic on a pair whose voter is healthy or dead, and with a quarter of the other conditions, so that the
-/// four kinds of traffic together meet every condition.
+/// Runs the traffic with a dead voter, and in a quarter of the other cases, so that the four kinds of traffic together
+/// meet every condition.
 fn is_served(traffic: Traffic) {
     for (n, case) in Steady::all(1).filter(|case| case.traffic == traffic).enumerate() {
-        let is_basic = case.site == Site::Voter
-            && matches!(case.condition, Condition::Healthy | Condition::Dead);
+        let is_basic = (case.site, case.condition) == (Site::Voter, Condition::Dead);
         if is_basic || Traffic::ALL[n % Traffic::ALL.len()] == traffic {
             let plan = case.plan(1);
             let (planned, outcome) = (plan.connections, run::plan(plan));
