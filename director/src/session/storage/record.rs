@@ -168,10 +168,14 @@ pub(in crate::session) mod state {
     /// The number of a UDP flow's opening datagrams that await an answer. UDP flows have no probe time.
     pub const UNANSWERED: u64 = 0xf << PROBED_AT_SHIFT;
 
-    /// Whether the session is closed, or is a one-query flow with all its answers.
+    /// Whether the session is closed and retransmits no data, or is a one-query flow with all its answers.
     pub fn may_finish(bits: u64) -> bool {
         let flags = super::SessionFlags(bits as u16);
-        bits & DEAD == 0 && (flags.closing() || flags.is_one_query() && bits & UNANSWERED == 0)
+        let retransmits =
+            flags.has(super::SessionFlags::LATE_DATA) && !flags.has(super::SessionFlags::RESET);
+        bits & DEAD == 0
+            && !retransmits
+            && (flags.closing() || flags.is_one_query() && bits & UNANSWERED == 0)
     }
 
     /// Whether the client's address may be forged: the session counts as half-open, and no SYN cookie has verified the

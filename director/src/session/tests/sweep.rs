@@ -521,3 +521,15 @@ fn sweep_steps_scan_all_records_within_budget() {
     let stats = bench.table.stats();
     assert_eq!((stats.passes, stats.pass.owned, stats.pass.established), (1, 200, 200));
 }
+
+#[test]
+fn closed_session_that_retransmits_data_stays_live() {
+    let mut bench = Bench::new();
+    let closed = established().with(SessionFlags::CLIENT_FIN).with(SessionFlags::BACKEND_FIN);
+    let slot = bench.open(1, closed, 0);
+    for (flags, live) in [(closed, 0), (SessionFlags::LATE_DATA, 1), (SessionFlags::RESET, 0)] {
+        bench.table.session(slot).set_flags(flags);
+        bench.pass(2_000, STEADY);
+        assert_eq!((bench.table.sessions(), bench.table.live_sessions()), (1, live));
+    }
+}
