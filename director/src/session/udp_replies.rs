@@ -17,6 +17,9 @@ const ENDED: SessionFlags = SessionFlags(
     SessionFlags::ESTABLISHED.0 | SessionFlags::CLIENT_FIN.0 | SessionFlags::BACKEND_FIN.0,
 );
 
+/// A worker reclaims freed slots once in this many flows.
+const RECLAIM_INTERVAL: usize = 32;
+
 impl Session<'_> {
     /// Changes the number of awaited packets, and returns the result. Returns `None` if the result would be negative.
     pub(crate) fn add_awaited(&self, change: i64) -> Option<u64> {
@@ -74,6 +77,10 @@ impl SessionTable {
             && earlier.key() == *key
         {
             self.free(slot, version, Wait::No);
+            // A busy socket frees slots faster than the sweep reclaims them. Every second call only starts an epoch.
+            if (earlier.incarnation().counter as usize).is_multiple_of(RECLAIM_INTERVAL) {
+                self.reclaim(4 * RECLAIM_INTERVAL);
+            }
         }
     }
 }
