@@ -280,8 +280,11 @@ fn keys_unlike<T: Settings>(
 fn listener(l: &ListenerSpec) -> String {
     let mut defaults = ListenerSpec { protocol: l.protocol, ..Default::default() };
     defaults.complete(&|key| key == "protocol");
+    // In the address, `ports` with a single number looks like `port`.
+    let has_several_ports = l.ports().ranges() != [l.port..=l.port];
     let others = keys_unlike(l, &defaults, |key| {
-        matches!(key.name, "name" | "vip" | "port" | "ports" | "group")
+        matches!(key.name, "name" | "vip" | "port" | "group")
+            || key.name == "ports" && has_several_ports
     });
     let group = l.default_group().map(|group| format!(" to group {group}")).unwrap_or_default();
     format!("{} {}{group}{others}", l.protocol, l.front())
