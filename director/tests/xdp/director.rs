@@ -135,9 +135,9 @@ fn assert_serves_traffic(workers: u16) {
     assert_eq!(counters.packets.count(Count::SessionsOpenedUdp), 1);
     assert_eq!(counters.packets.dropped_packets(), 0, "{:?}", counters.packets);
     // Each session is queued for its witnesses. A TCP session is queued four times: when it opens, when its backend
-    // answers, when it is established and when it closes. A UDP flow is queued twice, because the backend's answer
-    // establishes it. The last close may still be pending, because a FIN in the fast lane does not wake the worker.
-    const REGISTRATIONS: usize = 8 * 4 + 2;
+    // answers, when it is established and when it closes. A UDP flow is queued when it opens, is answered and
+    // continues. The last close may still be pending, because a FIN in the fast lane does not wake the worker.
+    const REGISTRATIONS: usize = 8 * 4 + 3;
     let mut queued = 0;
     wait_for("every registration", || {
         assert!(!director.take_young(1_000, |slot| {

@@ -84,7 +84,7 @@ fn documented_limits_match_the_code() {
             "queries for unknown sessions",
             vec![node.asks_per_second.into(), node.asks_per_second_and_prefix.into()],
         ),
-        ("young sessions held as a witness", vec![]),
+        ("live young sessions held as a witness", vec![]),
         (
             "new sessions that wait to be registered with another director",
             vec![Limits::default().registrations_per_witness as u64],

@@ -12,7 +12,7 @@ use parking_lot::{Mutex, RwLock};
 use super::answer::{local_answer, local_answer_by_ack};
 use super::{
     AckTag, Answer, Recipients, Registrar, RegistrarStats, Witness, WitnessAssignment,
-    WitnessStats, bucket_of,
+    WitnessLookup, WitnessStats, bucket_of,
 };
 use crate::codec::wire::{Lookup, Register, Registration};
 
@@ -80,8 +80,10 @@ impl Roles {
         table: &dyn SessionSink,
         is_complete: bool,
     ) -> Answer {
-        let Some(copies) = table.copies() else { return Answer::Unknown };
-        let witnessed = self.witness.find(now_ms, copies, bucket_of(cluster, key), key);
+        let witnessed = match table.copies() {
+            Some(copies) => self.witness.find(now_ms, copies, bucket_of(cluster, key), key),
+            None => WitnessLookup::Absent { authority: false },
+        };
         if let Some(tag) = AckTag::from_wire(*shard) {
             let duplicate = self.witness.find_duplicate(now_ms, key, tag);
             return local_answer_by_ack(witnessed, table.find(key), duplicate, tag);

@@ -17,7 +17,7 @@ use holdfast_state_store::witness::{self, Registrar, Roles, Witness};
 use super::message::Message;
 use crate::plan::Without;
 
-/// The maximum number of young sessions that a witnesss. `MAX_PENDING` is the maximum number of registrations
+/// The maximum number of young sessions that a witness stores. `MAX_PENDING` is the maximum number of registrations
 /// that may wait to be sent to one witness.
 pub const MAX_COPIES: u32 = 512;
 const MAX_PENDING: usize = 256;

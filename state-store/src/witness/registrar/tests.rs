@@ -328,7 +328,8 @@ fn congested_witness_does_not_delay_others() {
     registrar.end_walk();
     registrar.pause_congested(now + 2, |_| false);
     let batches = registrar.tick(now + 2);
-    let [(witness, batch)] = &batches[..] else { panic!("{batches:?}") };
+    let [(witness, batch), (_, for_c)] = &batches[..] else { panic!("{batches:?}") };
+    assert_eq!(for_c.synced_from, Some(1), "C's resync is complete");
     assert_eq!(
         (*witness, batch.records.len(), batch.synced_from),
         (b, 1, None),
