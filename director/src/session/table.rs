@@ -18,6 +18,7 @@ use super::handle::Session;
 use super::lifecycle::finished::FinishedSessions;
 use super::lifecycle::one_query::OneQueryCounts;
 use super::lifecycle::tentative::ForgeableCounts;
+use super::lifecycle::unreported_closes::CloseInbox;
 use super::registration_times::RegistrationTimes;
 use super::stats::{Counts, PassCounts, TableStats, count};
 use super::transition::Transition;
@@ -84,6 +85,7 @@ pub struct SessionTable {
     pub(super) counter_slots: CounterSlots,
     pub(super) load: Load,
     pub(super) refused: RefusedRecords,
+    pub(super) closes: CloseInbox,
     pub(super) copies: Copies,
     pub(super) duplicates: Duplicates,
     pub(super) registrations: RegistrationTimes,
@@ -171,6 +173,7 @@ impl SessionTable {
             counter_slots: CounterSlots::new(),
             load: Load::new(),
             refused: RefusedRecords::new(max_sessions),
+            closes: CloseInbox::new(max_sessions),
             copies: Copies::new(max_sessions / 4),
             duplicates: Duplicates::new(),
             acknowledged: Fingerprints::new(max_half_open, second_hasher.clone()),

@@ -247,6 +247,7 @@ impl SessionTable {
             self.slab.mark_maybe_young(record);
         }
         self.copies.quota.update(record, old, new);
+        self.save_close(record, old, new);
         self.count_unreplicated(old, new);
         self.forgeable.update(record, old, new);
         self.one_query.update(record, old, new);

@@ -140,8 +140,7 @@ impl SessionTable {
         for _ in (0..visits.min(queue.entries.len())).take_while(|_| is_needed()) {
             let Some(entry) = queue.pop().filter(|entry| self.is_current(entry)) else { continue };
             let record = self.record(entry.slot);
-            // A close that awaits the quorum yields last. If it is forgotten, the store keeps the session open for the
-            // whole idle timeout.
+            // A close that awaits the quorum yields last. Its record survives a restart, unlike a saved close.
             if record.last_packet() >= entry.queued_at
                 || record.close_unstored() && self.excess(32) == 0
             {

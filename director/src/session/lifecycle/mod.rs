@@ -17,3 +17,4 @@ mod split_handshake;
 pub(super) mod sweep;
 pub(super) mod syn_flood;
 pub(super) mod tentative;
+pub(super) mod unreported_closes;

@@ -533,3 +533,17 @@ fn closed_session_that_retransmits_data_stays_live() {
         assert_eq!((bench.table.sessions(), bench.table.live_sessions()), (1, live));
     }
 }
+
+#[test]
+fn close_of_session_freed_without_quorum_is_proposed_later() {
+    let mut bench = Bench::new();
+    let slot = bench.replicated(1);
+    bench.table.session(slot).set_flags(SessionFlags::RESET);
+    assert_eq!(bench.pass(4_000, NO_QUORUM), []);
+    (2..=256).for_each(|n| _ = bench.open(n, OPENED.with(SessionFlags::SYN_COOKIE), 4_000));
+    assert_eq!(bench.pass(5_000, NO_QUORUM), []);
+    assert_eq!(lookup_slot(&bench.table, &key(1)), None, "the session has yielded its slot");
+    let updates: Vec<_> = (6..12).flat_map(|s| bench.updates(s * 1_000, STEADY)).collect();
+    assert_eq!(updates.len(), 3);
+    assert!(updates.iter().all(|update| update.key == key(1) && update.flags.closing()));
+}

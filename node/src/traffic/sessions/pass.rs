@@ -94,6 +94,11 @@ impl Pass {
         self.behind
     }
 
+    /// Whether steps are needed even if the table is empty.
+    pub fn has_work(&self) -> bool {
+        self.behind || self.sweeper.has_closes()
+    }
+
     /// Runs one step. `propose` submits changes for a shard and returns false if there is no room for them.
     pub fn step(
         &mut self,

@@ -58,7 +58,7 @@ pub fn run(sessions: &Sessions, runtime: &tokio::runtime::Handle) {
             peers: &|| node.store.peers(),
             flushes: &sessions.flushes,
         };
-        if table.sessions() > 0 || inputs.flush || pass.behind() {
+        if table.sessions() > 0 || inputs.flush || pass.has_work() {
             worked_ms = inputs.now_ms;
         }
         if !inputs.flush {

@@ -9,6 +9,7 @@
 
 mod schedule;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -20,6 +21,7 @@ use self::schedule::Schedule;
 use super::idle_expiry::{Probe, ProbeBudget};
 use super::outage::Outage;
 use super::split_handshake;
+use super::unreported_closes::Close;
 use crate::rate_limit::TokenBucket;
 use crate::session::Slot;
 use crate::session::stats::count;
@@ -105,6 +107,7 @@ pub struct Sweeper {
     outage: Option<Outage>,
     /// Whether an open session that the store still has was freed during an outage.
     lacks_stored: bool,
+    closes: VecDeque<Close>,
     probes: Vec<Probe>,
     probe_budget: ProbeBudget,
     /// Limits the replication of half-open sessions during a flood.
@@ -150,6 +153,7 @@ impl Sweeper {
             quorum_since: [None; BUCKETS],
             outage: None,
             lacks_stored: false,
+            closes: VecDeque::new(),
             probes: Vec::new(),
             probe_budget: ProbeBudget::default(),
             share_budget: TokenBucket::default(),
@@ -164,6 +168,11 @@ impl Sweeper {
     /// requested again later.
     pub fn take_probes(&mut self) -> std::vec::Drain<'_, Probe> {
         self.probes.drain(..)
+    }
+
+    /// Whether closes of freed sessions remain to be proposed.
+    pub fn has_closes(&self) -> bool {
+        !self.closes.is_empty()
     }
 
     /// Returns true once after the quorum has returned, if sessions must be reloaded from the store.
@@ -183,7 +192,7 @@ impl Sweeper {
         (slots * interval_ms / 500 + 64) as usize
     }
 
-    /// Covers up to `budget` slots and appends at most as many changes to `out`. A step ends at
+    /// Covers up to `budget` slots and appends their changes to `out`. A step ends at
     /// the end of the slab.
     pub fn step(
         &mut self,
@@ -241,6 +250,7 @@ impl Sweeper {
             (self.cursor as usize, budget.min(end.saturating_sub(self.cursor) as usize));
         self.schedule.visit(&mut step, first..first + scanned);
         step.make_room();
+        step.report_closes(&mut self.closes);
         self.cursor += scanned as u32;
         let mut progress = SweepProgress { scanned, ..step.progress };
         if self.cursor >= end {
