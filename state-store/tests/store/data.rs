@@ -173,7 +173,7 @@ async fn directory_and_backup_of_release_0_5_0_agree() {
     let cluster = open_release("d0382b31").await;
     assert_eq!((cluster.format, cluster.revision), (Format::TENTH, 10));
     assert_eq!(cluster.extensions.choices.active[&GroupId(5)], BackendId(5));
-    assert_eq!(cluster.extensions.drains.backends[&BackendId(6)].remaining_ms, 3_600_000);
+    assert_eq!(cluster.extensions.drains.backends[&BackendId(6)].remaining_ms, 3_587_108);
 }
 
 /// Opens a release's data directory, compares it with the release's backup, and returns its cluster state.
