@@ -95,7 +95,7 @@ pub struct Actions {
 enum Task {
     /// The query has not started, or waits for its next round.
     Idle,
-    Lookup(Lookup),
+    Lookup(Box<Lookup>),
     Cookie(Tally),
     Binding(DirectorId, Option<ClaimResult>),
 }
@@ -283,7 +283,7 @@ impl Resolver {
             let lookup = Lookup::new(query.miss, view.holders(&query.miss), cluster, &self.peers);
             let message = lookup.message(self.last_id, cluster);
             lookup.pending().for_each(|to| batches.entry(to).or_default().push(message));
-            (query.task, query.sent_ns) = (Task::Lookup(lookup), now_ns);
+            (query.task, query.sent_ns) = (Task::Lookup(Box::new(lookup)), now_ns);
             self.advance(now_ns, self.last_id, query, view);
         }
         for (to, lookups) in batches {
