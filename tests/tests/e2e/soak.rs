@@ -83,6 +83,8 @@ fn configure(lab: &Lab, cluster: &mut Cluster) -> Result<String> {
     Ok(voter)
 }
 
+type Periods = Vec<Range<Instant>>;
+
 /// Makes `victim` fail once in each round. Returns a sample for each minute, and the periods whose new connections may
 /// be lost.
 fn run_faults(
@@ -90,7 +92,7 @@ fn run_faults(
     victim: &str,
     survivor: &Director,
     rounds: u32,
-) -> Result<(Vec<[u64; 4]>, Vec<Range<Instant>>)> {
+) -> Result<(Vec<[u64; 4]>, Periods)> {
     let (mut samples, mut failovers) = (Vec::new(), Vec::new());
     let mut observe = |minutes: u32| -> Result<()> {
         for _ in paced(minutes * 60 + 1, 1).step_by(60).skip(1) {
