@@ -1,8 +1,8 @@
 //! Handles open sessions that time out during an *outage*, a period in which their shard has no quorum.
 //!
-//! A session that began during the outage is unknown to the unreachable directors, so its owner expires it as usual.
+//! A UDP flow that began during the outage is unknown to the unreachable directors, so its owner expires it as usual.
 //!
-//! An older session may be in use behind a partition, where this director sees neither its packets nor the replies to
+//! Any other session may be in use behind a partition, where this director sees neither its packets nor the replies to
 //! probes. Silence therefore proves nothing, and the session only becomes *overdue*:
 //!
 //! - It no longer counts towards connection limits.
@@ -14,6 +14,7 @@ use holdfast_schema::flow::Protocol;
 
 use super::idle_expiry::{MAX_PROBES, PROBE_INTERVAL_MS, Probe};
 use super::sweep::Step;
+use super::tentative::is_udp;
 use crate::session::Slot;
 use crate::session::storage::record::{Record, high, state, word};
 use crate::session::transition::Transition;
@@ -48,9 +49,11 @@ impl Outage {
 
 impl Step<'_> {
     /// Whether this director can expire a session without a quorum, because no unreachable director knows the session.
+    /// A TCP client's segments may go to such a director nevertheless, and its silence would then cause a reset.
     pub(super) fn expires_alone(&self, record: Record<'_>, bits: u64) -> bool {
         bits & state::NEVER_REPLICATE != 0
             || bits & (state::OWNED | state::ACKED | state::PROPOSED) == state::OWNED
+                && is_udp(record)
                 && self.outage.is_some_and(|outage| record.get(word::CREATED) > outage.since)
     }
 

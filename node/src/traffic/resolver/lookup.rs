@@ -31,8 +31,6 @@ pub(super) struct Lookup {
     recipients: Recipients,
     states: Vec<(DirectorId, State)>,
     best: Option<Box<SessionRecord>>,
-    /// The age of the session that this director already has.
-    known_age_ms: Option<u64>,
 }
 
 impl Lookup {
@@ -57,7 +55,7 @@ impl Lookup {
         let mut states: Vec<_> = ids.map(|id| (id, State::Pending)).collect();
         states.sort_unstable_by_key(|(id, _)| *id);
         states.dedup();
-        Lookup { query, recipients, states, best: None, known_age_ms: None }
+        Lookup { query, recipients, states, best: None }
     }
 
     /// The message for the recipients.
@@ -88,7 +86,6 @@ impl Lookup {
         *state = match answer {
             // Do not count this director's own copy as a confirmation, because it is the record being revalidated.
             Answer::Found(record) if from == me && known == Some(record.incarnation) => {
-                self.known_age_ms = Some(record.created_age_ms.into());
                 State::Unknown
             }
             Answer::Found(record) => {
@@ -173,11 +170,7 @@ impl Lookup {
         is_stable: bool,
     ) -> MissAnswer {
         let MissQuery { id, kind, is_fetch, .. } = self.query;
-        // An expiry needs no answer from a peer that has been silent for the session's whole life, because that peer
-        // cannot be forwarding the session.
-        let age_ms = self.known_age_ms.filter(|_| kind == MissKind::Expiry);
-        let is_complete =
-            self.pending().all(|id| age_ms.is_some_and(|ms| peers.is_silent_for(id, ms)));
+        let is_complete = self.pending().next().is_none();
         let is_unreachable = || {
             matches!(kind, MissKind::Tcp | MissKind::Reset)
                 && is_stable

@@ -568,9 +568,7 @@ fn session_is_unreachable_only_in_a_lasting_failure() {
 }
 
 #[test]
-fn expiry_ignores_peer_that_never_knew_the_session() {
-    for (created_age_ms, result) in [(59_000, UNKNOWN), (61_000, UNANSWERED)] {
-        let own = has(SessionRecord { created_age_ms, ..session(1) });
-        assert_eq!(survivor(60_000, own).run(revalidation(Expiry)), [(0, result)]);
-    }
+fn expiry_needs_the_answer_of_an_absent_peer() {
+    let own = has(SessionRecord { created_age_ms: 59_000, ..session(1) });
+    assert_eq!(survivor(60_000, own).run(revalidation(Expiry)), [(0, UNANSWERED)]);
 }
