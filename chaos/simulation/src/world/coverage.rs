@@ -311,7 +311,7 @@ impl CoveragePoint {
         CoveragePoint::RevisionSuperseded,
     ];
 
-    /// Coverage points that barely one seed in ten thousand reaches. Regression tests must reach them.
+    /// Coverage points that barely one seed in ten thousand reaches. Regression or unit tests must cover them.
     pub const TEST_ONLY: &[CoveragePoint] = &[
         CoveragePoint::LackedOnlyEndedSessions,
         CoveragePoint::BackendResetInPlace,

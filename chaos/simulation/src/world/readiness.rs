@@ -160,6 +160,7 @@ impl World {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::plan::Plan;
     use holdfast_node::routing::announce::desired::METRIC_WORSE;
 
     #[test]
@@ -169,5 +170,24 @@ mod tests {
             assert!(!may_attract(&stage), "{stage:?}");
         }
         assert!(may_attract(&Stage::Vips(1)) && may_attract(&Stage::Serving));
+    }
+
+    #[test]
+    fn director_may_lack_a_session_whose_client_is_gone() {
+        let plan = (1..).map(Plan::fault_free).find(|plan| plan.founding == 3);
+        let mut world = World::new(plan.expect("some seed has three directors"));
+        world.begin();
+        while world.step(12_000_000) {}
+        let now_ms = world.directors[0].clock.local_us(world.queue.now_us()) / 1_000;
+        let table = &world.directors[0].process.as_deref().unwrap().table;
+        let mut open = None;
+        table.for_each(now_ms, |record, _| {
+            open = open.take().or(record.flags.is_ongoing().then(|| record.clone()));
+        });
+        let mut record = open.expect("some session is open");
+        (record.key.src_port, record.reply.dst_port, record.owner) = (1, 1, DirectorId(1));
+        (record.created_age_ms, record.client.age_ms) = (60_000, 0);
+        table.install(&record, now_ms).unwrap();
+        assert_eq!(world.find_missing_session(2, 30_000), (None, 1));
     }
 }

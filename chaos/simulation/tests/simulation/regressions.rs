@@ -503,11 +503,11 @@ fn restarted_director_recovers_its_reported_sequence_numbers() {
 }
 
 /// A drained director had the clients' sessions, but all traffic went to a director that was cut off from it. The
-/// drained director saw no packets and wrongly expired the sessions. The simulation also had a bug: it required a
-/// returning director to hold sessions even if their clients were gone.
+/// drained director saw no packets and wrongly expired the sessions. A cut-off director also reset a connection
+/// whose client's segments went to the other side.
 #[test]
 fn sessions_outlast_the_partition_of_the_only_serving_director() {
-    replay(Plan::without_attacks, &[2538, 1843]).reach(&[CoveragePoint::LackedOnlyEndedSessions]);
+    replay(Plan::without_attacks, &[2538, 1843]);
 }
 
 /// A witness that does not store an orphan's shard proposed the orphan, and kept its own copy until the idle timeout.
