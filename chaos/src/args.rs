@@ -1,14 +1,17 @@
 //! Defines the command line of `holdfast-chaos`.
 
 use std::ffi::OsString;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use clap::{Args, FromArgMatches, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand, ValueEnum};
 
-use crate::lab::relay::Impairment;
-use crate::lab::{Families, Hooks, Sysctls, Topology};
-use crate::scenario::failover::{Balancer, Failure, Fault};
+use crate::lab::options::{LabOptions, SESSION_COPIES};
+use crate::lab::{Families, Hooks, Topology};
+use crate::process::Process;
+use crate::scenario::burst::DEFAULT_YOUNG;
+use crate::scenario::failover::Failover;
+use crate::scenario::failover::single::SingleFailures;
 use crate::scenario::steps::StepName;
 use crate::workload::flood::FloodKind;
 
@@ -67,19 +70,9 @@ pub enum Action {
     },
     /// Run the scenario's traffic against a running lab, without faults
     Workload(Workload),
-    /// Run a client process of the scenario, which reads commands from standard input
-    #[command(hide = true)]
-    Client {
-        /// The first connection record ID
-        #[arg(long, default_value_t = 0)]
-        base: u64,
-    },
-    /// Generate light traffic until this process is killed
-    #[command(hide = true)]
-    Traffic {
-        /// The VIP of the lab's TCP services
-        vip: IpAddr,
-    },
+    /// The processes that carry a lab's traffic.
+    #[command(flatten)]
+    Process(Process),
     /// Send the floods of a step until standard input is closed
     #[command(hide = true)]
     StepFlood {
@@ -88,35 +81,6 @@ pub enum Action {
         /// The step
         step: StepName,
     },
-    /// Run the servers of a backend
-    #[command(hide = true)]
-    Backend {
-        /// The backend's name, which it includes in its replies
-        #[arg(long)]
-        name: String,
-        /// An address to listen on
-        #[arg(long = "address", required = true)]
-        addresses: Vec<IpAddr>,
-        /// Also serve HTTP, WebSocket and gRPC
-        #[arg(long)]
-        web: bool,
-    },
-    /// Relay traffic between directors with delay and loss; run this in the router's namespace
-    #[command(hide = true)]
-    Relay {
-        /// The directors' addresses
-        #[arg(long, value_delimiter = ',', required = true)]
-        directors: Vec<Ipv4Addr>,
-        /// The loss and delay to apply
-        #[command(flatten)]
-        impairment: Impairment,
-    },
-    /// Copy frames between two sites with a delay; run this in the namespace between them
-    #[command(hide = true)]
-    Delay,
-    /// Send a probe packet for each connection listed on standard input, so that the router records its path
-    #[command(hide = true)]
-    Probe,
     /// Print the machines that answer ARP or neighbour solicitations; run this in the bridge's namespace
     #[command(hide = true)]
     Solicit {
@@ -204,88 +168,6 @@ pub enum LabAction {
     List,
 }
 
-/// The values of `session-copies`.
-const SESSION_COPIES: [&str; 3] = ["3", "5", "all"];
-
-/// The options common to all labs.
-#[derive(Args, Debug, Clone)]
-pub struct LabOptions {
-    /// Number of directors
-    #[arg(long, default_value_t = 3)]
-    pub directors: u8,
-    /// Number of backends
-    #[arg(long, default_value_t = 3)]
-    pub backends: u8,
-    /// Number of clients
-    #[arg(long, default_value_t = 1)]
-    pub clients: u8,
-    /// Directory of holdfastd, holdfast-guard and holdfast [default: the directory of this program]
-    #[arg(long)]
-    pub bin_dir: Option<PathBuf>,
-    /// Start the directors and the proxies with an older release's binaries from this directory
-    #[arg(long, value_name = "DIR")]
-    pub older_bin_dir: Option<PathBuf>,
-    /// guard-timeout of the directors, in milliseconds [default: Holdfast's default]
-    #[arg(long)]
-    pub guard_timeout: Option<u32>,
-    /// The Linux distribution whose network sysctls are applied to the directors, clients and backends
-    #[arg(long, value_enum, default_value_t)]
-    pub sysctls: Sysctls,
-    /// The hooks at which the directors handle packets [default: mixed in a demo, otherwise tc]
-    #[arg(long, value_enum)]
-    pub hooks: Option<Hooks>,
-    /// replicate-after of the lab's listeners: a duration, or `never`
-    #[arg(long, default_value = "3s")]
-    pub replicate_after: String,
-    /// session-copies of the cluster [default: Holdfast's default]
-    #[arg(long, value_name = "COPIES", value_parser = SESSION_COPIES, conflicts_with = "older_bin_dir")]
-    pub session_copies: Option<String>,
-    /// Disable the fast lane, so that the workers forward all packets
-    #[arg(long)]
-    pub no_fast_lane: bool,
-    /// The address families that the lab's traffic uses
-    #[arg(long, value_enum, default_value_t)]
-    pub families: Families,
-    /// Add listeners and traffic for every forwarding mode; requires holdfast-backend next to the other binaries
-    #[arg(long)]
-    pub modes: bool,
-    /// Run holdfast-proxy on each director's machine and store a certificate; `demo` then adds HTTPS, gRPC and
-    /// WebSocket traffic
-    #[arg(long)]
-    pub proxies: bool,
-    /// Put directors, clients and backends on one bridge and in one subnet, instead of separate links to the router
-    #[arg(long)]
-    pub bridge: bool,
-    /// Build a plain LAN without BGP: one bridge and subnet, a gateway, and one more client behind the gateway
-    #[arg(long, conflicts_with = "bridge")]
-    pub lan: bool,
-    /// The router topology [default: one-router; two-routers for a demo's default steps]
-    #[arg(long, value_enum, conflicts_with_all = ["bridge", "lan"])]
-    pub topology: Option<Topology>,
-    /// MTU of all links
-    #[arg(long, default_value_t = 1500, value_parser = clap::value_parser!(u16).range(1500..=9216))]
-    pub mtu: u16,
-}
-
-impl Default for LabOptions {
-    /// The defaults of the command line.
-    fn default() -> LabOptions {
-        let matches = LabOptions::augment_args(clap::Command::new("lab")).get_matches_from(["lab"]);
-        LabOptions::from_arg_matches(&matches).expect("every option has a default")
-    }
-}
-
-impl LabOptions {
-    /// The topology that the options select.
-    pub fn topology(&self) -> Topology {
-        match (self.lan, self.bridge) {
-            (true, _) => Topology::Lan,
-            (false, true) => Topology::Bridge,
-            (false, false) => self.topology.unwrap_or_default(),
-        }
-    }
-}
-
 /// `lab up`.
 #[derive(Args, Debug)]
 pub struct LabUp {
@@ -340,9 +222,6 @@ pub struct LabDown {
     pub stale: bool,
 }
 
-/// The default number of young connections that are opened just before a fault. It ensures that well over a thousand
-/// young connections are open at the time of the fault.
-pub const DEFAULT_YOUNG: u32 = 1_920;
 /// The maximum number of young connections that are opened before a fault. It is limited by a client's port range.
 const MAX_YOUNG: i64 = 8_000;
 
@@ -461,45 +340,6 @@ impl Chaos {
             ..LabOptions::default()
         }
     }
-}
-
-/// `failover`.
-#[derive(Args, Debug)]
-pub struct Failover {
-    /// The balancers to measure
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Balancer::value_variants().to_vec())]
-    pub balancers: Vec<Balancer>,
-    /// The faults to inject
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::value_variants().to_vec())]
-    pub faults: Vec<Fault>,
-    /// The number of measurements of each balancer and fault
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
-    pub rounds: u32,
-    /// Directory of holdfastd, holdfast-guard and holdfast [default: the directory of this program]
-    #[arg(long)]
-    pub bin_dir: Option<PathBuf>,
-}
-
-/// `single-failures`.
-#[derive(Args, Debug)]
-pub struct SingleFailures {
-    /// The balancers to measure
-    #[arg(
-        long,
-        value_enum,
-        value_delimiter = ',',
-        default_value = "holdfast,keepalived-conntrackd"
-    )]
-    pub balancers: Vec<Balancer>,
-    /// The failures to inject
-    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Failure::value_variants().to_vec())]
-    pub failures: Vec<Failure>,
-    /// The numbers of data interfaces
-    #[arg(long, value_delimiter = ',', default_value = "1,2", value_parser = clap::value_parser!(u8).range(1..=2))]
-    pub interfaces: Vec<u8>,
-    /// Directory of holdfastd, holdfast-guard and holdfast [default: the directory of this program]
-    #[arg(long)]
-    pub bin_dir: Option<PathBuf>,
 }
 
 /// The positive controls that disable a feature.

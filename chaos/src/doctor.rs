@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, bail};
 
 use crate::command::{DEFAULT_TIMEOUT, find, run, run_in, run_unchecked};
 use crate::lab::down;
@@ -23,6 +23,25 @@ const PROGRAMS: [(&str, &str, &str); 9] = [
     ("sysctl", "procps", "sets kernel parameters"),
     ("setsid", "util-linux", "detaches processes"),
 ];
+
+/// Checks that this host can run a lab, and fails with a list of all unmet requirements if it cannot. Also reports labs
+/// that were left behind. The check creates namespaces, which the caller must remove with [`clean_up`] even if
+/// the check is interrupted.
+pub async fn require() -> Result<()> {
+    let findings = check_requirements().await;
+    if !findings.is_empty() {
+        let list: Vec<&str> = findings.iter().map(|f| f.0.as_str()).collect();
+        bail!("this machine cannot run the lab yet.\n{}", list.join("\n"));
+    }
+    let stale = down::stale_runs();
+    if !stale.is_empty() {
+        eprintln!(
+            "note: killed runs left these labs behind: {}. Remove them with `holdfast-chaos lab down --stale`.",
+            stale.join(", ")
+        );
+    }
+    Ok(())
+}
 
 /// Checks all requirements. Returns an empty list if they are all met.
 pub async fn check_requirements() -> Vec<Finding> {

@@ -58,3 +58,17 @@ pub fn copy_logs(from: &Path, to: &Path) -> Result<()> {
     chown_to_sudo_user(to);
     Ok(())
 }
+
+/// Copies a run's logs to `to`, or by default to a directory that version control ignores, and prints the destination.
+pub fn save_logs(from: &Path, to: Option<&Path>, run: &str) {
+    let Some(to) = to.map(Path::to_owned).or_else(|| Some(saved_logs_dir()?.join(run))) else {
+        return;
+    };
+    if !from.exists() {
+        return;
+    }
+    match copy_logs(from, &to) {
+        Ok(()) => eprintln!("logs were saved in {}", to.display()),
+        Err(error) => eprintln!("warning: logs could not be saved: {error:#}"),
+    }
+}

@@ -1,5 +1,8 @@
 //! `holdfast-chaos`: creates a lab, generates traffic, injects faults and evaluates the results.
 //!
+//! Imports run one way: `program`, then `args` and `html`, `scenario`, `lab`, and [`holdfast_chaos_traffic`]. The profile
+//! `lab` optimises only the last, so code that handles traffic belongs there.
+//!
 //! # Terms
 //!
 //! - *Lab*: a test network of clients, a router, directors and backends, built from network namespaces on one host.
@@ -32,19 +35,18 @@
 
 mod admin;
 mod args;
-pub mod clock;
-mod command;
 mod doctor;
 mod files;
 mod html;
 mod interrupt;
 mod lab;
-pub mod pauses;
 pub mod program;
-mod router;
 pub mod scenario;
-mod workload;
 
+pub use holdfast_chaos_traffic::{clock, pauses};
+use holdfast_chaos_traffic::{
+    command, delay, machine, packet_socket, process, relay, router, services, wait, workload,
+};
 pub use lab::backends::{ECHO_PORT, HTTP_PORT, UDP_PORT};
 pub use lab::certificate::Certificate;
 pub use lab::cluster::{Readiness, last_lines};

@@ -14,30 +14,17 @@ use super::plan::{Machine, Plan, VIPS};
 use super::spawn::{Priority, spawn};
 use super::{modes, second_lan};
 use crate::command::{DEFAULT_TIMEOUT, in_netns, run};
-use crate::scenario::wait::until;
+pub use crate::services::{
+    BULK_PORT, DRIP_PORT, ECHO_PORT, GRPC_PORT, HTTP_PORT, PROXIED_PORT, UDP_PORT,
+};
+use crate::wait::until;
 
-/// The port of the TCP echo service, both on the VIP and on the backends.
-pub const ECHO_PORT: u16 = 7001;
-/// The port of the TCP drip service, both on the VIP and on the backends.
-pub const DRIP_PORT: u16 = 7002;
-/// The port of the echo service that expects a PROXY protocol header. This port is used only on the backends.
-pub const PROXIED_PORT: u16 = 7003;
-/// The port of the UDP service, both on the VIP and on the backends.
-pub const UDP_PORT: u16 = 7004;
-/// Port of nginx on the VIP.
-pub const BULK_PORT: u16 = 80;
 /// Port of nginx on the backends.
 const NGINX_PORT: u16 = 8080;
-/// The port of the HTTP and WebSocket service on the backends of a lab with proxies.
-pub const HTTP_PORT: u16 = 8081;
-/// The port of the gRPC service on the backends of a lab with proxies.
-pub const GRPC_PORT: u16 = 8082;
 /// The rate limit of a download, in bytes per second.
 pub const BULK_RATE: u64 = 64 << 10;
 /// The size of a download, in bytes. A download takes 44 seconds, which is longer than the test of one fault.
 pub const BULK_SIZE: usize = 44 * BULK_RATE as usize;
-/// Path of the download.
-pub const BULK_PATH: &str = "/bulk.bin";
 
 /// The file that nginx serves.
 pub fn bulk_file(plan: &Plan) -> PathBuf {

@@ -10,7 +10,7 @@ use super::fabric::speakers;
 use super::plan::{DATA_INTERFACE, DIRECTOR_AS, Machine, Plan, ROUTER_AS, router};
 use super::spawn::{Priority, spawn};
 use crate::command::run;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 const DIRECTOR_TEMPLATE: &str = include_str!("../../../deploy/bird/director.conf");
 const ROUTER_TEMPLATE: &str = include_str!("../../../deploy/bird/router.conf");

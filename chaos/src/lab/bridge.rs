@@ -3,10 +3,7 @@
 //! The bridge has a namespace of its own. The router keeps one interface for each machine, all of them on that
 //! bridge, so that the name of an interface still shows which director a route leads to.
 
-use std::os::fd::{AsRawFd, OwnedFd};
-
 use anyhow::{Context, Result};
-use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, bind, socket};
 
 use super::lan;
 use super::plan::{Machine, MachineKind, Plan};
@@ -34,18 +31,6 @@ pub async fn create_switch(plan: &Plan) -> Result<()> {
         "creating a bridge: use a kernel with CONFIG_BRIDGE, or load the module `bridge`",
     )?;
     Ok(())
-}
-
-/// Opens a packet socket on an interface of the current namespace. Also returns the interface's MAC address.
-pub fn packet_socket(interface: &str) -> Result<(OwnedFd, [u8; 6])> {
-    let mut entries = nix::ifaddrs::getifaddrs()?.filter(|entry| entry.interface_name == interface);
-    let link = entries.find_map(|entry| entry.address?.as_link_addr().copied());
-    let link = link.with_context(|| format!("this namespace has no interface {interface}"))?;
-    let raw =
-        socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::EthAll)
-            .context("cannot open a packet socket")?;
-    bind(raw.as_raw_fd(), &link)?;
-    Ok((raw, link.addr().context("the interface has no MAC address")?))
 }
 
 /// Creates the bridge that connects all machines, and configures the router to work on that bridge.

@@ -13,11 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::families::{Families, SPARE_VIPS6};
 use super::plan::{Plan, SPARE_VIPS};
 use super::topology::Topology;
+use crate::services::HOST;
 
 /// The name under which the cluster stores the certificate.
 pub const NAME: &str = "lab";
-/// The certificate's host name. The certificate also covers the subdomains of this name, and the addresses of the VIPs.
-pub const HOST: &str = "lab.test";
 
 /// The certificate's name and PEM files.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

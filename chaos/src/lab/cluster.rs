@@ -13,8 +13,8 @@ use super::spawn::{Priority, alive, spawn};
 use super::{backends, clocks, describe, dnat_return, fabric, fd_store, second_lan};
 use crate::admin;
 use crate::command::{DEFAULT_TIMEOUT, run_in, run_within};
-use crate::router::holders::{self, Holders};
-use crate::scenario::wait::{until, until_every};
+use crate::lab::holders::{self, Holders};
+use crate::wait::{until, until_every};
 
 /// How long a cluster may take to settle on a busy machine.
 pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);

@@ -11,7 +11,7 @@ use super::plan::{Plan, director};
 use super::spawn::{Priority, spawn};
 use super::{cluster, forward};
 use crate::command::DEFAULT_TIMEOUT;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 fn log(plan: &Plan) -> PathBuf {
     plan.file("console", "console.log")

@@ -11,7 +11,7 @@ use super::backends::{ECHO_PORT, UDP_PORT};
 use super::plan::{LIP_POOL, Plan};
 use super::{bird, cluster};
 use crate::command::{DEFAULT_TIMEOUT, ip_batch, run};
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// The routing table for backend replies.
 const REPLY_TABLE: &str = "100";

@@ -9,9 +9,8 @@ use super::bridge::{BRIDGE, PREFIX_LENGTHS};
 use super::links::sysctl;
 use super::plan::{DATA_INTERFACE, Machine, Plan};
 use crate::command::ip_batch;
+use crate::machine::GATEWAY_INTERFACE;
 
-/// The gateway's interface on the LAN.
-pub const GATEWAY_INTERFACE: &str = "lan0";
 /// The gateway's addresses on the LAN.
 pub const GATEWAY: (Ipv4Addr, Ipv6Addr) =
     (Ipv4Addr::new(10, 64, 0, 1), Ipv6Addr::new(0xfd00, 64, 0, 0, 0, 0, 0, 1));

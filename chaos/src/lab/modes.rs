@@ -14,7 +14,7 @@ use super::shared_subnet;
 use super::spawn::{Priority, alive, spawn};
 use super::topology::Topology;
 use crate::command::{DEFAULT_TIMEOUT, run};
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// The backend program that decapsulates tunnelled packets and holds the VIPs.
 pub const PROGRAM: &str = "holdfast-backend";

@@ -11,7 +11,7 @@ use super::spawn::{Priority, spawn};
 use super::{forward, proxies};
 use crate::admin::fetch;
 use crate::command::find;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// Prometheus's subdirectory in the run's directory.
 const SUBDIRECTORY: &str = "prometheus";

@@ -15,7 +15,7 @@ use super::plan::{Machine, Plan};
 use super::shared_subnet;
 use super::spawn::{Priority, alive, spawn};
 use crate::command::{DEFAULT_TIMEOUT, in_netns, run_in, run_within};
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// The name of the proxy's binary.
 pub const PROGRAM: &str = "holdfast-proxy";

@@ -14,6 +14,10 @@ pub const BEFORE_MS: u64 = 2_900;
 /// milliseconds old when the fault occurs.
 pub const DURATION_MS: u64 = 3_400;
 
+/// The default number of young connections that are opened just before a fault. It ensures that well over a thousand
+/// young connections are open at the time of the fault.
+pub const DEFAULT_YOUNG: u32 = 1_920;
+
 /// The maximum number of sockets bound at a time.
 const MAX_SOCKETS: u32 = 16_000;
 
@@ -138,7 +142,7 @@ mod tests {
 
     #[test]
     fn default_burst_requires_thousand_moved_connections() {
-        assert_eq!(YoungLoad::for_demo(crate::args::DEFAULT_YOUNG).needed, 1_000);
+        assert_eq!(YoungLoad::for_demo(DEFAULT_YOUNG).needed, 1_000);
         assert_eq!(YoungLoad::for_matrix(280).needed, 200);
     }
 

@@ -127,8 +127,7 @@ impl ClientProcess {
                 let answer = self.lines.next_line().await?;
                 let answer =
                     answer.with_context(|| format!("the client {} has exited", self.name))?;
-                let answer: Response =
-                    serde_json::from_str(&answer).context("parsing the client's reply")?;
+                let answer = Response::parse(&answer).context("parsing the client's reply")?;
                 // Skip replies to earlier commands that arrived after their deadline.
                 if answer.number >= self.last_request_number {
                     return Ok(answer.reply);

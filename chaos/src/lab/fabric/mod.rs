@@ -13,9 +13,7 @@ use super::bridge::{self, BRIDGE};
 use super::plan::{DATA_INTERFACE, DIRECTOR_AS, Machine, Plan, ROUTER_AS};
 use super::{Topology, hooks, links};
 use crate::command::ip_batch;
-
-/// A leaf's interface on the LAN that it shares with the directors.
-pub const LAN_INTERFACE: &str = "lan0";
+use crate::machine::LAN_INTERFACE;
 
 /// A director's connection to a leaf.
 pub struct Uplink {

@@ -16,7 +16,7 @@ use crate::lab::plan::{
 };
 use crate::lab::spawn::{Priority, spawn};
 use crate::lab::{bird, cluster};
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// The folder of FRR's daemons.
 const FRR: &str = "/usr/lib/frr";

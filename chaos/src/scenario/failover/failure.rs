@@ -256,8 +256,7 @@ async fn apply(plan: &Plan, at: Machine, addition: &str) -> Result<()> {
     let file = plan.dir().join("cluster.toml").display().to_string();
     std::fs::write(&file, backends::cluster_file(plan) + addition)?;
     let apply = async || cluster::holdfast(plan, at, &["apply", "-f", &file]).await.map(drop);
-    crate::scenario::wait::until("the configuration is applied", Duration::from_secs(10), apply)
-        .await
+    crate::wait::until("the configuration is applied", Duration::from_secs(10), apply).await
 }
 
 /// Stops the processes of machines and drops their frames, as the pause of a virtual machine does.

@@ -7,22 +7,20 @@ mod site;
 mod traffic;
 
 use std::cell::RefCell;
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::rc::Rc;
 
 use anyhow::{Context, Result, ensure};
-use clap::ValueEnum;
+use clap::{Args, ValueEnum};
 use nix::sys::signal::Signal;
 
 use super::bounds::{Timers, net_time, stall_after};
 use super::report::Stalls;
 use super::steps::StepName;
 use super::table::aligned;
-use super::wait::until;
-use crate::args::Failover;
 use crate::clock::now_ms;
 use crate::command::{DEFAULT_TIMEOUT, find};
-use crate::doctor;
 use crate::interrupt::{Outcome, run_interruptible};
 use crate::lab::keepalived::Setup;
 use crate::lab::plan::Machine;
@@ -30,7 +28,8 @@ use crate::lab::{Plan, cluster, down, links, spawn};
 use crate::pauses::{self, Pauses};
 use crate::router::monitor::Monitor;
 use crate::router::neighbours;
-use crate::router::paths::Router;
+use crate::wait::until;
+use crate::{doctor, files};
 pub use failure::Failure;
 use site::{Site, sole_holder};
 use traffic::{Results, SPREAD_MS, exchange, open_traffic};
@@ -42,6 +41,23 @@ const TIMERS: Timers = Timers { is_lan: true, ..Timers::DEFAULT };
 
 /// The advertisement interval of the tuned keepalived, in milliseconds.
 const TUNED_ADVERT_MS: u32 = 50;
+
+/// The options of `failover`.
+#[derive(Args, Debug)]
+pub struct Failover {
+    /// The balancers to measure
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Balancer::value_variants().to_vec())]
+    pub balancers: Vec<Balancer>,
+    /// The faults to inject
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Fault::value_variants().to_vec())]
+    pub faults: Vec<Fault>,
+    /// The number of measurements of each balancer and fault
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub rounds: u32,
+    /// Directory of holdfastd, holdfast-guard and holdfast [default: the directory of this program]
+    #[arg(long)]
+    pub bin_dir: Option<PathBuf>,
+}
 
 /// The load balancers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -169,13 +185,13 @@ async fn in_labs(
     let work = {
         let runner = runner.clone();
         async move {
-            crate::program::check_requirements().await?;
+            doctor::require().await?;
             measure(&runner).await
         }
     };
     let outcome = run_interruptible(work).await?;
     if let (Some(plan), Outcome::Done(Err(_))) = (&*runner.lab.borrow(), &outcome) {
-        crate::program::save_logs(&plan.dir(), None, &plan.run);
+        files::save_logs(&plan.dir(), None, &plan.run);
     }
     runner.remove_lab().await?;
     doctor::clean_up(was_mounted).await;
@@ -221,7 +237,7 @@ async fn measure_all(args: &Failover, runner: &Runner) -> Result<()> {
 async fn measure(site: &Site, fault: Fault, results: &mut Results) -> Result<u64> {
     let (plan, vip) = (&site.plan, site.vip);
     neighbours::track(&plan.router(), &[vip]).await?;
-    let monitor = Monitor::start(&Router::of(plan)).await?;
+    let monitor = Monitor::start(&plan.observed_router()).await?;
     let mut clients = open_traffic(plan).await?;
     let holder = sole_holder(plan, vip).await?;
     let begin_ms = inject(site, fault, holder).await?;

@@ -2,14 +2,15 @@
 //! same lab and connections, and each failure is repaired before the next. The lab is re-created if a connection is
 //! lost.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use clap::{Args, ValueEnum};
 
 use super::traffic::{Results, exchange, is_lost, open_traffic};
-use super::{Failure, Runner, Site, in_labs, name};
-use crate::args::SingleFailures;
+use super::{Balancer, Failure, Runner, Site, in_labs, name};
 use crate::clock::now_ms;
 use crate::lab::plan;
 use crate::pauses::Pauses;
@@ -22,6 +23,28 @@ use crate::workload::record::Record;
 /// outage, in which the second link goes silent. Detection then takes 400 ms, cutting the link 100 ms, and moving the
 /// addresses another 100 ms.
 const LIMIT_MS: u64 = stall_after(600);
+
+/// The options of `single-failures`.
+#[derive(Args, Debug)]
+pub struct SingleFailures {
+    /// The balancers to measure
+    #[arg(
+        long,
+        value_enum,
+        value_delimiter = ',',
+        default_value = "holdfast,keepalived-conntrackd"
+    )]
+    pub balancers: Vec<Balancer>,
+    /// The failures to inject
+    #[arg(long, value_enum, value_delimiter = ',', default_values_t = Failure::value_variants().to_vec())]
+    pub failures: Vec<Failure>,
+    /// The numbers of data interfaces
+    #[arg(long, value_delimiter = ',', default_value = "1,2", value_parser = clap::value_parser!(u8).range(1..=2))]
+    pub interfaces: Vec<u8>,
+    /// Directory of holdfastd, holdfast-guard and holdfast [default: the directory of this program]
+    #[arg(long)]
+    pub bin_dir: Option<PathBuf>,
+}
 
 /// The minimum duration of a failure. It exceeds `LIMIT_MS`, because an earlier repair would keep the stalls within
 /// that limit even without a failover.

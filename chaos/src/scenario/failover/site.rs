@@ -9,12 +9,12 @@ use nix::sys::signal::Signal;
 
 use super::{Balancer, Runner};
 use crate::admin;
-use crate::args::LabOptions;
 use crate::command::DEFAULT_TIMEOUT;
+use crate::lab::holders;
+use crate::lab::options::LabOptions;
 use crate::lab::plan::{Machine, director};
 use crate::lab::{self, Plan, cluster, disks, keepalived, spawn};
-use crate::router::holders;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// The value of `RestartSec` in the daemon's systemd unit.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ impl Site {
         runner.remove_lab().await?;
         let is_holdfast = balancer == Balancer::Holdfast;
         let options = LabOptions { directors: 2, bin_dir, lan: true, ..LabOptions::default() };
-        let plan = crate::program::lab_spec(&options, is_holdfast)?.plan()?;
+        let plan = options.spec(is_holdfast)?.plan()?;
         let plan = Plan { second_interface: interfaces == Some(2), ..plan };
         runner.lab.replace(Some(plan.clone()));
         let vip = plan.vip_rotation(0)[0];

@@ -12,7 +12,7 @@ use crate::pauses::Pauses;
 use crate::scenario::bounds::net_stall;
 use crate::scenario::clients::Clients;
 use crate::scenario::report::Stalls;
-use crate::scenario::wait::until;
+use crate::wait::until;
 use crate::workload::record::{Cohort, LOST_AFTER_MS, Record};
 
 /// The TCP connections of the demo: requests every 250 ms, a byte from the server every 2 s, and idle connections.

@@ -13,7 +13,7 @@ use crate::clock::now_ms;
 use crate::lab::plan::{Machine, Plan, backend};
 use crate::lab::{backends, cluster, down, links};
 use crate::scenario::run::Run;
-use crate::scenario::wait::{until, until_every};
+use crate::wait::{until, until_every};
 
 /// The group to which the new backend is added. This group serves the young connections, which end soon.
 const GROUP: &str = backends::GROUPS[0];

@@ -14,7 +14,7 @@ use crate::lab::{bird, cluster, disks, fabric, fd_store, links, proxies, spawn};
 use crate::router::bfd;
 use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
-use crate::scenario::wait::{until, until_every};
+use crate::wait::{until, until_every};
 
 /// Chooses two directors: a random one, followed by the one that leads the most shards.
 pub async fn choose_with_leader(run: &Run, serving: &[Machine]) -> Result<Vec<Machine>> {

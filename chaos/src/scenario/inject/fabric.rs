@@ -9,7 +9,7 @@ use crate::lab::plan::{Machine, router};
 use crate::lab::{Plan, links};
 use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// Begins or ends a fault. `target` is a leaf router or a director. For a director, the fault affects its first uplink.
 async fn set(plan: &Plan, step: StepName, target: Machine, is_broken: bool) -> Result<()> {

@@ -12,7 +12,7 @@ use crate::admin;
 use crate::lab::plan::Machine;
 use crate::scenario::run::Run;
 use crate::scenario::steps::StepName;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// The time for which the follower is frozen, in milliseconds.
 const DURATION_MS: u64 = 30_000;

@@ -10,7 +10,7 @@ use crate::lab::plan::Machine;
 use crate::lab::{Plan, cluster, lan};
 use crate::router::neighbours;
 use crate::scenario::run::Run;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// The duration of a partition, in milliseconds. It is long enough for a director to be declared down.
 const PARTITION_MS: u64 = 12_000;

@@ -9,7 +9,7 @@ use crate::clock::{now_ms, parse_utc, unix_ms};
 use crate::lab::plan::{Machine, director};
 use crate::lab::{clocks, cluster, disks, links, spawn};
 use crate::scenario::run::Run;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// The time for which a disk stays full or stalled, in milliseconds.
 const DURATION_MS: u64 = 12_000;

@@ -19,7 +19,6 @@ use nix::sys::signal::Signal;
 
 use super::run::Run;
 use super::steps::StepName;
-use super::wait::until;
 use crate::admin;
 use crate::clock::now_ms;
 use crate::lab::cluster::{self, SETTLE_TIMEOUT};
@@ -27,6 +26,7 @@ use crate::lab::plan::{Machine, director};
 use crate::lab::{self, Plan, disks, links, spawn};
 use crate::router::monitor::History;
 use crate::router::neighbours;
+use crate::wait::until;
 
 /// How long a step may take to have its effect.
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(30);

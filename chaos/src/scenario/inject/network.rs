@@ -10,11 +10,12 @@ use nix::sys::signal::Signal;
 use super::{Effect, OngoingFault, Recovery, moved_after, wait_for_router};
 use crate::clock::now_ms;
 use crate::command::{DEFAULT_TIMEOUT, run_in};
+use crate::lab::links;
 use crate::lab::plan::{Machine, PEER_PORT};
 use crate::lab::spawn::{Priority, signal, spawn};
-use crate::lab::{links, relay};
+use crate::relay;
 use crate::scenario::run::Run;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// The duration of a network fault, in milliseconds. It is long enough for a director to be declared down or cut off.
 const DURATION_MS: u64 = 12_000;

@@ -12,7 +12,7 @@ use crate::lab::cluster;
 use crate::lab::plan::{Machine, Plan};
 use crate::lab::{bird, links, proxies, shared_subnet, spawn};
 use crate::scenario::run::Run;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// The time allowed for each new director to join and appear in the router's routes.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,7 +10,7 @@ use crate::clock::now_ms;
 use crate::lab::plan::Machine;
 use crate::lab::{proxies, site, spawn};
 use crate::scenario::run::Run;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 /// The generations of the site that `reconfigure` applies. The last one is the original configuration.
 const GENERATIONS: [u32; 4] = [1, 2, 3, 0];

@@ -11,12 +11,12 @@ use super::Run;
 use crate::command::command;
 use crate::lab::Plan;
 use crate::lab::backends::{ECHO_PORT, UDP_PORT};
-use crate::lab::modes;
 use crate::lab::plan::VIPS;
 use crate::lab::spawn::LAUNCH_PREFIX;
+use crate::lab::{flood, modes};
 use crate::scenario::inject::Effect;
 use crate::scenario::steps::StepName;
-use crate::workload::flood::{Flood, FloodKind, FloodTotals, MAX_SECONDS, Target};
+use crate::workload::flood::{FloodKind, FloodTotals, MAX_SECONDS, Target};
 
 /// The total rate of all floods of a step, in packets per second.
 const RATE: u32 = 20_000;
@@ -43,7 +43,7 @@ fn targets(plan: &Plan, kind: FloodKind) -> Vec<Target> {
 pub async fn send(run: &str, step: StepName) -> Result<()> {
     let plan = Plan::load(run)?;
     let targets = step.floods().iter().flat_map(|kind| targets(&plan, *kind)).collect();
-    let flood = Flood::start(&plan, targets, RATE, MAX_SECONDS).await?;
+    let flood = flood::start(&plan, targets, RATE, MAX_SECONDS).await?;
     std::io::copy(&mut std::io::stdin(), &mut std::io::sink())?;
     println!("{}", serde_json::to_string(&flood.stop()?)?);
     Ok(())

@@ -11,7 +11,7 @@ use super::Run;
 use crate::clock::now_ms;
 use crate::lab::backends::ECHO_PORT;
 use crate::lab::plan::Machine;
-use crate::router::paths::{Paths, Router};
+use crate::router::paths::Paths;
 use crate::router::trace::Trace;
 use crate::scenario::burst::{self, BEFORE_MS, BurstSize, DURATION_MS};
 use crate::scenario::clients::{Flows, ReservedPort};
@@ -60,7 +60,7 @@ impl PathsBefore {
 impl Run {
     /// Reserves the ports for a burst of young connections, and queries their paths.
     pub async fn prepare_burst(&mut self, size: BurstSize, targets: &[Machine]) -> Result<Burst> {
-        let router = Router::of(&self.plan);
+        let router = self.plan.observed_router();
         let serving: BTreeSet<String> = self.serving().map(|d| d.name()).collect();
         let hit: BTreeSet<String> =
             targets.iter().map(|t| t.name()).filter(|name| serving.contains(name)).collect();
@@ -83,7 +83,7 @@ impl Run {
 
     /// Opens a burst of young connections and returns when it is time for the fault.
     pub async fn burst(&mut self, Burst { chosen, mut before }: Burst) -> Result<PathsBefore> {
-        let (router, begin_ms) = (Router::of(&self.plan), now_ms());
+        let (router, begin_ms) = (self.plan.observed_router(), now_ms());
         self.clients.burst(&chosen, DURATION_MS).await?;
         let until_ms = begin_ms + BEFORE_MS;
         self.watch_for(until_ms.saturating_sub(now_ms() + FINAL_QUERY_MS)).await?;

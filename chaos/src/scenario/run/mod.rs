@@ -34,7 +34,7 @@ use crate::lab::plan::{Machine, Plan};
 use crate::lab::{backends, describe, prometheus};
 use crate::pauses::Pauses;
 use crate::router::monitor::Monitor;
-use crate::router::paths::{self, Router};
+use crate::router::paths;
 use crate::router::trace::{Moves, Trace};
 use crate::workload::messages::ConnectionCounts;
 use crate::workload::queries::QueryLog;
@@ -147,7 +147,7 @@ impl Run {
         if plan.topology.is_lan() {
             inject::lan::wait_for_gateway(&plan, &BTreeSet::new()).await?;
         }
-        let monitor = Monitor::start(&Router::of(&plan)).await?;
+        let monitor = Monitor::start(&plan.observed_router()).await?;
         let mut sampler = Sampler::start(began_ms);
         sampler.follow(&plan);
         let mut run = Run {
@@ -291,7 +291,7 @@ impl Run {
         let cpu_share = if flood.is_some() { self.lead_with_flood().await? } else { None };
         let mut before = self.burst(burst).await?;
         let vips: Vec<String> = self.plan.vips().iter().map(ToString::to_string).collect();
-        let mut trace = Trace::new(Router::of(&self.plan));
+        let mut trace = Trace::new(self.plan.observed_router());
         trace.set_flows(self.clients.flows_by_interface(&before.flows));
         trace.record_paths(&before.paths, before.queried_ms);
         // In a crash step, start tracing the paths only after the crash has taken effect. This leaves the CPU to the
@@ -302,7 +302,7 @@ impl Run {
         let mut effect = self.inject_if_enabled(step, &targets).await?;
         let routes = self.monitor.watcher();
         let flows = self.clients.flows(before.queried_ms).await?;
-        let after = self.clients.paths(&Router::of(&self.plan), &flows).await?;
+        let after = self.clients.paths(&self.plan.observed_router(), &flows).await?;
         trace.set_flows(self.clients.flows_by_interface(&flows));
         before.add(flows);
         trace.record_paths(&before.paths, effect.begin_ms);

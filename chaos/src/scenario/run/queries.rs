@@ -11,7 +11,7 @@ use crate::lab::backends::GROUPS;
 use crate::lab::cluster::{self, SETTLE_TIMEOUT};
 use crate::lab::plan::Machine;
 use crate::scenario::queries::PER_SECOND;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 const PORT: u16 = 53;
 /// The index of the VIP that has the lab's UDP service. It is the second VIP of each address family.

@@ -11,8 +11,8 @@ use crate::lab::certificate::Certificate;
 use crate::lab::cluster::SETTLE_TIMEOUT;
 use crate::lab::plan::Machine;
 use crate::lab::{proxies, site};
-use crate::scenario::wait::{until, until_every};
 use crate::scenario::web::WebTraffic;
+use crate::wait::{until, until_every};
 use crate::workload::web::log::ClientState;
 
 /// The time that a client has for reconnecting after its exchange has timed out, in milliseconds.

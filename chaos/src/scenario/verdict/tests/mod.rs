@@ -303,7 +303,7 @@ fn too_few_young_connections_are_always_reported() {
         (report.verdict, report.reason)
     };
     let unknown = "in kill-daemon only 999 young connections changed director, 1000 are needed";
-    let demo = YoungLoad::for_demo(crate::args::DEFAULT_YOUNG).needed;
+    let demo = YoungLoad::for_demo(crate::scenario::burst::DEFAULT_YOUNG).needed;
     assert_eq!(evaluate_with(demo), (Verdict::Unknown, unknown.into()));
     let (verdict, reason) = evaluate_with(YoungLoad::for_demo(420).needed);
     assert_eq!(verdict, Verdict::Pass);

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::LocalBoxFuture;
 
 use super::{neighbours, probes};
 use crate::command::{DEFAULT_TIMEOUT, run_unchecked};
-use crate::lab::fabric::LAN_INTERFACE;
-use crate::lab::plan::{DATA_INTERFACE, Machine, Plan, director};
+use crate::machine::{DATA_INTERFACE, LAN_INTERFACE, director};
 use crate::workload::messages::Flow;
 use crate::workload::record::Transport;
 
@@ -21,7 +21,7 @@ pub type Paths = BTreeMap<u64, String>;
 #[derive(Clone, Debug, Default)]
 pub struct Router {
     /// The prefix of the lab's namespaces.
-    prefix: String,
+    pub prefix: String,
     /// This router's name, followed by the names of its leaves.
     pub names: Vec<String>,
     /// Whether it finds directors by ARP and neighbour discovery instead of by routes.
@@ -29,12 +29,6 @@ pub struct Router {
 }
 
 impl Router {
-    /// The router of a lab.
-    pub fn of(plan: &Plan) -> Router {
-        let names = plan.routers().map(Machine::name).collect();
-        Router { prefix: format!("hf-{}-", plan.run), names, is_gateway: plan.topology.is_lan() }
-    }
-
     /// The namespace of a machine of the same lab.
     pub fn netns(&self, machine: &str) -> String {
         format!("{}{machine}", self.prefix)
@@ -43,7 +37,15 @@ impl Router {
 
 /// Asks the router for the paths of connections whose packets enter it through `interface`. On a LAN, the gateway's
 /// neighbour table also stands for those of the on-link clients, which receive the same announcements.
-pub async fn query(router: &Router, interface: &str, flows: &[Flow]) -> Result<Paths> {
+pub fn query<'a>(
+    router: &'a Router,
+    interface: &'a str,
+    flows: &'a [Flow],
+) -> LocalBoxFuture<'a, Result<Paths>> {
+    Box::pin(query_routers(router, interface, flows))
+}
+
+async fn query_routers(router: &Router, interface: &str, flows: &[Flow]) -> Result<Paths> {
     if router.is_gateway {
         let table = neighbours::table(&router.netns("r1")).await?;
         let path = |f: &Flow| Some((f.id, table.get(&f.remote.ip().to_string())?.first()?.clone()));

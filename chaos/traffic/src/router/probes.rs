@@ -19,9 +19,9 @@ use tokio::sync::Mutex;
 
 use super::paths::{Paths, Router, next_hop};
 use crate::command::{DEFAULT_TIMEOUT, in_netns, run_in, run_within};
-use crate::lab::fabric::delay::ROUND_TRIP;
-use crate::lab::plan::backend;
-use crate::scenario::wait::until;
+use crate::delay::ROUND_TRIP;
+use crate::machine::backend;
+use crate::wait::until;
 use crate::workload::messages::Flow;
 use crate::workload::record::Transport;
 
@@ -125,11 +125,11 @@ fn parse(output: &str) -> Result<BTreeMap<Key, String>> {
 }
 
 /// Runs in the client's namespace and sends a probe for each input line `PROTOCOL FROM TO`.
-pub fn send(lines: impl Iterator<Item = std::io::Result<String>>) -> Result<()> {
+pub fn send() -> Result<()> {
     let raw =
         socket(AddressFamily::Inet6, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Raw)
             .context("cannot open a raw socket")?;
-    for line in lines {
+    for line in std::io::stdin().lines() {
         let line = line?;
         let words: Vec<&str> = line.split(' ').collect();
         let [protocol, from, to] = words[..] else { bail!("invalid connection: {line}") };

@@ -2,8 +2,8 @@
 
 use anyhow::{Result, bail};
 
-use super::steps::{self, StepName};
 use crate::lab::Topology;
+use crate::scenario::steps::{self, StepName};
 
 /// A lab, and the faults that are injected in it, one after another.
 pub(super) struct Testbed {

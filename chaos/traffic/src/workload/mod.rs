@@ -1,10 +1,10 @@
 //! Generates the scenario's traffic. This module contains the clients, the backend services, and the record of each
 //! connection.
 
-pub mod background;
+pub(crate) mod background;
 pub mod bulk;
 pub mod burst;
-pub mod client;
+pub(crate) mod client;
 pub mod drip;
 pub mod echo;
 pub mod flood;

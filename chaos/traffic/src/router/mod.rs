@@ -2,7 +2,6 @@
 //! director down. None of these measurements relies on the directors' own reports.
 
 pub mod bfd;
-pub mod holders;
 pub mod monitor;
 pub mod neighbours;
 pub mod paths;

@@ -10,24 +10,27 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use super::burst::YoungLoad;
-use super::environment;
-use super::faults::{LossRule, description, rule};
-use super::loss_totals::LossTotals;
-use super::progress::Progress;
-use super::report::{
-    Age, AgeReport, Environment, FaultReport, MatrixReport, ModeCounts, Report, Verdict,
-};
-use super::reproduce::{ReproCommand, describe_checkout};
-use super::run::Settings;
-use super::steps::StepName;
-use super::table::{AGE_HEAD, AGE_INTRO, age_rows, aligned, by_mode, unconnected, verdict_label};
 use super::testbeds::{Job, jobs, one_lab};
-use super::{replicate_after_ms, run_scenario};
-use crate::args::{Chaos, LabOptions};
+use crate::args::Chaos;
 use crate::clock::now_ms;
 use crate::interrupt::{Outcome, run_interruptible};
+use crate::lab::options::LabOptions;
 use crate::lab::{LabSpec, Plan, cluster, down};
+use crate::scenario::burst::YoungLoad;
+use crate::scenario::environment;
+use crate::scenario::faults::{LossRule, description, rule};
+use crate::scenario::loss_totals::LossTotals;
+use crate::scenario::progress::Progress;
+use crate::scenario::report::{
+    Age, AgeReport, Environment, FaultReport, MatrixReport, ModeCounts, Report, Verdict,
+};
+use crate::scenario::reproduce::{ReproCommand, describe_checkout};
+use crate::scenario::run::Settings;
+use crate::scenario::steps::StepName;
+use crate::scenario::table::{
+    AGE_HEAD, AGE_INTRO, age_rows, aligned, by_mode, unconnected, verdict_label,
+};
+use crate::scenario::{replicate_after_ms, run_scenario};
 use crate::{doctor, files, html};
 
 /// The maximum number of lost connections per lab for which `holdfast explain` is run, and the timeout of each call.
@@ -59,7 +62,7 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
         let (chaos, runs, current_run) = (chaos.clone(), runs.clone(), current_run.clone());
         let command = command.clone();
         async move {
-            crate::program::check_requirements().await?;
+            doctor::require().await?;
             doctor::clean_up(netns_before).await;
             let count = jobs.len();
             for (number, job) in (1..).zip(jobs) {
@@ -118,8 +121,7 @@ async fn run_job(
         LabOptions { directors: job.directors, bridge: job.testbed.bridge, ..chaos.lab_options() };
     let (clocks, own_disk) =
         (job.testbed.own_disk_director.is_some(), job.testbed.own_disk_director);
-    let plan: Plan =
-        LabSpec { clocks, own_disk, ..crate::program::lab_spec(&options, true)? }.plan()?;
+    let plan: Plan = LabSpec { clocks, own_disk, ..options.spec(true)? }.plan()?;
     let settings = Settings {
         seed: job.seed,
         inject: true,
@@ -145,7 +147,7 @@ async fn run_job(
             .keep_logs
             .as_ref()
             .map(|to| to.join(format!("{}-{}", job.testbed.name, job.seed)));
-        crate::program::save_logs(&plan.dir(), to.as_deref(), &plan.run);
+        files::save_logs(&plan.dir(), to.as_deref(), &plan.run);
     }
     down::remove(&plan.run).await.context("removing the lab")?;
     *current_run.borrow_mut() = None;
@@ -255,7 +257,7 @@ fn combine(command: &str, runs: &[Report], took_ms: u64) -> MatrixReport {
         format!(
             "{happened} faults, and no connection that had to survive was lost{}{}",
             totals.reason_suffix(),
-            super::web::summary(runs.iter().flat_map(|run| &run.steps))
+            crate::scenario::web::summary(runs.iter().flat_map(|run| &run.steps))
         )
     } else {
         reasons.join("; ")
@@ -274,9 +276,9 @@ fn render(report: &MatrixReport) -> String {
     let mut text = String::from(AGE_INTRO);
     text += &aligned(&rows);
     text += &by_mode(report.faults.iter().map(|f| (f.name.name(), f.modes.as_slice())));
-    text += &super::fast_lane::render(report.runs.iter().map(|run| &run.fast_lane));
-    text += &super::table::queries(report.runs.iter().flat_map(|run| &run.steps));
-    text += &super::table::web(report.runs.iter().flat_map(|run| &run.steps));
+    text += &crate::scenario::fast_lane::render(report.runs.iter().map(|run| &run.fast_lane));
+    text += &crate::scenario::table::queries(report.runs.iter().flat_map(|run| &run.steps));
+    text += &crate::scenario::table::web(report.runs.iter().flat_map(|run| &run.steps));
     let permitted = report.faults.iter().flat_map(|fault| {
         let is_permitted = |a: &&AgeReport| matches!(rule(fault.name, a.age), LossRule::AtRisk(_));
         let ages = fault.ages.iter().filter(|a| a.lost > 0).filter(is_permitted);

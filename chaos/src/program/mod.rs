@@ -1,18 +1,20 @@
 //! The commands of `holdfast-chaos`.
 
+mod demo;
+mod matrix;
+mod testbeds;
+mod workload;
+
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
-use crate::args::{Action, Arguments, LabAction, LabDirector, LabDown, LabOptions, LabUp};
+use crate::args::{Action, Arguments, LabAction, LabDirector, LabDown, LabUp};
 use crate::interrupt::{Outcome, run_interruptible};
 use crate::lab::{LabSpec, describe, down, leftovers};
-use crate::workload::flood::Flood;
-use crate::workload::web::server::WebServices;
-use crate::{admin, doctor, files, html, lab, router, scenario, workload};
+use crate::{admin, doctor, files, html, lab, process, scenario};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{CommandFactory, FromArgMatches};
-use tokio::task::LocalSet;
 
 /// The exit code of a run that could not start. It differs from the codes for failed and inconclusive runs.
 pub const EXIT_SETUP_FAILED: u8 = 3;
@@ -35,14 +37,7 @@ pub fn main(version: &'static str) -> ExitCode {
         }
         _ => ExitCode::FAILURE,
     };
-    let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime,
-        Err(error) => {
-            eprintln!("error: cannot start: {error}");
-            return failure;
-        }
-    };
-    match LocalSet::new().block_on(&runtime, dispatch(arguments.action)) {
+    match process::block_on(Box::pin(dispatch(arguments.action))) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("error: {error:#}");
@@ -67,12 +62,13 @@ async fn dispatch(action: Action) -> Result<ExitCode> {
         Action::Lab(LabAction::Refresh { lab }) => refresh(&lab).await?,
         Action::Lab(LabAction::Holders { addresses, lab }) => holders(&lab, addresses).await?,
         Action::Lab(LabAction::Flood { kind, to, rate, seconds, lab }) => {
-            let flood = Flood::start(&load_plan(&lab)?, vec![(kind, to)], rate, seconds).await?;
+            let flood =
+                lab::flood::start(&load_plan(&lab)?, vec![(kind, to)], rate, seconds).await?;
             println!("{} packets were sent.", flood.wait()?.packets);
         }
         Action::Lab(LabAction::List) => list(),
-        Action::Demo(demo) => return scenario::demo(demo).await,
-        Action::Chaos(chaos) => return scenario::matrix::chaos(chaos).await,
+        Action::Demo(demo) => return demo::run(demo).await,
+        Action::Chaos(chaos) => return matrix::chaos(chaos).await,
         Action::Failover(failover) => return scenario::failover::compare(failover).await,
         Action::SingleFailures(args) => return scenario::failover::single::compare(args).await,
         Action::Summary { reports } => print!("{}", scenario::summary::summarize_files(&reports)?),
@@ -80,35 +76,11 @@ async fn dispatch(action: Action) -> Result<ExitCode> {
             let page = html::render_file(&report, output.as_deref())?;
             println!("Wrote the HTML report to {}.", page.display());
         }
-        Action::Workload(workload) => return scenario::workload_only(workload).await,
-        Action::Client { base } => workload::client::main(base).await?,
-        Action::Traffic { vip } => workload::background::run(vip).await,
-        Action::Backend { name, addresses, web } => {
-            use lab::backends::{
-                DRIP_PORT, ECHO_PORT, GRPC_PORT, HTTP_PORT, PROXIED_PORT, UDP_PORT,
-            };
-            let ports = [ECHO_PORT, DRIP_PORT, UDP_PORT, PROXIED_PORT];
-            let mut serving = tokio::task::JoinSet::new();
-            for address in addresses {
-                if web {
-                    let services = WebServices::bind(address, [HTTP_PORT, GRPC_PORT]).await?;
-                    let name = name.clone();
-                    serving.spawn_local(async move { services.serve(&name).await });
-                }
-                let services = workload::server::Services::bind(address, ports).await?;
-                let name = name.clone();
-                serving.spawn_local(async move { services.serve(&name).await });
-            }
-            while let Some(ended) = serving.join_next().await {
-                ended.context("a backend server failed")??;
-            }
-        }
-        Action::Relay { directors, impairment } => lab::relay::main(directors, impairment).await?,
+        Action::Workload(workload) => return workload::run(workload).await,
         Action::StepFlood { run, step } => scenario::run::flood::send(&run, step).await?,
-        Action::Delay => lab::fabric::delay::main()?,
-        Action::Probe => router::probes::send(std::io::stdin().lines())?,
+        Action::Process(process) => process.run().await?,
         Action::Solicit { addresses } => {
-            println!("{}", serde_json::to_string(&router::holders::solicit(&addresses)?)?);
+            println!("{}", serde_json::to_string(&lab::holders::solicit(&addresses)?)?);
         }
         Action::ForwardPort { inside } => lab::forward::forward_port(inside).await?,
         Action::Fetch { address, path } => print!("{}", admin::fetch(address, &path)?),
@@ -134,55 +106,8 @@ async fn doctor() -> Result<ExitCode> {
     Ok(ExitCode::FAILURE)
 }
 
-/// Checks that this host can run a lab, and fails with a list of all unmet requirements if it cannot. Also reports labs
-/// that were left behind. The check creates namespaces, which the caller must remove with [`doctor::clean_up`] even if
-/// the check is interrupted.
-pub(crate) async fn check_requirements() -> Result<()> {
-    let findings = doctor::check_requirements().await;
-    if !findings.is_empty() {
-        let list: Vec<&str> = findings.iter().map(|f| f.0.as_str()).collect();
-        bail!("this machine cannot run the lab yet.\n{}", list.join("\n"));
-    }
-    let stale = down::stale_runs();
-    if !stale.is_empty() {
-        eprintln!(
-            "note: killed runs left these labs behind: {}. Remove them with `holdfast-chaos lab down --stale`.",
-            stale.join(", ")
-        );
-    }
-    Ok(())
-}
-
-pub(crate) fn lab_spec(options: &LabOptions, cluster: bool) -> Result<LabSpec> {
-    let own_directory = || -> Result<PathBuf> {
-        let exe = std::env::current_exe().context("cannot determine the path of this program")?;
-        Ok(exe.parent().context("the path of this program has no directory")?.to_owned())
-    };
-    Ok(LabSpec {
-        older_bin_dir: options.older_bin_dir.clone(),
-        directors: options.directors,
-        backends: options.backends,
-        clients: options.clients,
-        guard_timeout_ms: options.guard_timeout,
-        sysctls: options.sysctls,
-        hooks: options.hooks.unwrap_or_default(),
-        no_fast_lane: options.no_fast_lane,
-        families: options.families,
-        modes: options.modes,
-        proxies: options.proxies,
-        topology: options.topology(),
-        mtu: options.mtu,
-        replicate_after: options.replicate_after.clone(),
-        session_copies: options.session_copies.clone(),
-        bin_dir: options.bin_dir.clone().map_or_else(own_directory, Ok)?,
-        cluster,
-        clocks: false,
-        own_disk: None,
-    })
-}
-
 async fn lab_up(up: LabUp) -> Result<ExitCode> {
-    let plan = LabSpec { clocks: up.clocks, ..lab_spec(&up.options, !up.no_cluster)? }.plan()?;
+    let plan = LabSpec { clocks: up.clocks, ..up.options.spec(!up.no_cluster)? }.plan()?;
     if up.lab.exists() {
         bail!(
             "{} exists: remove that lab first (`lab down`), or choose another file with --lab",
@@ -193,7 +118,7 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
         up.owner.map(|pid| Ok::<_, anyhow::Error>((pid, process_start_time(pid)?))).transpose()?;
     let (mut running_plan, file) = (plan.clone(), up.lab.clone());
     let work = async move {
-        check_requirements().await?;
+        doctor::require().await?;
         let progress = |text: &str| println!("{text} ...");
         if up.no_cluster {
             lab::create_infrastructure(&running_plan, &progress).await?;
@@ -236,7 +161,7 @@ async fn lab_up(up: LabUp) -> Result<ExitCode> {
         }
         Outcome::Done(Err(error)) => {
             eprintln!("error: {error:#}");
-            save_logs(&plan.dir(), None, &plan.run);
+            files::save_logs(&plan.dir(), None, &plan.run);
             1
         }
         Outcome::Interrupted(code) => code,
@@ -271,21 +196,6 @@ fn print_next_commands(plan: &lab::Plan, file: &Path, has_cluster: bool) {
 
 fn process_start_time(pid: u32) -> Result<u64> {
     lab::spawn::start_time(pid).with_context(|| format!("there is no process {pid} (--owner)"))
-}
-
-/// Copies a run's logs to `to`, or by default to a directory that version control ignores, and prints the destination.
-pub(crate) fn save_logs(from: &Path, to: Option<&Path>, run: &str) {
-    let Some(to) = to.map(Path::to_owned).or_else(|| Some(files::saved_logs_dir()?.join(run)))
-    else {
-        return;
-    };
-    if !from.exists() {
-        return;
-    }
-    match files::copy_logs(from, &to) {
-        Ok(()) => eprintln!("logs were saved in {}", to.display()),
-        Err(error) => eprintln!("warning: logs could not be saved: {error:#}"),
-    }
 }
 
 async fn lab_down(args: LabDown) -> Result<()> {
@@ -392,7 +302,7 @@ async fn holders(file: &Path, mut addresses: Vec<IpAddr>) -> Result<()> {
     if addresses.is_empty() {
         addresses = lab::cluster::addresses(&plan).await?;
     }
-    for (address, machines) in router::holders::query(&plan, &addresses).await? {
+    for (address, machines) in lab::holders::query(&plan, &addresses).await? {
         let machines =
             if machines.is_empty() { "-".into() } else { Vec::from_iter(machines).join(" ") };
         println!("{address:<14} {machines}");

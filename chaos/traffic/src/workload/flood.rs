@@ -1,7 +1,5 @@
-//! Sends floods from forged sources to a lab's VIPs.
-//!
-//! A flood cannot leave its lab. It is sent from the first client's namespace, only to that lab's VIPs, and from address
-//! ranges that are reserved for tests. Its rate and its duration are limited.
+//! Sends floods from forged sources, at a limited rate and for a limited time. The sources are in address ranges that are
+//! reserved for tests.
 
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -25,17 +23,13 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
 
-use crate::command::ip_batch;
-use crate::lab::families::SPARE_VIPS6;
-use crate::lab::plan::{Plan, SPARE_VIPS, client};
-
 /// The highest permitted rate, in packets per second. A single sender cannot reach this rate.
 const MAX_RATE: u32 = 2_000_000;
 /// The maximum duration of a flood.
 pub const MAX_SECONDS: u32 = 120;
 
 /// The forged sources are in this /15 (RFC 2544) and this /48 (RFC 5180).
-const SOURCES: (Ipv4Addr, Ipv6Addr) =
+pub const SOURCES: (Ipv4Addr, Ipv6Addr) =
     (Ipv4Addr::new(198, 18, 0, 0), Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 0));
 
 /// An MSS of 1440, SACK and a window scale of 7. The benchmark recognizes forged SYNs by this MSS.
@@ -81,25 +75,11 @@ pub struct Flood {
 }
 
 impl Flood {
-    /// Starts to send `rate` packets a second, which the targets share equally.
-    pub async fn start(
-        plan: &Plan,
-        targets: Vec<Target>,
-        rate: u32,
-        seconds: u32,
-    ) -> Result<Flood> {
+    /// Starts to send `rate` packets a second from the namespace `netns`. The targets share them equally.
+    pub fn start(netns: &str, targets: Vec<Target>, rate: u32, seconds: u32) -> Result<Flood> {
         ensure!((1..=MAX_RATE).contains(&rate), "--rate must be from 1 to {MAX_RATE}");
         ensure!((1..=MAX_SECONDS).contains(&seconds), "--seconds must be from 1 to {MAX_SECONDS}");
-        let vips =
-            [plan.vips(), plan.topology.vips(SPARE_VIPS), plan.topology.vips(SPARE_VIPS6)].concat();
-        for ip in targets.iter().map(|(_, to)| to.ip()) {
-            ensure!(vips.contains(&ip), "{ip} is not a VIP of this lab; its VIPs are {vips:?}");
-        }
-        // Blackhole the replies to the forged sources, because the router would otherwise answer them with ICMP errors.
-        let (v4, v6) = SOURCES;
-        let routes = format!("route replace blackhole {v4}/15\nroute replace blackhole {v6}/48\n");
-        ip_batch(Some(&plan.router()), &routes).await?;
-        let path = format!("/run/netns/{}", plan.netns(client(1)));
+        let path = format!("/run/netns/{netns}");
         let netns = File::open(&path).context(path)?;
         let (stop, stopped) = channel();
         let sender = std::thread::spawn(move || {

@@ -12,8 +12,9 @@ use nix::sys::socket::{MsgFlags, recv, send};
 
 use crate::command::run_in;
 use crate::lab::Plan;
-use crate::lab::bridge::{BRIDGE, packet_socket};
+use crate::lab::bridge::BRIDGE;
 use crate::lab::plan::Machine;
+use crate::packet_socket::packet_socket;
 
 /// The machines that answered for each address. A MAC address stands for a machine that the lab does not know.
 pub type Holders = BTreeMap<IpAddr, BTreeSet<String>>;

@@ -13,7 +13,7 @@ use super::record::{Cohort, LOST_AFTER_MS, Record};
 use super::server::Services;
 use super::wire::{Frame, Kind};
 use crate::clock::now_ms;
-use crate::scenario::wait::until;
+use crate::wait::until;
 
 const LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const LOCAL6: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);

@@ -15,8 +15,8 @@ use tokio_rustls::server::TlsStream;
 
 use super::server::WebServices;
 use super::*;
-use crate::lab::certificate::Certificate;
-use crate::scenario::wait::until;
+use crate::services::HOST;
+use crate::wait::until;
 
 /// Runs a client of `kind` against a TLS server that passes each connection to `serve`, until `is_done` accepts the log.
 async fn log_of<F: Future<Output = Result<()>> + 'static>(
@@ -25,17 +25,17 @@ async fn log_of<F: Future<Output = Result<()>> + 'static>(
     is_done: impl Fn(&WebLog) -> bool,
 ) -> WebLog {
     let dir = tempfile::tempdir().unwrap();
-    let [ca, chain, key] = ["ca", "chain", "key"].map(|name| dir.path().join(name));
-    let files = Certificate { name: String::new(), ca, chain, key };
-    files.create_ca().and_then(|()| files.issue()).unwrap();
-    let chain = vec![CertificateDer::from_pem_file(&files.chain).unwrap()];
-    let key = PrivateKeyDer::from_pem_file(&files.key).unwrap();
+    let (ca, issued) =
+        (dir.path().join("ca"), rcgen::generate_simple_self_signed([HOST.to_owned()]).unwrap());
+    std::fs::write(&ca, issued.cert.pem()).unwrap();
+    let chain = vec![issued.cert.der().clone()];
+    let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
     let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key);
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let clients = Rc::new(WebClients::default());
     let work = async {
-        let tls = tls_config(&files.ca).unwrap();
+        let tls = tls_config(&ca).unwrap();
         clients.start_client(kind, listener.local_addr().unwrap(), tls, u64::MAX);
         spawn_local(async move {
             while let Ok((stream, _)) = listener.accept().await {

@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result};
+use futures_util::future::LocalBoxFuture;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 use tokio::sync::watch;
@@ -17,7 +18,7 @@ pub use super::tables::Interfaces;
 use super::tables::Tables;
 use crate::clock::{parse_utc, unix_to_monotonic};
 use crate::command::{command, in_netns, run};
-use crate::lab::plan::MachineKind;
+use crate::machine::MachineKind;
 
 /// A change of a destination's egress interfaces.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -215,7 +216,11 @@ fn spawn_monitor(netns: &str, object: &str) -> Result<Child> {
 
 impl Monitor {
     /// Starts recording the routes of `router` and its leaves.
-    pub async fn start(router: &Router) -> Result<Monitor> {
+    pub fn start(router: &Router) -> LocalBoxFuture<'_, Result<Monitor>> {
+        Box::pin(Monitor::spawn(router))
+    }
+
+    async fn spawn(router: &Router) -> Result<Monitor> {
         let (mut children, mut outputs) = (Vec::new(), Vec::new());
         let (mut tables, mut first, is_gateway) =
             (Tables::default(), BTreeMap::new(), router.is_gateway);

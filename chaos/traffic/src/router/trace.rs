@@ -87,15 +87,21 @@ impl Trace {
 
     /// Queries the path of each connection that has no recorded path yet, so that a later change can be detected.
     pub async fn query_new_flows(&mut self) -> Result<()> {
-        let (at_ms, mut new) = (now_ms(), self.state.borrow().incoming.clone());
-        for flows in new.values_mut() {
-            flows.retain(|f| !self.state.borrow().first.contains_key(&f.id));
-        }
-        for (interface, flows) in new {
+        let at_ms = now_ms();
+        for (interface, flows) in self.new_flows() {
             let paths = paths::query(&self.router, &interface, &flows).await?;
             self.record_paths(&paths, at_ms);
         }
         Ok(())
+    }
+
+    fn new_flows(&self) -> FlowsByInterface {
+        let state = self.state.borrow();
+        let mut new = state.incoming.clone();
+        for flows in new.values_mut() {
+            flows.retain(|f| !state.first.contains_key(&f.id));
+        }
+        new
     }
 
     /// Starts querying the paths again whenever routes to `destinations` change. Must run in a `LocalSet`.

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use super::record::Cohort;
 use super::recorder::Recorder;
 use super::{drip, echo};
-use crate::lab::backends::{BULK_PATH, BULK_PORT, DRIP_PORT, ECHO_PORT};
+use crate::services::{BULK_PATH, BULK_PORT, DRIP_PORT, ECHO_PORT};
 
 /// The number of connections of each kind.
 const CONNECTIONS: [(Cohort, usize); 4] =

@@ -14,7 +14,7 @@ impl Tables {
     /// directors to which those hops forward.
     pub fn set(&mut self, router: &str, destination: &str, mut hops: Interfaces) -> Interfaces {
         let routes = self.0.entry(destination.to_owned()).or_default();
-        hops.retain(|hop| hop != crate::DATA_INTERFACE);
+        hops.retain(|hop| hop != crate::machine::DATA_INTERFACE);
         // Ignore an update that removes a leaf's last next hop. The spine still sends traffic to that leaf, so the
         // traffic counts as moved only when the spine's own route changes.
         if router == "r1" || !hops.is_empty() {

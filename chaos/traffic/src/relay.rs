@@ -18,7 +18,7 @@ use rand::{Rng, SeedableRng};
 use tokio::net::UdpSocket;
 use tokio::task::spawn_local;
 
-use super::plan::PEER_PORT;
+use crate::machine::PEER_PORT;
 
 /// The loss and delay that the relay applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::Args)]
@@ -54,7 +54,7 @@ impl Impairment {
 }
 
 /// Relays datagrams until the process exits. Must run in a `LocalSet`.
-pub async fn main(directors: Vec<Ipv4Addr>, impairment: Impairment) -> Result<()> {
+pub(crate) async fn main(directors: Vec<Ipv4Addr>, impairment: Impairment) -> Result<()> {
     let senders: Vec<Rc<UdpSocket>> =
         directors.iter().map(|d| transparent_socket(*d).map(Rc::new)).collect::<Result<_>>()?;
     for (from, sender) in senders.iter().enumerate() {

@@ -23,7 +23,7 @@ use tokio_tungstenite::tungstenite::{self, Message};
 
 use super::log::WebKind;
 use super::{DELAY_HEADER, GENERATION_HEADER, GRPC_SERVICE, PEER_HEADER};
-use crate::lab::certificate::HOST;
+use crate::services::HOST;
 
 /// The longest time for which a backend delays a response, in milliseconds.
 const MAX_DELAY_MS: u64 = 200;

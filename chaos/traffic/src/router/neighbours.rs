@@ -9,8 +9,7 @@ use anyhow::Result;
 use super::monitor::Interfaces;
 use super::paths::word_after;
 use crate::command::{ip_batch, run};
-use crate::lab::lan::GATEWAY_INTERFACE;
-use crate::lab::plan::{Machine, MachineKind};
+use crate::machine::{GATEWAY_INTERFACE, Machine, MachineKind};
 
 /// Makes the gateway resolve those of `addresses` that it has not resolved yet. A kernel applies announcements only to
 /// existing entries. The flag `extern_learn` exempts the entries from garbage collection, and marks them for [`parse`].

@@ -10,7 +10,7 @@ use super::echo::connect;
 use super::record::{Cohort, Transport};
 use super::recorder::{RecordHandle, Recorder};
 use crate::clock::now_ms;
-use crate::lab::backends::BULK_PATH;
+use crate::services::BULK_PATH;
 
 /// The expected gap between reads, in milliseconds. nginx applies its rate limit to whole seconds, so it sends bursts
 /// about a second apart.

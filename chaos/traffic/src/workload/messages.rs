@@ -127,6 +127,15 @@ pub struct Response {
     pub reply: Reply,
 }
 
+impl Response {
+    /// Parses a line, which may list thousands of connections just before a fault.
+    // Inlining would compile the parser in the caller's crate.
+    #[inline(never)]
+    pub fn parse(line: &str) -> serde_json::Result<Response> {
+        serde_json::from_str(line)
+    }
+}
+
 /// The content of a client's reply.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "said")]
