@@ -9,7 +9,7 @@ target_dir=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 fuzzer=$target_dir/lab/holdfast-fuzz
 
 # Unlike RUSTFLAGS, this wrapper leaves the compiled dependencies valid. Cargo keeps its output apart from other builds.
-RUSTC_WORKSPACE_WRAPPER=$PWD/director/fuzz/instrument.sh \
+RUSTC_WORKSPACE_WRAPPER=$PWD/tests/fuzz/instrument.sh \
     tests/cargo.sh build -p holdfast-fuzz --bin holdfast-fuzz --features holdfast-fuzz/libfuzzer-sys
 
 names=${*:2}

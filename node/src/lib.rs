@@ -1,6 +1,6 @@
 //! Implements the director daemon `holdfastd` and its guard.
 //!
-//! The crate has layers. A layer imports only from the layers before it, and so does a module within its layer.
+//! This crate assembles the features, which are in the crates of `node/layers`.
 //! Decisions are made in *cores*, modules that do no I/O.
 //!
 //! | term | meaning |
@@ -23,19 +23,5 @@
 //! | health version | a numbered, cluster-wide record of which backends are healthy |
 //! | binding | a persistence entry, which assigns a client to a backend |
 #![deny(unsafe_code)]
-
-pub mod os;
-
-pub mod cluster;
-
-pub mod traffic;
-
-pub mod backends;
-
-pub mod http;
-
-pub mod routing;
-
-pub mod api;
 
 pub mod daemon;

@@ -1,4 +1,4 @@
-//! The properties that hold for every input. The libFuzzer target `import` in director/fuzz checks them too.
+//! The properties that hold for every input. The libFuzzer target `import` in tests/fuzz checks them too.
 
 use holdfast_schema::config::check_cluster;
 

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use holdfast_manual::Section;
-use holdfast_node::os::guard::run::{Arguments, run};
+use holdfast_node_os::guard::run::{Arguments, run};
 
 /// Withdraws a director's routes when holdfastd crashes or hangs
 ///

@@ -3,34 +3,34 @@
 use std::sync::Arc;
 
 use anyhow::Context;
+use holdfast_node_api::features::Features;
+use holdfast_node_backends::discovery::Discovery;
+use holdfast_node_backends::health::service::Health;
+use holdfast_node_backends::single_active::SingleActive;
+use holdfast_node_cluster::format::FormatHold;
+use holdfast_node_cluster::{Node, saved};
+use holdfast_node_http::proxies::Proxies;
+use holdfast_node_os::disk::Disk;
+use holdfast_node_os::fd_store::{FdStorage, StoredFd};
+use holdfast_node_os::guard::child::{Guard, default_program};
+use holdfast_node_os::netlink::{self, Netlink};
+use holdfast_node_routing::announce::state::Announcer;
+use holdfast_node_routing::outages::watch::Outages;
+use holdfast_node_routing::readiness::Readiness;
+use holdfast_node_routing::summary::SummaryBuilder;
+use holdfast_node_traffic::forward::{ForwarderCell, use_control_priority, use_worker_priority};
+use holdfast_node_traffic::inspect::Inspector;
+use holdfast_node_traffic::lan::Lan;
+use holdfast_node_traffic::load::Load;
+use holdfast_node_traffic::persistence::service::Persistence;
+use holdfast_node_traffic::ports;
+use holdfast_node_traffic::sessions::Sessions;
+use holdfast_node_traffic::syn_cookies::SynCookies;
 use holdfast_schema::config::NodeSpec;
 use holdfast_state_store::{Phase, Store, StoreConfig};
 use tokio::sync::Notify;
 
 use super::inbox::{Inbox, Receivers};
-use crate::api::features::Features;
-use crate::backends::discovery::Discovery;
-use crate::backends::health::service::Health;
-use crate::backends::single_active::SingleActive;
-use crate::cluster::format::FormatHold;
-use crate::cluster::{Node, saved};
-use crate::http::proxies::Proxies;
-use crate::os::disk::Disk;
-use crate::os::fd_store::{FdStorage, StoredFd};
-use crate::os::guard::child::{Guard, default_program};
-use crate::os::netlink::{self, Netlink};
-use crate::routing::announce::state::Announcer;
-use crate::routing::outages::watch::Outages;
-use crate::routing::readiness::Readiness;
-use crate::routing::summary::SummaryBuilder;
-use crate::traffic::forward::{ForwarderCell, use_control_priority, use_worker_priority};
-use crate::traffic::inspect::Inspector;
-use crate::traffic::lan::Lan;
-use crate::traffic::load::Load;
-use crate::traffic::persistence::service::Persistence;
-use crate::traffic::ports;
-use crate::traffic::sessions::Sessions;
-use crate::traffic::syn_cookies::SynCookies;
 
 /// Everything that lives as long as the daemon.
 pub struct Daemon {
@@ -61,7 +61,7 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     // Assume several uplinks if the peer address is on the loopback interface, because multihomed directors are
     // configured that way.
     let is_multihomed =
-        crate::api::admin::machines::addresses("lo").contains(&spec.peer_address.ip());
+        holdfast_node_api::admin::machines::addresses("lo").contains(&spec.peer_address.ip());
     let peers = spec.announce.as_ref().filter(|_| is_multihomed).map_or(0, |announce| {
         if announce.has_local_peer() { usize::MAX } else { announce.peers.len() }
     });
@@ -77,7 +77,7 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     tracing::debug!(links = ?network.borrow().links, ?connected, "network");
     let guard = match &spec.announce {
         Some(announce) => {
-            let deadline_ms = crate::os::heartbeat::deadline_ms(spec.guard_timeout_ms);
+            let deadline_ms = holdfast_node_os::heartbeat::deadline_ms(spec.guard_timeout_ms);
             let guard = Guard::new(&default_program(), &announce.device, deadline_ms)
                 .context("cannot create the memory shared with the guard")?;
             let guard = if spec.is_lan() { guard.on_lan(&spec.interface) } else { guard };

@@ -4,15 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use holdfast_node_api::features::Api;
+use holdfast_node_cluster::Shutdown;
+use holdfast_node_os::clock::mono_ms;
+use holdfast_node_os::fd_store::StoredFd;
+use holdfast_node_routing::tables;
+use holdfast_node_traffic::forward::{self, Forwarder};
+use holdfast_node_traffic::ports::{self, ledger::Ledger};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-
-use crate::api::features::Api;
-use crate::cluster::Shutdown;
-use crate::os::clock::mono_ms;
-use crate::os::fd_store::StoredFd;
-use crate::routing::tables;
-use crate::traffic::forward::{self, Forwarder};
-use crate::traffic::ports::{self, ledger::Ledger};
 
 /// The longest wait for the stored sessions before forwarding starts. The limit keeps a stalled disk from blocking the
 /// start.

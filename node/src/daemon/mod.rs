@@ -13,6 +13,18 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::future::LocalBoxFuture;
+use holdfast_node_api::{admin, events, metrics};
+use holdfast_node_backends::{discovery, facts};
+use holdfast_node_cluster::{Node, Shutdown, confirmation, format, planned, saved, take_over};
+use holdfast_node_http::proxies;
+use holdfast_node_http::site_certificates::{acme, keys};
+use holdfast_node_os::disk::Disk;
+use holdfast_node_os::fd_store::FdStorage;
+use holdfast_node_os::heartbeat;
+use holdfast_node_routing::{announce, outages, tables};
+use holdfast_node_traffic::sessions::misses::Misses;
+use holdfast_node_traffic::sessions::{sweep, young};
+use holdfast_node_traffic::{forward, lan, ports, precautions, quarantine};
 use holdfast_schema::config::NodeSpec;
 use holdfast_state_store::Phase;
 use tokio::signal::unix::{SignalKind, signal};
@@ -21,18 +33,6 @@ use tokio::sync::mpsc;
 use self::assemble::{Daemon, assemble};
 use self::essential::Essential;
 use self::shutdown::Running;
-use crate::api::{admin, events, metrics};
-use crate::backends::{discovery, facts};
-use crate::cluster::{Node, Shutdown, confirmation, format, planned, saved, take_over};
-use crate::http::proxies;
-use crate::http::site_certificates::{acme, keys};
-use crate::os::disk::Disk;
-use crate::os::fd_store::FdStorage;
-use crate::os::heartbeat;
-use crate::routing::{announce, outages, tables};
-use crate::traffic::sessions::misses::Misses;
-use crate::traffic::sessions::{sweep, young};
-use crate::traffic::{forward, lan, ports, precautions, quarantine};
 
 /// Runs the daemon until it receives a stop signal or fails.
 ///

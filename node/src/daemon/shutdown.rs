@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
+use holdfast_node_api::features::Api;
+use holdfast_node_cluster::Shutdown;
+use holdfast_node_os::clock::mono_ms;
+use holdfast_node_os::heartbeat::Heartbeat;
+use holdfast_node_routing::tables::drains;
+use holdfast_node_traffic::persistence::saved;
 use holdfast_schema::bucket::ShardSet;
 use tokio::time::Instant;
-
-use crate::api::features::Api;
-use crate::cluster::Shutdown;
-use crate::os::clock::mono_ms;
-use crate::os::heartbeat::Heartbeat;
-use crate::routing::tables::drains;
-use crate::traffic::persistence::saved;
 
 /// How long in-flight packets are still forwarded after the routes are withdrawn.
 const LINGER: Duration = Duration::from_millis(300);

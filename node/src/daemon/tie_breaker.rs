@@ -8,6 +8,9 @@ use std::sync::{Arc, OnceLock};
 
 use anyhow::Context;
 use futures_util::future::BoxFuture;
+use holdfast_node_backends::single_active::TieBreakerGrants;
+use holdfast_node_cluster::node::Failure;
+use holdfast_node_cluster::recovery;
 use holdfast_schema::cluster::{DirectorId, tie_breaker_marker};
 use holdfast_state_store::pki::JoinToken;
 use holdfast_state_store::storage::spare;
@@ -15,9 +18,6 @@ use holdfast_state_store::{PeerCalls, Phase, Store, StoreConfig, StoreError};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::inbox::encode;
-use crate::backends::single_active::TieBreakerGrants;
-use crate::cluster::node::Failure;
-use crate::cluster::recovery;
 
 #[derive(Default)]
 struct Inbox {
@@ -148,7 +148,7 @@ pub fn run(
             tokio::select! {
                             _ = terminate.recv() => Ok(()),
                             _ = interrupt.recv() => Ok(()),
-                            () = tokio::time::sleep(crate::os::clock::TICK) => restart(),
+                            () = tokio::time::sleep(holdfast_node_os::clock::TICK) => restart(),
             }
         },
     )

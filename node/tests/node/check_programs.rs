@@ -7,12 +7,12 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use holdfast_node::backends::health::check::{Checker, LocalSettings};
-use holdfast_node::backends::health::failure::Failure;
-use holdfast_node::backends::health::pace::MAX_PROGRAMS;
-use holdfast_node::backends::health::program::Programs;
-use holdfast_node::backends::health::runner::Runner;
-use holdfast_node::backends::health::target::Target;
+use holdfast_node_backends::health::check::{Checker, LocalSettings};
+use holdfast_node_backends::health::failure::Failure;
+use holdfast_node_backends::health::pace::MAX_PROGRAMS;
+use holdfast_node_backends::health::program::Programs;
+use holdfast_node_backends::health::runner::Runner;
+use holdfast_node_backends::health::target::Target;
 use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::{Backend, BackendId, ClusterState, Group, GroupId};
 use holdfast_schema::config::{BackendSpec, CheckType, GroupSpec, HealthCheck, HealthSpec};
@@ -109,7 +109,7 @@ async fn program_inherits_no_privilege_descriptor_or_variable() {
     let script = "#!/bin/sh\ncat /proc/self/status >OUT/status\ntr '\\0' ' ' </proc/$$/environ >OUT/environment\n\
                   ls /proc/self/fd >OUT/descriptors\nprintf '%s|' \"$@\" >OUT/arguments\n";
     let Some(folder) = Folder::with(script) else { return };
-    let _inherited = holdfast_node::os::sys::inheritable(std::io::stdin()).unwrap();
+    let _inherited = holdfast_node_os::sys::inheritable(std::io::stdin()).unwrap();
     assert_eq!(folder.run("probe", &["a b", "$(id); *", ""], TIMEOUT_MS).await, Ok(()));
     assert_eq!(folder.output("arguments"), "a b|$(id); *||");
     assert_eq!(folder.output("descriptors"), "0\n1\n2\n3\n", "descriptor 3 is the listed folder");
@@ -153,7 +153,7 @@ fn launcher_of_unprivileged_daemon_drops_ambient_capabilities() {
         String::from_utf8(output.unwrap().stdout).unwrap()
     };
     assert_eq!(capabilities("").matches("0000000000002000").count(), 2);
-    let name = holdfast_node::backends::health::program::launcher::NAME;
+    let name = holdfast_node_backends::health::program::launcher::NAME;
     let launched = capabilities(&format!("exec -a {name} {} nobody", launcher.display()));
     assert!(
         launched.contains("65533") && launched.matches("0000000000000000").count() == 2,

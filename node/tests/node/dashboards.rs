@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use holdfast_node::api::metrics::names;
+use holdfast_node_api::metrics::names;
 
 /// Lists all files in a directory and its subdirectories.
 fn files(directory: &Path) -> Vec<std::path::PathBuf> {

@@ -10,9 +10,9 @@ use std::process::{Child, ChildStdout, Stdio};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use holdfast_node::os::clock::mono_ns;
-use holdfast_node::os::guard::child::Guard;
-use holdfast_node::os::shm::Command;
+use holdfast_node_os::clock::mono_ns;
+use holdfast_node_os::guard::child::Guard;
+use holdfast_node_os::shm::Command;
 use holdfast_test_support::netns::Namespace;
 use holdfast_test_support::privileged;
 
@@ -111,7 +111,7 @@ fn helper_daemon() {
     let keep_beating = beating.clone();
     std::thread::spawn(move || {
         // Use the same priority as the daemon's heartbeat, so that a busy machine does not look like a hung daemon.
-        let _ = holdfast_node::os::sys::realtime_priority(2);
+        let _ = holdfast_node_os::sys::realtime_priority(2);
         while keep_beating.load(Ordering::Relaxed) {
             for slot in [0, 1] {
                 page.heartbeat(slot).store(mono_ns(), Ordering::Relaxed);

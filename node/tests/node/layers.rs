@@ -1,4 +1,5 @@
-//! Checks that the imports of `node`, `director`, `state-store` and `cli` run one way, in the order that docs/ARCHITECTURE.md shows.
+//! Checks that the imports within a crate run one way, in the order that docs/ARCHITECTURE.md shows. Cargo enforces the
+//! order of the crates.
 
 use std::path::{Path, PathBuf};
 
@@ -9,26 +10,24 @@ fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
 }
 
-/// Returns the modules in the table under `heading` in docs/ARCHITECTURE.md, lowest layer first. A row with `layer/` in
-/// its first column lists the modules of that folder, and any other row lists modules of the crate's root.
-fn documented_order(heading: &str) -> Vec<Module> {
+/// Returns the names in each row of a table in docs/ARCHITECTURE.md, without those of the last column.
+fn documented_rows(name: &str) -> Vec<Vec<String>> {
     let page = std::fs::read_to_string(repository().join("docs/ARCHITECTURE.md")).unwrap();
-    let section = page.split_once(heading).unwrap().1.split("\n#").next().unwrap();
-    let mut order = Vec::new();
-    for row in section.lines().filter(|line| line.starts_with("| `")) {
-        let cells: Vec<&str> = row.split('|').collect();
-        let names = |cell: &str| cell.split('`').skip(1).step_by(2).map(str::to_owned).collect();
-        let first: Module = names(cells[1]);
-        match first[0].strip_suffix('/') {
-            Some(layer) => {
-                order.extend(names(cells[2]).into_iter().map(|name| vec![layer.to_owned(), name]));
-                // List the folder itself last, because its `mod.rs` may import all of its modules.
-                order.push(vec![layer.to_owned()]);
-            }
-            None => order.extend(first.into_iter().map(|name| vec![name])),
-        }
-    }
-    order
+    let rest = page.split_once(&format!("## Layers of `{name}`")).unwrap().1;
+    let rows = rest.split("\n#").next().unwrap().lines().filter(|line| line.starts_with("| `"));
+    rows.map(|row| row.rsplit_once(" | ").unwrap().0)
+        .map(|cells| cells.split('`').skip(1).step_by(2).map(str::to_owned).collect())
+        .collect()
+}
+
+/// Returns the modules of a row. A row that begins with `folder/` lists the modules of that folder.
+fn modules(row: &[String]) -> Vec<Module> {
+    let Some(folder) = row[0].strip_suffix('/') else {
+        return row.iter().map(|name| vec![name.clone()]).collect();
+    };
+    // List the folder itself last, because its `mod.rs` may import all of its modules.
+    let inner = row[1..].iter().map(|name| vec![folder.to_owned(), name.clone()]);
+    inner.chain([vec![folder.to_owned()]]).collect()
 }
 
 fn source_files(folder: &Path, found: &mut Vec<PathBuf>) {
@@ -97,16 +96,15 @@ fn violations(order: &[Module], module: &Module, source: &str) -> Vec<String> {
     upward.map(|path| format!("{} imports {}", module.join("::"), path.join("::"))).collect()
 }
 
-fn assert_one_way(name: &str) {
+fn assert_one_way(name: &str, order: &[Module]) {
     let (root, mut files) = (repository().join(name).join("src"), Vec::new());
-    let order = documented_order(&format!("## Layers of `{name}`"));
     source_files(&root, &mut files);
     let mut found = Vec::new();
     for file in files {
         let relative = file.strip_prefix(&root).unwrap().with_extension("");
         let names = relative.iter().map(|name| name.to_str().unwrap().to_owned());
         let module: Module = names.filter(|name| name != "mod").collect();
-        found.extend(violations(&order, &module, &std::fs::read_to_string(&file).unwrap()));
+        found.extend(violations(order, &module, &std::fs::read_to_string(&file).unwrap()));
     }
     for path in order.iter().map(|module| root.join(module.join("/"))) {
         assert!(path.is_dir() || path.with_extension("rs").exists(), "{path:?} does not exist");
@@ -115,23 +113,18 @@ fn assert_one_way(name: &str) {
 }
 
 #[test]
-fn imports_of_node_run_one_way() {
-    assert_one_way("node");
+fn imports_within_each_layer_of_node_run_one_way() {
+    for row in documented_rows("node") {
+        assert_one_way(&row[0], &modules(&row[1..]));
+    }
 }
 
 #[test]
-fn imports_of_director_run_one_way() {
-    assert_one_way("director");
-}
-
-#[test]
-fn imports_of_state_store_run_one_way() {
-    assert_one_way("state-store");
-}
-
-#[test]
-fn imports_of_cli_run_one_way() {
-    assert_one_way("cli");
+fn imports_of_other_crates_run_one_way() {
+    for name in ["director", "state-store", "cli"] {
+        let order: Vec<_> = documented_rows(name).iter().flat_map(|row| modules(row)).collect();
+        assert_one_way(name, &order);
+    }
 }
 
 #[test]

@@ -3,9 +3,9 @@
 use holdfast_director::core::CoreConfig;
 use holdfast_director::steering::MAX_ADDRESSES;
 use holdfast_director::tables::CLASS_PORTS;
-use holdfast_node::api::admin::guard::DEADLINE;
-use holdfast_node::api::admin::{MAX_TOKEN_LIFETIME_S, tls};
-use holdfast_node::api::requests::{MAX_CONCURRENT_REQUESTS, MAX_REQUESTS_OF_TOKEN};
+use holdfast_node_api::admin::guard::DEADLINE;
+use holdfast_node_api::admin::{MAX_TOKEN_LIFETIME_S, tls};
+use holdfast_node_api::requests::{MAX_CONCURRENT_REQUESTS, MAX_REQUESTS_OF_TOKEN};
 use holdfast_schema::access_token;
 use holdfast_schema::bucket::BUCKETS;
 use holdfast_schema::cluster::{MAX_ACCESS_TOKENS, MAX_LAN_DIRECTORS, MAX_TOKEN_GROUPS};

@@ -5,7 +5,7 @@
 #[test]
 fn metrics_page_matches_metric_definitions() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md");
-    let expected = holdfast_node::api::metrics::reference::markdown();
+    let expected = holdfast_node_api::metrics::reference::markdown();
     if std::env::var_os("HOLDFAST_WRITE_DOCS").is_some() {
         std::fs::write(path, &expected).expect("docs/metrics.md can be written");
     }

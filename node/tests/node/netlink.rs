@@ -7,12 +7,12 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use holdfast_director::tables::Route;
-use holdfast_node::os::guard::tun::Tun;
-use holdfast_node::os::netlink::network::Network;
-use holdfast_node::os::netlink::resolver::Limits;
-use holdfast_node::os::netlink::routes::{Announcements, DesiredRoutes};
-use holdfast_node::os::netlink::rules::{Rules, blackhole_prefixes};
-use holdfast_node::os::netlink::{Netlink, NetlinkError, watch};
+use holdfast_node_os::guard::tun::Tun;
+use holdfast_node_os::netlink::network::Network;
+use holdfast_node_os::netlink::resolver::Limits;
+use holdfast_node_os::netlink::routes::{Announcements, DesiredRoutes};
+use holdfast_node_os::netlink::rules::{Rules, blackhole_prefixes};
+use holdfast_node_os::netlink::{Netlink, NetlinkError, watch};
 use holdfast_test_support::netns::{Namespace, ip};
 use holdfast_test_support::privileged;
 

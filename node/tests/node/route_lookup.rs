@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use holdfast_director::tables::{NextHops, Route};
-use holdfast_node::os::netlink::network::Network;
-use holdfast_node::os::netlink::{Netlink, watch};
+use holdfast_node_os::netlink::network::Network;
+use holdfast_node_os::netlink::{Netlink, watch};
 use rand::prelude::*;
 use tokio::sync::watch::Receiver;
 

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 
 use holdfast_director::core::Counters;
-use holdfast_node::cluster::summary::Summary;
-use holdfast_node::routing::announce::desired::DesiredLevels;
-use holdfast_node::routing::announce::machine::{Machine, Outputs, Stage};
-use holdfast_node::routing::announce::others::OtherDirector;
-use holdfast_node::routing::announce::view::{self, InputBuilder, TrafficTotals};
+use holdfast_node_cluster::summary::Summary;
+use holdfast_node_routing::announce::desired::DesiredLevels;
+use holdfast_node_routing::announce::machine::{Machine, Outputs, Stage};
+use holdfast_node_routing::announce::others::OtherDirector;
+use holdfast_node_routing::announce::view::{self, InputBuilder, TrafficTotals};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
 /// The inputs that the daemon provides to the state machine.

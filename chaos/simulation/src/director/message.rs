@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use holdfast_node::cluster::summary::Summary;
-use holdfast_node::traffic::resolver::Request;
-use holdfast_node::traffic::syn_cookies::claims::Vote;
-use holdfast_node::traffic::syn_cookies::ledger::LedgerCopy;
+use holdfast_node_cluster::summary::Summary;
+use holdfast_node_traffic::resolver::Request;
+use holdfast_node_traffic::syn_cookies::claims::Vote;
+use holdfast_node_traffic::syn_cookies::ledger::LedgerCopy;
 use holdfast_schema::format::Format;
 use holdfast_state_store::codec::wire::{Lookups, Register, Registration, Replies, Response};
 use holdfast_state_store::codec::{self, Framed};

@@ -93,11 +93,11 @@ enum Event {
     /// A disk has completed the next write of a process.
     Written(u32, u32, DriverKind),
     /// The router learns the routes that a process announces.
-    Routes(u32, u32, holdfast_node::routing::announce::desired::DesiredLevels),
+    Routes(u32, u32, holdfast_node_routing::announce::desired::DesiredLevels),
     /// The router notices that a process is gone.
     Withdrawn(u32, u32),
     /// BIRD, the director's BGP daemon, now announces the routes that the process asked for.
-    Announced(u32, u32, holdfast_node::routing::announce::desired::DesiredLevels),
+    Announced(u32, u32, holdfast_node_routing::announce::desired::DesiredLevels),
     /// The guard of a process checks for heartbeats.
     GuardCheck(u32, u32),
     /// A process checks whether its store has failed.
@@ -589,7 +589,7 @@ impl World {
         &mut self,
         id: u32,
         boot_count: u32,
-        desired_routes: holdfast_node::routing::announce::desired::DesiredLevels,
+        desired_routes: holdfast_node_routing::announce::desired::DesiredLevels,
     ) {
         let vip = self.plan.forwarding.tcp().ip();
         let director = self.director(id);

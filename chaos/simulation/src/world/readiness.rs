@@ -3,8 +3,8 @@
 //!
 //! A director attracts traffic by announcing the virtual IPs (VIPs) with the best route metric.
 
-use holdfast_node::routing::announce::desired::METRIC_BEST;
-use holdfast_node::routing::announce::machine::Stage;
+use holdfast_node_routing::announce::desired::METRIC_BEST;
+use holdfast_node_routing::announce::machine::Stage;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{SessionLookup, SessionSink};
@@ -161,7 +161,7 @@ impl World {
 mod tests {
     use super::*;
     use crate::plan::Plan;
-    use holdfast_node::routing::announce::desired::METRIC_WORSE;
+    use holdfast_node_routing::announce::desired::METRIC_WORSE;
 
     #[test]
     fn director_may_attract_traffic_only_when_announcing_vips_or_serving() {

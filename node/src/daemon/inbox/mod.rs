@@ -4,23 +4,22 @@
 use std::sync::{Arc, OnceLock};
 
 use futures_util::future::BoxFuture;
+use holdfast_node_api::admin::{directors, machines, peers, status};
+use holdfast_node_api::features::Api;
+use holdfast_node_backends::discovery::{self, Discovery};
+use holdfast_node_backends::health::reach;
+use holdfast_node_cluster::node::Failure;
+use holdfast_node_cluster::{recovery, summary, take_over};
+use holdfast_node_http::site_certificates::keys;
+use holdfast_node_routing::outages::watch as outages;
+use holdfast_node_traffic::inspect;
+use holdfast_node_traffic::load::Load;
+use holdfast_node_traffic::persistence::messages as persistence;
+use holdfast_node_traffic::syn_cookies::LedgerRequest;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_state_store::PeerCalls;
 use serde::Serialize;
 use serde_json::from_slice;
-
-use crate::api::admin::{directors, machines, peers, status};
-use crate::api::features::Api;
-use crate::backends::discovery::{self, Discovery};
-use crate::backends::health::reach;
-use crate::cluster::node::Failure;
-use crate::cluster::{recovery, summary, take_over};
-use crate::http::site_certificates::keys;
-use crate::routing::outages::watch as outages;
-use crate::traffic::inspect;
-use crate::traffic::load::Load;
-use crate::traffic::persistence::messages as persistence;
-use crate::traffic::syn_cookies::LedgerRequest;
 
 /// The features that receive messages and requests.
 pub(super) struct Receivers {

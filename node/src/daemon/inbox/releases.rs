@@ -10,6 +10,15 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::Path;
 
+use holdfast_node_backends::health::aggregate::{HealthReport, HealthVersion};
+use holdfast_node_backends::health::service::Message;
+use holdfast_node_backends::single_active;
+use holdfast_node_cluster::node::Call;
+use holdfast_node_cluster::summary::Summary;
+use holdfast_node_traffic::sessions::messages::{
+    HeldCount, HeldSessions, Request, ResourceSet, Response,
+};
+use holdfast_node_traffic::syn_cookies;
 use holdfast_schema::admin::{Announcement, DrainStatus, SessionQuery};
 use holdfast_schema::cluster::{BackendId, ListenerId, MemberState};
 use holdfast_schema::flow::FlowKey;
@@ -22,13 +31,6 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::*;
-use crate::backends::health::aggregate::{HealthReport, HealthVersion};
-use crate::backends::health::service::Message;
-use crate::backends::single_active;
-use crate::cluster::node::Call;
-use crate::cluster::summary::Summary;
-use crate::traffic::sessions::messages::{HeldCount, HeldSessions, Request, ResourceSet, Response};
-use crate::traffic::syn_cookies;
 
 fn record() -> SessionRecord {
     let (client, vip) = ("192.0.2.1:40000".parse().unwrap(), "203.0.113.10:80".parse().unwrap());
@@ -222,7 +224,7 @@ fn messages_of_earlier_releases_keep_all_fields() {
             ("health", "") => assert_preserved::<Message>,
             ("summary", "") => assert_preserved::<summary::Message>,
             ("outages", "") => assert_preserved::<outages::Message>,
-            ("load", "") => assert_preserved::<crate::traffic::load::Message>,
+            ("load", "") => assert_preserved::<holdfast_node_traffic::load::Message>,
             ("persistence", "") => assert_preserved::<persistence::Message>,
             ("persistence", direction) => call::<persistence::Request>(direction),
             ("sessions", direction) => call::<Request>(direction),
@@ -246,10 +248,10 @@ fn messages_of_earlier_releases_keep_all_fields() {
 #[test]
 fn files_of_earlier_releases_are_read() {
     for (commit, revision) in [("871dc8b1", 5), ("d0382b31", 10)] {
-        let dir = crate::cluster::fixture::released_data(commit);
+        let dir = holdfast_node_fixture::released_data(commit);
         let data_dir = dir.path().join("d1");
-        assert!(crate::cluster::format::FormatHold::read(&data_dir).is_held());
-        let cluster = crate::cluster::saved::read(&data_dir).unwrap();
+        assert!(holdfast_node_cluster::format::FormatHold::read(&data_dir).is_held());
+        let cluster = holdfast_node_cluster::saved::read(&data_dir).unwrap();
         assert!(cluster.revision == revision && cluster.groups["db"].spec.single_active);
     }
 }
@@ -272,7 +274,7 @@ fn each_name_of_a_released_message_belongs_to_one_feature() {
         names::<summary::Message>(),
         names::<outages::Message>(),
         names::<persistence::Message>(),
-        names::<crate::traffic::load::Message>(),
+        names::<holdfast_node_traffic::load::Message>(),
     ];
     assert_eq!(
         sorted(&messages),
@@ -285,7 +287,7 @@ fn each_name_of_a_released_message_belongs_to_one_feature() {
         names::<keys::Request>(),
         names::<inspect::Request>(),
         names::<recovery::Request>(),
-        names::<crate::cluster::take_over::Request>(),
+        names::<holdfast_node_cluster::take_over::Request>(),
         names::<peers::Request>(),
         names::<single_active::Request>(),
         names::<reach::Request>(),

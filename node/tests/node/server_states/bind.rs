@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_node::http::site_certificates::acme::dns::{
+use holdfast_node_http::site_certificates::acme::dns::{
     Method, Publisher, Server as NameServer, Zones, key_file,
 };
 

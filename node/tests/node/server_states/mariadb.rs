@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::net::TcpStream;
 
-use holdfast_node::backends::health::proxy::{HeaderPolicy, Version};
+use holdfast_node_backends::health::proxy::{HeaderPolicy, Version};
 
 use super::*;
 

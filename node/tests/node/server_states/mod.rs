@@ -14,9 +14,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use holdfast_node::backends::health::check::{Checker, LocalSettings};
-use holdfast_node::backends::health::failure::Failure;
-use holdfast_node::backends::health::target::Target;
+use holdfast_node_backends::health::check::{Checker, LocalSettings};
+use holdfast_node_backends::health::failure::Failure;
+use holdfast_node_backends::health::target::Target;
 use holdfast_schema::config::parse_cluster;
 use holdfast_test_support::netns::Namespace;
 use holdfast_test_support::poll::retry;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use holdfast_director::core::{ClaimResult, MissKind, MissQuery};
-use holdfast_node::cluster::summary::{CookieClock, SUMMARY_LIFETIME_MS, Summary};
-use holdfast_node::traffic::resolver::{Reply, View};
-use holdfast_node::traffic::syn_cookies::claims::{CookieClaim, Vote, lacks_arbiters};
-use holdfast_node::traffic::syn_cookies::ledger::{Ledger, LedgerCopy};
-use holdfast_node::traffic::syn_cookies::rotation::{OwnKeys, Rotation};
+use holdfast_node_cluster::summary::{CookieClock, SUMMARY_LIFETIME_MS, Summary};
+use holdfast_node_traffic::resolver::{Reply, View};
+use holdfast_node_traffic::syn_cookies::claims::{CookieClaim, Vote, lacks_arbiters};
+use holdfast_node_traffic::syn_cookies::ledger::{Ledger, LedgerCopy};
+use holdfast_node_traffic::syn_cookies::rotation::{OwnKeys, Rotation};
 use holdfast_schema::cluster::{DirectorId, ListenerId};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use holdfast_node::cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
-use holdfast_node::routing::announce::flush::{self, FlushQuery};
-use holdfast_node::routing::announce::machine::Stage;
-use holdfast_node::routing::announce::view;
-use holdfast_node::traffic::lan::view::View;
+use holdfast_node_cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
+use holdfast_node_routing::announce::flush::{self, FlushQuery};
+use holdfast_node_routing::announce::machine::Stage;
+use holdfast_node_routing::announce::view;
+use holdfast_node_traffic::lan::view::View;
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
 use holdfast_schema::format::Format;
 use holdfast_state_store::liveness::{CommittedMember, Verdict};

@@ -1,7 +1,7 @@
 //! Connects the ledger of local ports to a simulated director.
 
 use holdfast_director::tables::{PortBlocks, PortGrant};
-use holdfast_node::traffic::ports::ledger::{Blocks, Inputs, Ledger, Record};
+use holdfast_node_traffic::ports::ledger::{Blocks, Inputs, Ledger, Record};
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::flow::Protocol;
 

@@ -2,9 +2,9 @@
 
 use holdfast_director::core::{ClaimResult, MissAnswer, MissKind, MissQuery, Resolution};
 use holdfast_director::director::WorkerId;
-use holdfast_node::cluster::node::NO_DENIAL_MS;
-use holdfast_node::traffic::persistence::claims::ClaimRequest;
-use holdfast_node::traffic::resolver::{Reply, Request, View};
+use holdfast_node_cluster::node::NO_DENIAL_MS;
+use holdfast_node_traffic::persistence::claims::ClaimRequest;
+use holdfast_node_traffic::resolver::{Reply, Request, View};
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, DirectorId, Member};
 use holdfast_schema::format::Format;

@@ -7,14 +7,14 @@
 use std::collections::BTreeMap;
 
 use holdfast_director::load::LoadExchange;
-use holdfast_node::traffic::load::shares::ShareExchange;
-use holdfast_node::traffic::load::{Message as LoadMessage, REPORT_INTERVAL};
-use holdfast_node::traffic::persistence::claims::ClaimRequest;
-use holdfast_node::traffic::persistence::exchange::{
+use holdfast_node_traffic::load::shares::ShareExchange;
+use holdfast_node_traffic::load::{Message as LoadMessage, REPORT_INTERVAL};
+use holdfast_node_traffic::persistence::claims::ClaimRequest;
+use holdfast_node_traffic::persistence::exchange::{
     Exchange, Page, Update, prolong_interval_ms, prolong_open,
 };
-use holdfast_node::traffic::persistence::service::PAGE_TIMEOUT;
-use holdfast_node::traffic::resolver::Reply;
+use holdfast_node_traffic::persistence::service::PAGE_TIMEOUT;
+use holdfast_node_traffic::resolver::Reply;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::persistence::Binding;
 

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use holdfast_node::traffic::ports::ledger::Blocks;
+use holdfast_node_traffic::ports::ledger::Blocks;
 use holdfast_schema::cluster::{ClusterState, ControlFormation, DirectorId};
 use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::Address;

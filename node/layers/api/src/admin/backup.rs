@@ -1,0 +1,55 @@
+//! Handles the admin API requests that back up the cluster to an encrypted file and restore it from such a file. Keys
+//! and passphrases are never stored: they exist only in this process's memory and in the request.
+
+use axum::Json;
+use axum::extract::State;
+use axum::extract::rejection::JsonRejection;
+use holdfast_schema::admin::{
+    BackupRequest, BackupResponse, Blob, ErrorCode, RestoreRequest, RestoreResponse,
+};
+use holdfast_state_store::StoreError;
+use holdfast_state_store::backup::{self, BackupError};
+
+use super::cluster::body;
+use super::error::ApiError;
+use crate::features::Api;
+
+/// Maximum size of a restore request. A backup of the largest configuration fits easily.
+pub const MAX_RESTORE_BYTES: usize = 64 << 20;
+
+/// Runs CPU-heavy work on a blocking thread.
+async fn compute<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, ApiError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(done) => Ok(done.map_err(StoreError::from)?),
+        Err(error) => Err(ApiError::new(ErrorCode::Internal, error.to_string(), "")),
+    }
+}
+
+/// `POST /v1/cluster/backup`
+pub async fn back_up(
+    State(api): State<Api>,
+    request: Result<Json<BackupRequest>, JsonRejection>,
+) -> Result<Json<BackupResponse>, ApiError> {
+    let passphrase = body(request)?.passphrase.0;
+    let content = api.node.store.backup()?;
+    let cluster = &content.record.cluster;
+    let (cluster_id, revision) = (cluster.cluster_id.clone(), cluster.revision);
+    let directors = cluster.members.values().map(|m| m.name.clone()).collect();
+    let file = compute(move || backup::seal(&content, &passphrase)).await?;
+    Ok(Json(BackupResponse { cluster_id, revision, directors, file: Blob(file) }))
+}
+
+/// `POST /v1/cluster/restore`
+pub async fn restore(
+    State(api): State<Api>,
+    request: Result<Json<RestoreRequest>, JsonRejection>,
+) -> Result<Json<RestoreResponse>, ApiError> {
+    let RestoreRequest { file, passphrase } = body(request)?;
+    let content = compute(move || backup::open(&file.0, &passphrase.0)).await?;
+    let cluster = &content.record.cluster;
+    let (cluster_id, revision) = (cluster.cluster_id.clone(), cluster.revision);
+    let removed = api.node.store.restore_cluster(content).await?;
+    Ok(Json(RestoreResponse { cluster_id, revision, director: api.node.spec.id.clone(), removed }))
+}

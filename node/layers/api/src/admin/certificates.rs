@@ -1,0 +1,211 @@
+//! Handles the admin API requests that list, add, replace and remove certificates and CAs.
+
+use axum::Json;
+use axum::extract::rejection::JsonRejection;
+use axum::extract::{Path, State};
+use holdfast_node_cluster::Node;
+use holdfast_node_http::site_certificates::inspect::{self, Problem};
+use holdfast_node_http::site_certificates::report::{self, Circumstances, timestamp};
+use holdfast_node_http::site_certificates::{
+    EAB_KEY, PRIVATE_KEY, acme, applied, commit, coverage, keys, now_s,
+};
+use holdfast_schema::admin::{
+    Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
+    CertificateSource, ErrorCode,
+};
+use holdfast_schema::cluster::{
+    AccountBinding, AcmeCertificate, AcmeSettings, CertificateChange, CertificateContent,
+    ControlCommand, DnsSettings, KeyedChain, Sealed,
+};
+use holdfast_schema::config::check_name;
+use holdfast_schema::format::Format;
+use holdfast_state_store::control::objection;
+
+use super::caller::Caller;
+use super::cluster::body;
+use super::error::ApiError;
+use super::quorum;
+use crate::features::Api;
+
+type Changed = Result<Json<CertificateChanged>, ApiError>;
+
+impl From<Problem> for ApiError {
+    fn from(problem: Problem) -> ApiError {
+        ApiError::new(ErrorCode::Invalid, problem.message, problem.hint)
+    }
+}
+
+/// `GET /v1/certificates`
+pub async fn list(State(api): State<Api>) -> Result<Json<CertificateList>, ApiError> {
+    let cluster = applied(&api.node)?;
+    let certificates = report::list(&cluster, &Circumstances::of(&api.node, &cluster));
+    Ok(Json(CertificateList { certificates }))
+}
+
+/// `POST /v1/certificates`
+pub async fn add(
+    State(api): State<Api>,
+    request: Result<Json<CertificateAddRequest>, JsonRejection>,
+) -> Changed {
+    let CertificateAddRequest { name, source } = body(request)?;
+    let (content, summary) = prepare(&api.node, &name, source).await?;
+    commit(&api.node, CertificateChange::Add { name: name.clone(), content }).await?;
+    Ok(Json(CertificateChanged {
+        message: format!("certificate {name} was added: {summary}"),
+        name,
+    }))
+}
+
+/// `PUT /v1/certificates/NAME`
+pub async fn replace(
+    State(api): State<Api>,
+    caller: Caller,
+    Path(name): Path<String>,
+    request: Result<Json<CertificateReplaceRequest>, JsonRejection>,
+) -> Changed {
+    let CertificateReplaceRequest { source, force } = body(request)?;
+    let (content, summary) = prepare(&api.node, &name, source).await?;
+    let losses = coverage::losses(&*applied(&api.node)?, &name, &content, now_s());
+    if let (Some(losses), None) = (&losses, &force) {
+        return Err(ApiError::new(
+            ErrorCode::Precondition,
+            format!("certificate {name} was not replaced: {losses}"),
+            "check the replacement, add it under another name, or repeat with --force REASON",
+        ));
+    }
+    if caller.dry_run {
+        return Ok(Json(CertificateChanged { name, message: summary }));
+    }
+    commit(&api.node, CertificateChange::Replace { name: name.clone(), content }).await?;
+    if let Some(losses) = losses {
+        tracing::warn!(certificate = name, reason = ?force, losses, "a replacement was forced");
+    }
+    let message = format!("certificate {name} was replaced: {summary}");
+    Ok(Json(CertificateChanged { name, message }))
+}
+
+/// `DELETE /v1/certificates/NAME`
+pub async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Changed {
+    require_changeable(&api.node, &name).await?;
+    commit(&api.node, CertificateChange::Remove { name: name.clone() }).await?;
+    Ok(Json(CertificateChanged { message: format!("certificate {name} was removed"), name }))
+}
+
+/// Fails if the name is invalid, or if the cluster cannot store certificates now.
+async fn require_changeable(node: &Node, name: &str) -> Result<(), ApiError> {
+    check_name(name).map_err(|fault| {
+        ApiError::new(ErrorCode::BadRequest, format!("the certificate's name {fault}"), "")
+    })?;
+    let cluster = applied(node)?;
+    // Directors of an older release cannot decode the command, and do not accept storage keys.
+    let probe = CertificateChange::Remove { name: String::new() };
+    if let Some(refusal) = objection(&cluster, &ControlCommand::Certificates(Box::new(probe))) {
+        return Err(refusal.into());
+    }
+    quorum::require(node).await
+}
+
+/// Validates a certificate and seals its key. Returns the content to store, and a description of it.
+async fn prepare(
+    node: &Node,
+    name: &str,
+    source: CertificateSource,
+) -> Result<(CertificateContent, String), ApiError> {
+    require_changeable(node, name).await?;
+    match source {
+        CertificateSource::Uploaded { chain, key } => {
+            let key = key.as_ref().map(|key| key.0.as_slice());
+            let (chain, key) = inspect::server(&chain.0, key, now_s())?;
+            let summary =
+                format!("{}, valid until {}", abridged(&chain.names), timestamp(chain.expires_s));
+            let key = keys::for_sealing(node).await?.seal(PRIVATE_KEY, &key.0);
+            Ok((CertificateContent::Uploaded(KeyedChain { chain, key }), summary))
+        }
+        CertificateSource::Ca { certificates } => {
+            let (chain, left_out) = inspect::authority(&certificates.0, "the CA file", now_s())?;
+            let mut summary = format!(
+                "CA {}, valid until {}",
+                abridged(&chain.names),
+                timestamp(chain.expires_s)
+            );
+            if left_out > 0 {
+                summary += &format!("; left out as expired or not valid yet: {left_out}");
+            }
+            Ok((CertificateContent::Authority(chain), summary))
+        }
+        CertificateSource::Acme {
+            hosts,
+            agree_terms,
+            directory,
+            directory_ca,
+            contact,
+            dns,
+            binding,
+        } => {
+            let binding = match binding {
+                Some(AccountBinding { id, key }) => {
+                    require_format(node, Format::TENTH, "external account binding")?;
+                    acme::request::external_key(&id, &key.0)?;
+                    Some(AccountBinding {
+                        id,
+                        key: keys::for_sealing(node).await?.seal(EAB_KEY, &key.0),
+                    })
+                }
+                None => None,
+            };
+            let dns = match dns {
+                Some(dns) => Some(prepare_dns(node, dns).await?),
+                None => None,
+            };
+            let roots = directory_ca
+                .map(|file| inspect::authority(&file.0, "the directory's CA file", now_s()));
+            let directory_ca = roots.transpose()?.map(|(chain, _)| chain.pem);
+            let settings = AcmeSettings { hosts, directory, directory_ca, contact, dns, binding };
+            let settings = acme::request::validate(settings, agree_terms)?;
+            let mut summary = format!(
+                "{} will be ordered from {}",
+                abridged(&settings.hosts),
+                settings.directory
+            );
+            if settings.dns.is_none()
+                && let Some(obstacle) = acme::obstacle(node, &*applied(node)?)
+            {
+                summary += &format!("; the order waits, because {obstacle}");
+            }
+            Ok((CertificateContent::Acme(Box::new(AcmeCertificate::requested(settings))), summary))
+        }
+    }
+}
+
+/// Validates the DNS-01 settings, and encrypts their TSIG key.
+async fn prepare_dns(node: &Node, dns: DnsSettings<Blob>) -> Result<DnsSettings<Sealed>, ApiError> {
+    require_format(node, Format::SEVENTH, "DNS-01")?;
+    let DnsSettings { server, key, program, wait_ms } = acme::request::validate_dns(dns)?;
+    let key = match key {
+        Some(file) => Some(keys::for_sealing(node).await?.seal(acme::dns::TSIG_KEY, &file)),
+        None => None,
+    };
+    Ok(DnsSettings { server, key, program, wait_ms })
+}
+
+/// Lists the first few names.
+fn abridged(names: &[String]) -> String {
+    match names.split_at_checked(4) {
+        Some((first, rest)) if !rest.is_empty() => {
+            format!("{} and {} more", first.join(", "), rest.len())
+        }
+        _ => names.join(", "),
+    }
+}
+
+fn require_format(node: &Node, needed: Format, feature: &str) -> Result<(), ApiError> {
+    let current = applied(node)?.format;
+    if current >= needed {
+        return Ok(());
+    }
+    let message =
+        format!("{feature} needs format {needed}, and the cluster is at format {current}");
+    let hint =
+        "`holdfast status` shows which directors delay the format switch; nothing was changed";
+    Err(ApiError::new(ErrorCode::Precondition, message, hint))
+}

@@ -1,0 +1,109 @@
+//! Applies changes to the configuration or to a service. Every API handler for such a change calls [`make`], so no
+//! handler can skip authorisation or ignore `dry_run`.
+
+use std::sync::Arc;
+
+use holdfast_schema::admin::{ErrorCode, Forecast, Role};
+use holdfast_schema::cluster::{ClusterState, ControlCommand, ControlOutcome, RequestId};
+use holdfast_state_store::codec::disk::ControlRecord;
+use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
+use holdfast_state_store::{StoreError, control};
+
+use super::caller::Caller;
+use super::cluster::COMMAND_TIMEOUT;
+use super::error::{ApiError, into_revision};
+use super::{exposure, forecast, history};
+use crate::features::Api;
+
+/// The result of a change, or the predicted result of a dry run.
+pub struct Made {
+    /// The configuration's revision after the change.
+    pub revision: u64,
+    /// The cluster's state. It may already include later changes.
+    pub cluster: Arc<ClusterState>,
+    /// The predicted effect, if the caller needs it.
+    pub forecast: Option<Forecast>,
+}
+
+/// Checks that the caller is authorised to apply `command` to `cluster`. Unless the request is a dry run,
+/// this function then proposes the command and waits until this director has applied it.
+pub async fn make(
+    api: &Api,
+    caller: &Caller,
+    cluster: &ClusterState,
+    command: ControlCommand,
+) -> Result<Made, ApiError> {
+    let (role, mut forecast) = (caller.identity.role, None);
+    if role < Role::Admin || caller.dry_run || caller.keep_serving {
+        let new = predict(&api.node.store.with_current_subnets(cluster), command.clone())?;
+        if role < Role::Admin {
+            // If the pending revision is not confirmed, a rollback restores the previous health checks without an
+            // admin's approval. The rollback does not undo changes to services, so validate this change against those
+            // checks too.
+            let restorable = match (&cluster.pending, &command) {
+                (Some(pending), ControlCommand::Service(_)) => {
+                    history::spec_of(api, pending.previous()).await?.groups
+                }
+                _ => Vec::new(),
+            };
+            if let Some(change) = exposure::find(cluster, &new, &restorable, role) {
+                caller.require(Role::Admin, &change)?;
+            }
+        }
+        // Verify the caller's rights before computing the forecast, because the forecast runs the new health checks.
+        if caller.keep_serving || caller.dry_run && !matches!(command, ControlCommand::Service(_)) {
+            forecast = Some(forecast::of(api, cluster, &new).await);
+        }
+        forecast.iter().filter(|_| caller.keep_serving).try_for_each(forecast::require_service)?;
+        if caller.dry_run {
+            return Ok(Made { revision: new.revision, cluster: Arc::new(new), forecast });
+        }
+    }
+    let revision = commit(api, caller, command).await?;
+    Ok(Made { revision, forecast, cluster: api.node.cluster().ok_or(StoreError::NotMember)? })
+}
+
+/// Predicts the state after a command, by running the Raft leader's checks and then applying the command to a copy.
+pub fn predict(
+    cluster: &ClusterState,
+    mut command: ControlCommand,
+) -> Result<ClusterState, ApiError> {
+    control::edits::checks::stamp(cluster, &mut command);
+    if let Some(refusal) = control::objection(cluster, &command) {
+        return Err(refusal.into());
+    }
+    let proposal = Proposal { request: RequestId(0), command, incarnation: 0 };
+    let cluster = ClusterState { requests: Vec::new(), ..cluster.clone() };
+    let mut copy = ControlRecord { cluster, shards: Vec::new(), forced: Vec::new() };
+    into_revision(control::apply(&mut copy, &ControlEntry::Command(Box::new(proposal))).outcome)?;
+    Ok(copy.cluster)
+}
+
+async fn commit(api: &Api, caller: &Caller, command: ControlCommand) -> Result<u64, ApiError> {
+    let (node, is_service) = (&api.node, matches!(command, ControlCommand::Service(_)));
+    match node.store.control(command, COMMAND_TIMEOUT).await? {
+        ControlOutcome::Refused(refusal) => Err(refusal.into()),
+        ControlOutcome::Done { revision, number, .. } if is_service => {
+            let is_applied = || node.cluster().map(|cluster| cluster.services.version) >= number;
+            node.wait_until(COMMAND_TIMEOUT, is_applied).await.then_some(revision).ok_or_else(
+                || {
+                    let message = "the change is committed, but this director has not applied it";
+                    ApiError::new(
+                        ErrorCode::Unavailable,
+                        message,
+                        "read the service from another director",
+                    )
+                },
+            )
+        }
+        ControlOutcome::Done { revision, .. } => {
+            // Record the revision for the audit log now, because the client may disconnect during the wait below.
+            caller.created_revision.set(revision).ok();
+            let is_applied = || node.cluster().is_some_and(|cluster| cluster.revision >= revision);
+            // Ignore a timeout. The change is committed, so it has succeeded even if this director has not applied it
+            // yet.
+            node.wait_until(COMMAND_TIMEOUT, is_applied).await;
+            Ok(revision)
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! Predicts which backends serve each listener after a change. Backends that are new, undrained or checked differently
+//! get a health check first, because their current health does not predict their health after the change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use axum::Json;
+use axum::extract::{Path, State};
+use futures_util::future::join_all;
+use holdfast_node_backends::health::runner::tracking;
+use holdfast_node_backends::health::target::Listeners;
+use holdfast_node_http::proxies::{Unusable, status, used_groups};
+use holdfast_schema::admin::{CheckResult, ErrorCode, Forecast, ListenerForecast};
+use holdfast_schema::availability::Transitions;
+use holdfast_schema::cluster::{BackendId, ClusterState, Group, PROXY_GROUP, name_list};
+use holdfast_schema::config::ListenerSpec;
+use holdfast_state_store::control::edits::unknown_backend;
+
+use super::config::latest;
+use super::error::ApiError;
+use crate::features::Api;
+
+/// The maximum number of checks for one forecast.
+const MAX_CHECKS: usize = 256;
+
+type Healthy = BTreeSet<BackendId>;
+
+/// Returns the healthy backends, except those that have begun to fail this director's checks or that a proxy reports as
+/// unusable.
+fn reliable(api: &Api, cluster: &ClusterState) -> Healthy {
+    let (health, local) = (api.health.view_for(!api.node.has_leader()), api.health.runner.local());
+    let unusable = Unusable::reported(&api.proxies.reports, &status::all(&api.proxies, cluster));
+    let is_falling = |id: &BackendId| {
+        local.get(id).is_some_and(|l| l.healthy == Some(true) && l.reason.is_some())
+    };
+    let healthy = health.healthy.iter().filter(|(_, healthy)| **healthy).map(|(id, _)| *id);
+    healthy.filter(|id| !is_falling(id) && unusable.causes(*id).next().is_none()).collect()
+}
+
+/// Checks the backends that `new` adds, undrains or gives a different health check, and stores the results in
+/// `healthy`.
+async fn try_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Healthy) -> Forecast {
+    let (old_listeners, listeners, mut due) = (Listeners::of(old), Listeners::of(new), Vec::new());
+    for (name, group) in new.groups.iter().filter(|(name, _)| *name != PROXY_GROUP) {
+        let mut former =
+            old.groups.get(name).map(|group| (group, old_listeners.group(name, group)));
+        let (mut targets, first) = (listeners.group(name, group), due.len());
+        for backend in group.backends.values().filter(|backend| backend.is_available(&|_| true)) {
+            let before = former.as_mut().and_then(|(group, targets)| {
+                targets.target(
+                    &group
+                        .backends
+                        .get(&backend.spec.name)
+                        .filter(|b| b.is_available(&|_| true))?
+                        .spec,
+                )
+            });
+            match targets.target(&backend.spec) {
+                None => _ = healthy.insert(backend.id),
+                Some(target) if before.as_ref() == Some(&target) => {}
+                Some(target) => due.push((
+                    (!healthy.contains(&backend.id), due.len() - first),
+                    backend.id,
+                    target,
+                )),
+            }
+        }
+    }
+    // Only `MAX_CHECKS` backends are checked. Sort so that healthy backends come first and the groups take turns.
+    due.sort_by_key(|(rank, ..)| *rank);
+    let checks: Vec<_> = due
+        .iter()
+        .take(MAX_CHECKS)
+        .map(|(.., target)| api.health.runner.try_check(target))
+        .collect();
+    let mut results = join_all(checks).await.into_iter();
+    let (mut forecast, mut groups) = (Forecast::default(), BTreeMap::new());
+    for (_, id, target) in &due {
+        let result = results.next().flatten();
+        let passes = match &result {
+            Some(result) => {
+                *groups.entry(&target.group).or_default() |= result.is_ok();
+                result.is_ok()
+            }
+            None => groups.get(&target.group).copied().unwrap_or(healthy.contains(id)),
+        };
+        _ = if passes { healthy.insert(*id) } else { healthy.remove(id) };
+        match result {
+            Some(Ok(())) => forecast.passed_checks += 1,
+            Some(Err(reason)) => {
+                _ = forecast
+                    .failed_checks
+                    .insert(format!("{}/{}", target.group, target.name), reason)
+            }
+            None => forecast.skipped_checks += 1,
+        }
+    }
+    for (id, tracked) in tracking::resolve(new) {
+        _ = if healthy.contains(&tracked.id) { healthy.insert(id) } else { healthy.remove(&id) };
+    }
+    forecast
+}
+
+/// Counts, for each group, the backends that receive new connections.
+fn serving<'c>(
+    cluster: &'c ClusterState,
+    healthy: &Healthy,
+    transitions: &Transitions,
+) -> BTreeMap<&'c str, u32> {
+    let count = |group: &Group| {
+        let sizes = group.tier_sizes(&|id| healthy.contains(&id), transitions);
+        let (_, size) = sizes
+            .serving(group.spec.min_healthy, transitions.held_tier(group.id))
+            .unwrap_or_default();
+        if group.spec.single_active { size.min(1) } else { size }
+    };
+    cluster.groups.iter().map(|(name, group)| (name.as_str(), count(group))).collect()
+}
+
+/// Predicts the effect of the change from `old` to `new`.
+pub async fn of(api: &Api, old: &ClusterState, new: &ClusterState) -> Forecast {
+    let (mut healthy, health) = (reliable(api, old), api.health.current());
+    let before = serving(old, &healthy, &health.transitions);
+    let mut forecast = try_checks(api, [old, new], &mut healthy).await;
+    let after = serving(new, &healthy, &health.transitions);
+    // A renamed listener keeps its clients, so its old version is found by address, ports and protocol.
+    let fronts: BTreeMap<_, _> =
+        old.spec.listeners.iter().map(|l| ((l.front(), l.transport()), l)).collect();
+    for name in BTreeSet::from_iter(old.listeners.keys().chain(new.listeners.keys())) {
+        let [was, is] =
+            [old, new].map(|cluster| Some(cluster.as_written(cluster.listeners.get(name)?)));
+        let was = was.or_else(|| fronts.get(&(is?.front(), is?.transport())).copied());
+        let (had, has) = (groups(was, &before), groups(is, &after));
+        if was == is
+            && had == has
+            && has.keys().all(|group| old.groups.get(*group) == new.groups.get(*group))
+        {
+            continue;
+        }
+        let unserved = || has.iter().filter(|(_, count)| **count == 0).map(|(group, _)| *group);
+        let served = was.is_some() && (had.is_empty() || had.values().any(|count| *count > 0));
+        forecast.listeners.push(ListenerForecast {
+            name: name.clone(),
+            before: had.values().sum(),
+            after: has.values().sum(),
+            unserved_groups: unserved().map(str::to_owned).collect(),
+            loses_service: served && unserved().any(|group| had.get(group) != Some(&0)),
+        });
+    }
+    forecast
+}
+
+/// The number of serving backends in each of a listener's groups. All numbers are 0 if the listener needs a proxy and
+/// no proxy is serving.
+fn groups<'l>(
+    listener: Option<&'l ListenerSpec>,
+    serving: &BTreeMap<&str, u32>,
+) -> BTreeMap<&'l str, u32> {
+    let count = |group| serving.get(group).copied().unwrap_or(0);
+    let lacks_proxy = listener.is_some_and(|l| l.protocol.is_proxied()) && count(PROXY_GROUP) == 0;
+    listener
+        .into_iter()
+        .flat_map(used_groups)
+        .map(|group| (group, if lacks_proxy { 0 } else { count(group) }))
+        .collect()
+}
+
+/// Fails if the change would leave a group of a working listener without a serving backend. A group that the listener
+/// already uses without a serving backend does not count.
+pub fn require_service(forecast: &Forecast) -> Result<(), ApiError> {
+    let losers = || forecast.listeners.iter().filter(|listener| listener.loses_service);
+    let groups = BTreeSet::from_iter(losers().flat_map(|l| &l.unserved_groups).map(String::as_str));
+    if groups.is_empty() {
+        return Ok(());
+    }
+    let (listeners, groups) = (name_list(losers().map(|l| l.name.as_str())), name_list(groups));
+    let mut message =
+        format!("listener {listeners} would have no serving backend in group {groups}");
+    message.extend(
+        forecast
+            .failed_checks
+            .first_key_value()
+            .map(|(name, reason)| format!("; {name} fails its check: {reason}")),
+    );
+    let hint =
+        "nothing was changed; correct the change, or first repair, undrain or add another backend";
+    Err(ApiError::new(ErrorCode::Precondition, message, hint))
+}
+
+/// Returns a warning if the change between `states` took the group's last healthy backend out of service.
+pub fn note(api: &Api, states: [&ClusterState; 2], group: &str) -> Option<String> {
+    let health = api.health.current();
+    let serves = states.map(|cluster| {
+        let mut backends =
+            cluster.groups.get(group).into_iter().flat_map(|group| group.backends.values());
+        backends.any(|backend| backend.is_available(&|id| health.healthy.get(&id) == Some(&true)))
+    });
+    (serves == [true, false]).then(|| {
+        format!("group {group} has no serving backend now (--keep-serving refuses such a change)")
+    })
+}
+
+/// `POST /v1/groups/{group}/backends/{name}/check`
+pub async fn check_backend(
+    State(api): State<Api>,
+    Path((group, name)): Path<(String, String)>,
+) -> Result<Json<CheckResult>, ApiError> {
+    let cluster = latest(&api).await?;
+    let id = cluster.backend_named(&group, &name).ok_or_else(|| unknown_backend(&group, &name))?.id;
+    let mut result = api.health.runner.check_now(id).await.ok_or_else(|| {
+        let message =
+            format!("backend {group}/{name} has no health check, so its readiness is unknown");
+        ApiError::new(
+            ErrorCode::Precondition,
+            message,
+            "give its group a check, or undrain it without --wait",
+        )
+    })?;
+    if api.health.current().healthy.get(&id) != Some(&true) {
+        result
+            .failure
+            .get_or_insert_with(|| "the directors do not count it as healthy yet".to_owned());
+    }
+    Ok(Json(result))
+}

@@ -1,0 +1,229 @@
+//! Checks an edit and proposes it. If another request changes the same item meanwhile, the edit is checked and proposed
+//! again.
+
+use std::time::{Duration, Instant};
+
+use axum::Json;
+use holdfast_schema::admin::{EditOptions, EditResponse, ErrorCode, SessionCount};
+use holdfast_schema::cluster::{
+    Cause, ClusterState, ControlCommand, Edit, NewEdit, NewRevision, RevisionCommand,
+};
+use holdfast_schema::config::{validate, warnings};
+use holdfast_schema::format::Format;
+use holdfast_state_store::control::edits::change_spec;
+use holdfast_state_store::control::edits::checks::{Scope, basis, version};
+use holdfast_state_store::control::revisions::require_none_pending;
+
+use crate::admin::caller::Caller;
+use crate::admin::change_summary::summarise;
+use crate::admin::cluster::COMMAND_TIMEOUT;
+use crate::admin::error::ApiError;
+use crate::admin::{change, config, forecast};
+use crate::features::Api;
+
+/// The longest pause before another attempt, in milliseconds. Pauses are random, so that competing requests do not
+/// collide again.
+const MAX_PAUSE_MS: u64 = 100;
+
+/// Calls `edit_of` with the current cluster state, and submits the resulting edit.
+pub async fn submit(
+    api: &Api,
+    caller: &Caller,
+    options: &EditOptions,
+    edit_of: impl Fn(&ClusterState) -> Result<Edit, ApiError>,
+) -> Result<Json<EditResponse>, ApiError> {
+    let (author, message) = config::describe(api, caller, options.note.clone()).await?;
+    let started = Instant::now();
+    loop {
+        let cluster = config::latest(api).await?;
+        let edit = edit_of(&cluster)?;
+        let scope = Scope::of(&cluster, &edit)?;
+        require_version(&cluster, &edit, options.expected_version.as_deref())?;
+        if scope.new == *scope.old {
+            let (message, same) =
+                ("nothing to change".to_owned(), config::response(caller, cluster.revision, None));
+            return Ok(Json(EditResponse { unchanged: true, message, ..same }));
+        }
+        let ended_sessions = check(api, caller, &cluster, (&edit, &scope), options).await?;
+        let mut notes = notes(&cluster, &scope, message.is_some());
+        // An edit with a `basis` fails if its item has changed concurrently. An adjustment (a drain, undrain or new
+        // weight) is valid in any state of the backends, so it needs a basis only if the request sets
+        // `expected_version` or `keep_serving`.
+        let is_based =
+            !is_adjustment(&edit) || options.expected_version.is_some() || caller.keep_serving;
+        let adjusted =
+            if let Edit::AdjustBackends { group, .. } = &edit { Some(group.clone()) } else { None };
+        let new = NewEdit {
+            basis: is_based.then(|| basis(&cluster, &edit)),
+            edit,
+            validated: None,
+            author: author.clone(),
+            message: message.clone().unwrap_or_else(|| summarise(&scope.old, &scope.new)),
+            force: options.force.clone(),
+        };
+        match change::make(api, caller, &cluster, command(&cluster, new, caller.keep_serving)?)
+            .await
+        {
+            Ok(made) => {
+                let done = config::response(caller, made.revision, ended_sessions);
+                if made.forecast.is_none() {
+                    notes.extend(
+                        adjusted.and_then(|group| {
+                            forecast::note(api, [&cluster, &made.cluster], &group)
+                        }),
+                    );
+                }
+                return Ok(Json(EditResponse { notes, forecast: made.forecast, ..done }));
+            }
+            Err(error)
+                if error.0.code == ErrorCode::RevisionConflict
+                    && started.elapsed() < COMMAND_TIMEOUT =>
+            {
+                let pause_ms = rand::random::<u64>() % MAX_PAUSE_MS;
+                tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+fn notes(cluster: &ClusterState, scope: &Scope<'_>, has_message: bool) -> Vec<String> {
+    let unrecorded = (has_message && cluster.format < Format::SIXTH).then(|| {
+        "the message is not recorded: the cluster keeps a history only from format 6".to_owned()
+    });
+    let introduced = scope.introduced(warnings).into_iter();
+    unrecorded
+        .into_iter()
+        .chain(introduced.map(|n| format!("{} ({})", n.message, n.hint)))
+        .collect()
+}
+
+fn is_adjustment(edit: &Edit) -> bool {
+    matches!(edit, Edit::AdjustBackends { .. })
+}
+
+/// Validates an edit on this director before it is proposed. For a dry run, returns the sessions that the edit would
+/// end.
+async fn check(
+    api: &Api,
+    caller: &Caller,
+    cluster: &ClusterState,
+    (edit, scope): (&Edit, &Scope<'_>),
+    options: &EditOptions,
+) -> Result<Option<SessionCount>, ApiError> {
+    require_none_pending(cluster)?;
+    if is_adjustment(edit) {
+        config::require_valid(&scope.introduced(validate))?;
+        return config::require_support(api, cluster, &scope.new).await.map(|()| None);
+    }
+    let (forced, dry_run) = (options.force.is_some(), caller.dry_run);
+    config::validate_change(api, cluster, &scope.new, (forced, dry_run)).await
+}
+
+/// Fails unless the edit's item has the expected version. An item that does not exist has the empty version.
+fn require_version(
+    cluster: &ClusterState,
+    edit: &Edit,
+    expected: Option<&str>,
+) -> Result<(), ApiError> {
+    let Some(expected) = expected else { return Ok(()) };
+    let listener = |name: &str| {
+        let found = cluster.declared_listener(name).map(|spec| version(cluster, spec));
+        ("listener", name.to_owned(), found)
+    };
+    let whole_group = |name: &str| {
+        let found = cluster.declared_group(name).map(|group| version(cluster, &group.spec));
+        ("group", name.to_owned(), found)
+    };
+    let backend = |group: &str, name: &str| {
+        let found = cluster.backend_named(group, name).map(|b| version(cluster, &b.spec));
+        ("backend", format!("{group}/{name}"), found)
+    };
+    let (kind, name, found) = match edit {
+        Edit::PutListener(new) => listener(&new.name),
+        Edit::RemoveListener { name } => listener(name),
+        Edit::PutGroup(new) => whole_group(&new.name),
+        Edit::RemoveGroup { name: group } | Edit::AdjustBackends { group, .. } => {
+            whole_group(group)
+        }
+        Edit::PutBackend { group, backend: new } => backend(group, &new.name),
+        Edit::RemoveBackend { group, name } => backend(group, name),
+    };
+    let problem = match found.as_deref().unwrap_or_default() {
+        found if found == expected => return Ok(()),
+        "" => "no longer exists",
+        _ if expected.is_empty() => "already exists",
+        _ => "has changed since it was read",
+    };
+    let message = format!("{kind} \"{}\" {problem}", name.escape_debug());
+    Err(ApiError::new(ErrorCode::RevisionConflict, message, "read it, and repeat your change"))
+}
+
+/// Builds the control command for an edit. Before format 7, the command contains the whole configuration, so it
+/// conflicts with any concurrent change.
+fn command(
+    cluster: &ClusterState,
+    new: NewEdit,
+    keep_serving: bool,
+) -> Result<ControlCommand, ApiError> {
+    // `keep_serving` refuses an edit that would take a listener out of service. A concurrent change to another item
+    // could invalidate that check. Such an edit therefore replaces the whole configuration, so that it conflicts with
+    // any concurrent change. A backend adjustment does not need this, because its `basis` covers the whole group.
+    if cluster.format >= Format::SEVENTH && (!keep_serving || is_adjustment(&new.edit)) {
+        return Ok(ControlCommand::Revision(RevisionCommand::Edit(Box::new(new))));
+    }
+    let NewEdit { edit, author, message, force, .. } = new;
+    let (expected, mut spec, cause) = (cluster.revision, cluster.spec.clone(), Cause::Change);
+    change_spec(&mut spec, &edit)?;
+    let new =
+        NewRevision { expected, spec, cause, author, message, force, confirm_within_ms: None };
+    Ok(config::whole_command(cluster, new))
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_node_fixture::with_proxies;
+
+    use super::*;
+
+    fn changed_listener(cluster: &ClusterState) -> Edit {
+        let mut listener = cluster.spec.listeners[0].clone();
+        listener.idle_timeout_ms += 1;
+        Edit::PutListener(Box::new(listener))
+    }
+
+    #[test]
+    fn expected_version_is_compared_with_the_item() {
+        let mut cluster = with_proxies();
+        let (edit, read) =
+            (changed_listener(&cluster), version(&cluster, &cluster.spec.listeners[0]));
+        let problem = |cluster: &ClusterState, expected: &str| {
+            require_version(cluster, &edit, Some(expected)).err().map(|error| error.0.message)
+        };
+        cluster.revision += 1;
+        assert_eq!(problem(&cluster, &read), None);
+        assert!(problem(&cluster, "").unwrap().ends_with("already exists"));
+        cluster.spec.listeners[0].options.http.gzip ^= true;
+        assert!(problem(&cluster, &read).unwrap().ends_with("since it was read"));
+        cluster.listeners.clear();
+        assert!(problem(&cluster, &read).unwrap().ends_with("no longer exists"));
+        assert_eq!(problem(&cluster, ""), None);
+    }
+
+    #[test]
+    fn edit_needs_no_newer_format_than_the_cluster() {
+        let mut cluster = with_proxies();
+        let author = holdfast_schema::cluster::Author {
+            user: "root".into(),
+            sudo_user: None,
+            director: "d1".into(),
+            time_s: 0,
+        };
+        let (edit, message) = (changed_listener(&cluster), String::new());
+        let new = NewEdit { edit, basis: None, validated: None, author, message, force: None };
+        for format in [Format::FIFTH, Format::SIXTH, Format::SEVENTH] {
+            cluster.format = format;
+            assert_eq!(command(&cluster, new.clone(), false).unwrap().required_format(), format);
+        }
+    }
+}

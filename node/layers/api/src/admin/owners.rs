@@ -1,0 +1,196 @@
+//! Handles the admin API requests that read and change the owners' services, and reports their problems.
+
+use std::collections::HashSet;
+
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::rejection::{BytesRejection, JsonRejection};
+use axum::extract::{Path, State};
+use holdfast_schema::admin::{
+    ChangeResponse, ErrorCode, OwnerDocument, OwnerList, ServiceChange, ServiceDocument,
+    ServiceRemoval,
+};
+use holdfast_schema::cluster::{
+    ClusterState, ControlCommand, Service, ServiceCommand, ServiceName,
+};
+use holdfast_schema::config::{ClusterSpec, limits};
+use holdfast_schema::prefix::Prefix;
+use holdfast_state_store::StoreError;
+use holdfast_state_store::control::services::{self, checks};
+
+use super::caller::Caller;
+use super::change::make;
+use super::cluster::body;
+use super::config::{latest, tunnel_mtu_problems};
+use super::error::ApiError;
+use super::omitted_keys::{read_bytes, unmap_prefixes};
+use super::{changed_items, key_support, quorum, service_problems};
+use crate::features::Api;
+
+/// `status` warns this long before an owner's last token expires.
+const EXPIRY_WARNING_DAYS: u64 = 14;
+
+fn service_document(name: &ServiceName, service: &Service) -> ServiceDocument {
+    let Service { generation, spec, vips, .. } = service.clone();
+    ServiceDocument { name: name.name.clone(), generation, vips, spec, problem: None }
+}
+
+fn owner_document(cluster: &ClusterState, owner: &str) -> OwnerDocument {
+    let (grant, members) = (cluster.spec.owner(owner), || cluster.members.values());
+    let is_common = |p: &Prefix| p.size() > 1 && members().all(|m| m.connected.contains(p));
+    let others = cluster
+        .groups
+        .iter()
+        .filter(|(name, _)| name.split_once(':').is_none_or(|(first, _)| first != owner));
+    let used = others.map(|(_, group)| group.counted_backends()).sum();
+    let deleted = cluster
+        .services
+        .all
+        .iter()
+        .filter(|(name, service)| service.deleted && name.owner == owner);
+    OwnerDocument {
+        backend_subnets: grant.map(|grant| grant.backend_subnets.to_vec()).unwrap_or_default(),
+        max_backends: Some(limits::BACKENDS.saturating_sub(used) as u32),
+        draining_vips: deleted.flat_map(|(_, service)| service.vips.clone()).collect(),
+        name: owner.to_owned(),
+        vip_pool: grant.map(|grant| grant.vip_pool.to_vec()).unwrap_or_default(),
+        max_listeners: grant.map_or(0, |grant| grant.max_listeners),
+        lip_pool: cluster.spec.lip_pool.clone(),
+        subnets: members().take(1).flat_map(|m| &m.connected).copied().filter(is_common).collect(),
+        services: cluster.services.of(owner).map(|(name, s)| service_document(name, s)).collect(),
+    }
+}
+
+/// The error for an owner that has neither a grant nor a service.
+pub(super) fn unknown(owner: &str) -> ApiError {
+    let hint = "`holdfast owner list` shows the names, and `holdfast owner add` adds one";
+    ApiError::new(ErrorCode::NotFound, format!("there is no owner {owner:?}"), hint)
+}
+
+/// `GET /v1/owners`
+pub async fn list(State(api): State<Api>, caller: Caller) -> Result<Json<OwnerList>, ApiError> {
+    let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
+    let names = cluster.owner_names().into_iter().filter(|name| caller.permit_owner(name).is_ok());
+    let owners = names.map(|name| owner_document(&cluster, name));
+    Ok(Json(OwnerList { owners: owners.collect() }))
+}
+
+/// `GET /v1/owners/OWNER`
+pub async fn read(
+    State(api): State<Api>,
+    Path(owner): Path<String>,
+) -> Result<Json<OwnerDocument>, ApiError> {
+    // Require a quorum, because a director without a leader could give the owner's controller an outdated list of
+    // services.
+    quorum::require(&api.node).await?;
+    let cluster = latest(&api).await?;
+    if !cluster.owner_names().contains(owner.as_str()) {
+        return Err(unknown(&owner));
+    }
+    let (mut document, mut problems) =
+        (owner_document(&cluster, &owner), service_problems::observed(&api, &cluster, &owner));
+    document
+        .services
+        .iter_mut()
+        .for_each(|service| service.problem = problems.remove(&service.name));
+    Ok(Json(document))
+}
+
+/// `PUT /v1/owners/OWNER/services/NAME`
+pub async fn put_service(
+    State(api): State<Api>,
+    caller: Caller,
+    Path((owner, name)): Path<(String, String)>,
+    request: Result<Json<ServiceChange>, JsonRejection>,
+) -> Result<Json<ServiceDocument>, ApiError> {
+    let (name, mut change) = (ServiceName { owner, name }, body(request)?);
+    change.spec.listeners.iter_mut().for_each(unmap_prefixes);
+    let mut cluster = latest(&api).await?;
+    services::require_generation(&cluster, &name, change.expected_generation)?;
+    if cluster.services.get(&name).is_none_or(|old| old.spec != change.spec) {
+        let scope = checks::scope(&cluster.spec, &change.spec, &[]);
+        let old = cluster.services.get(&name).map(|s| checks::scope(&cluster.spec, &s.spec, &[]));
+        changed_items::require_unredacted(&old.unwrap_or_default(), &scope)?;
+        // The cluster's format needs no separate check. This call fails unless the owner is declared, and every format
+        // that supports owners also supports this command.
+        checks::check_service(&api.node.store.with_current_subnets(&cluster), &name, &change)?;
+        key_support::require(&api.node, &cluster, &scope)?;
+        if let Some(problem) = tunnel_mtu_problems(&api, &scope).pop() {
+            return Err(ApiError::new(ErrorCode::Invalid, problem, "nothing was changed"));
+        }
+        quorum::require(&api.node).await?;
+        let command = ServiceCommand::Put(name.clone(), Box::new(change));
+        cluster = make(&api, &caller, &cluster, ControlCommand::Service(command)).await?.cluster;
+    }
+    let service = cluster.services.get(&name).ok_or_else(|| services::unknown(&name))?;
+    let mut document = service_document(&name, service);
+    if caller.dry_run {
+        document.problem = service_problems::predicted(&api, &cluster, &name, service).await;
+    }
+    Ok(Json(document))
+}
+
+/// `DELETE /v1/owners/OWNER/services/NAME`
+pub async fn remove_service(
+    State(api): State<Api>,
+    caller: Caller,
+    Path((owner, name)): Path<(String, String)>,
+    request: Result<Bytes, BytesRejection>,
+) -> Result<Json<ChangeResponse>, ApiError> {
+    let (name, bytes) = (ServiceName { owner, name }, read_bytes(request)?);
+    let removal: ServiceRemoval =
+        if bytes.is_empty() { Default::default() } else { body(Json::from_bytes(&bytes))? };
+    // Require a quorum before the lookup, because a director without a leader could report an existing service as
+    // absent.
+    quorum::require(&api.node).await?;
+    let cluster = latest(&api).await?;
+    cluster.services.get(&name).ok_or_else(|| services::unknown(&name))?;
+    let message = match caller.dry_run {
+        true => format!("the cluster would remove service {name}"),
+        false => format!("removed service {name}; its connections drain"),
+    };
+    let command = ServiceCommand::Delete(name, removal.expected_generation);
+    let made = make(&api, &caller, &cluster, ControlCommand::Service(command)).await?;
+    Ok(Json(ChangeResponse { revision: made.revision, message }))
+}
+
+/// Returns the first description, followed by "(and N more)" if there are others.
+fn first_of(mut all: impl Iterator<Item = String>) -> Option<String> {
+    all.next().map(|first| match all.count() {
+        0 => first,
+        more => format!("{first} (and {more} more)"),
+    })
+}
+
+/// Fails if a new configuration withdraws a grant that a service uses.
+pub(super) fn require_grants(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), ApiError> {
+    let known: HashSet<String> = checks::outside_grants(cluster, &cluster.spec).collect();
+    let new = checks::outside_grants(cluster, spec).filter(|problem| !known.contains(problem));
+    let Some(problem) = first_of(new) else { return Ok(()) };
+    let hint = "keep the [[owner]] as `holdfast config show` prints it, delete the services first, or repeat with \
+                --force REASON, which leaves them running";
+    Err(ApiError::new(ErrorCode::Precondition, format!("after this change, {problem}"), hint))
+}
+
+/// Warns if a service exceeds its owner's permissions, or if an owner's last token has expired or will expire soon.
+pub(super) fn warnings(cluster: &ClusterState, now_s: u64) -> Vec<String> {
+    let ungranted = first_of(checks::outside_grants(cluster, &cluster.spec));
+    let ungranted = ungranted.map(|problem| {
+        format!(
+            "{problem}: correct the grant with `holdfast owner`, or run `holdfast service remove`"
+        )
+    });
+    let expiring = cluster.owner_names().into_iter().filter_map(|owner| {
+        let tokens = cluster.access.values().filter(|grant| grant.owner.as_deref() == Some(owner));
+        let last_s = tokens.map(|grant| grant.expires_at_s.unwrap_or(u64::MAX)).max()?;
+        let state = match last_s.saturating_sub(now_s).div_ceil(86_400) {
+            0 => "has expired".to_owned(),
+            days @ ..=EXPIRY_WARNING_DAYS => format!("expires within {days} d"),
+            _ => return None,
+        };
+        Some(format!(
+            "the last token of owner {owner} {state}: create one with `holdfast token add NAME --role owner --owner {owner}`"
+        ))
+    });
+    ungranted.into_iter().chain(expiring).collect()
+}

@@ -1,0 +1,129 @@
+//! Finds out why an owner's service cannot serve its clients.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+use holdfast_node_backends::health::target::Listeners;
+use holdfast_schema::admin::{Outage, OutageKind, ServiceProblem};
+use holdfast_schema::cluster::{Backend, ClusterState, Group, Service, ServiceName};
+use holdfast_schema::session::ForwardingMode;
+
+use crate::features::Api;
+
+/// The number of backends per group that a dry run checks.
+const SAMPLE: usize = 3;
+
+/// For each listener of a service, returns its name, its group, and the backends that would serve if they were healthy.
+/// The backends are sorted with the preferred tier first.
+fn candidates<'c>(
+    cluster: &'c ClusterState,
+    name: &'c ServiceName,
+    service: &'c Service,
+) -> impl Iterator<Item = (&'c str, &'c Group, Vec<&'c Backend>)> {
+    service.spec.listeners.iter().filter_map(|listener| {
+        let group = cluster.groups.get(&name.qualify(&listener.group))?;
+        let mut backends =
+            Vec::from_iter(group.backends.values().filter(|b| b.is_available(&|_| true)));
+        backends.sort_by_key(|backend| (backend.spec.backup, backend.spec.priority));
+        Some((listener.name.as_str(), group, backends))
+    })
+}
+
+fn unhealthy(listener: &str, first: Option<&&Backend>, reason: Option<&String>) -> ServiceProblem {
+    let message = match (first.map(|backend| &backend.spec.name), reason) {
+        (Some(name), Some(reason)) => format!("{name} fails its check: {reason}"),
+        (Some(name), None) => format!("{name} has not passed a check yet"),
+        (None, _) => "it has no backend".to_owned(),
+    };
+    ServiceProblem { listener: Some(listener.to_owned()), message }
+}
+
+/// Describes an outage that affects a service. The outage's own text may name other services, so it is not passed on.
+fn effect(outage: &Outage, name: &ServiceName, service: &Service) -> Option<ServiceProblem> {
+    let kind = *OutageKind::ALL.iter().find(|kind| kind.label() == outage.kind)?;
+    let names_vip = || {
+        let mut words = outage.message.split([' ', ',', ';']);
+        words.any(|word| {
+            [word, word.trim_end_matches(':')]
+                .iter()
+                .any(|w| w.parse().is_ok_and(|ip| service.vips.contains(&ip)))
+        })
+    };
+    let cause = match kind {
+        OutageKind::AddressConflict if names_vip() => "another host answers for the address",
+        OutageKind::Lan if names_vip() => "the directors cannot hold the address on their LAN",
+        // Also match a message with the word "more", because its list of addresses is truncated and may omit the
+        // service's VIP.
+        OutageKind::VipUndelivered if names_vip() || outage.message.contains(" more") => {
+            "the routers do not deliver some VIPs"
+        }
+        OutageKind::BgpDown => "a director has no BGP session",
+        OutageKind::LipUndelivered
+            if service.spec.listeners.iter().any(|l| l.mode == ForwardingMode::FullNat) =>
+        {
+            "the routers do not deliver replies to the LIPs"
+        }
+        OutageKind::ListenerUnanswered
+            if outage.message.contains(&format!(" {}", name.qualify(""))) =>
+        {
+            "the backends pass their checks, but connections are refused or get no answer"
+        }
+        _ => return None,
+    };
+    Some(ServiceProblem { listener: None, message: cause.to_owned() })
+}
+
+/// Returns the current problems of an owner's services, keyed by service name.
+pub(super) fn observed(
+    api: &Api,
+    cluster: &ClusterState,
+    owner: &str,
+) -> BTreeMap<String, ServiceProblem> {
+    let (health, local, outages) =
+        (api.health.current(), api.health.runner.local(), api.outages.merged(cluster).outages);
+    let is_healthy = |backend: &&Backend| health.healthy.get(&backend.id) == Some(&true);
+    let problem = |(name, service): (&ServiceName, &Service)| {
+        let mut listeners = candidates(cluster, name, service)
+            .filter(|(.., backends)| !backends.iter().any(is_healthy));
+        let failing = listeners.next().map(|(listener, _, backends)| {
+            unhealthy(
+                listener,
+                backends.first(),
+                backends.first().and_then(|first| local.get(&first.id)?.reason.as_ref()),
+            )
+        });
+        Some((
+            name.name.clone(),
+            failing.or_else(|| outages.iter().find_map(|outage| effect(outage, name, service)))?,
+        ))
+    };
+    cluster.services.of(owner).filter_map(problem).collect()
+}
+
+/// Predicts a service's problem before the service is applied, by running health checks on a sample of its backends.
+pub(super) async fn predicted(
+    api: &Api,
+    cluster: &ClusterState,
+    name: &ServiceName,
+    service: &Service,
+) -> Option<ServiceProblem> {
+    let (listeners, mut groups) = (Listeners::of(cluster), Vec::new());
+    let health = api.health.current();
+    for (listener, group, mut backends) in candidates(cluster, name, service) {
+        backends.sort_by_key(|backend| health.healthy.get(&backend.id) != Some(&true));
+        let mut all = listeners.group(&group.spec.name, group);
+        let targets =
+            Vec::from_iter(backends.iter().take(SAMPLE).map(|backend| all.target(&backend.spec)));
+        groups.push(async move {
+            let mut checks = Vec::new();
+            for target in &targets {
+                checks.push(api.health.runner.try_check(target.as_ref()?));
+            }
+            let results = join_all(checks).await;
+            let reason = results.first().and_then(|result| result.as_ref()?.as_ref().err());
+            (!results.contains(&Some(Ok(()))))
+                .then(|| unhealthy(listener, backends.first(), reason))
+        });
+    }
+    join_all(groups).await.into_iter().flatten().next()
+}

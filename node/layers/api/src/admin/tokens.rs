@@ -1,0 +1,160 @@
+//! Handles the requests that list, add and remove admin API tokens.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::rejection::JsonRejection;
+use axum::extract::{Path, State};
+use holdfast_node_cluster::format;
+use holdfast_node_os::clock::unix_ms;
+use holdfast_schema::access_token::{AccessToken, MAX_ADDRESSES, check_address};
+use holdfast_schema::admin::{
+    ChangeResponse, ErrorCode, Identity, Role, TokenAdded, TokenList, TokenRequest,
+};
+use holdfast_schema::cluster::{
+    AccessCommand, ClusterState, ControlCommand, Grant, MAX_TOKEN_GROUPS,
+};
+use holdfast_schema::config::{check_name, list_existing};
+use holdfast_schema::format::Format;
+use holdfast_state_store::StoreError;
+use holdfast_state_store::pki::admin::authority_fingerprint;
+
+use super::caller::Caller;
+use super::cluster::{COMMAND_TIMEOUT, body};
+use super::error::{ApiError, into_revision};
+use super::{config, machines, owners, quorum};
+use crate::features::Api;
+
+/// The longest lifetime of a token that expires.
+const MAX_LIFETIME_S: u64 = 3_650 * 86_400;
+
+/// The time to wait until this director has applied a command that the leader has committed.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// `GET /v1/identity`
+pub async fn identity(caller: Caller) -> Json<Identity> {
+    Json(caller.identity)
+}
+
+/// `GET /v1/tokens`
+pub async fn list(State(api): State<Api>) -> Result<Json<TokenList>, ApiError> {
+    let (cluster, now_s) = (api.node.cluster().ok_or(StoreError::NotMember)?, unix_ms() / 1_000);
+    let tokens = cluster.access.iter().map(|(name, grant)| grant.identity(name, now_s)).collect();
+    Ok(Json(TokenList { tokens }))
+}
+
+/// `POST /v1/tokens`
+pub async fn add(
+    State(api): State<Api>,
+    caller: Caller,
+    request: Result<Json<TokenRequest>, JsonRejection>,
+) -> Result<Json<TokenAdded>, ApiError> {
+    let (request, cluster) = (body(request)?, api.node.cluster().ok_or(StoreError::NotMember)?);
+    validate(&request, &cluster)?;
+    if cluster.format < Format::SEVENTH {
+        let waits_for = format::status(&api.node, &api.format_hold, &cluster).waits_for;
+        let mut error = config::format_too_old_error(Format::SEVENTH, cluster.format, &waits_for);
+        error.0.message = error.0.message.replace("this configuration", "a token");
+        return Err(error);
+    }
+    let TokenRequest { name, role, groups, owner, expires_in_s, addresses } = request;
+    let (addresses, missing) = match addresses.is_empty() {
+        true => admin_addresses(&api).await,
+        false => (addresses, Vec::new()),
+    };
+    let authority = authority_fingerprint(&cluster.ca_certificate)
+        .map_err(|e| ApiError::new(ErrorCode::Internal, e.to_string(), ""))?;
+    let token = AccessToken { name: name.clone(), secret: rand::random(), authority, addresses };
+    let expires_at_s = expires_in_s.map(|seconds| unix_ms().div_ceil(1_000) + seconds);
+    let grant = Grant { secret_hash: token.secret_hash(), role, groups, expires_at_s, owner };
+    let (by, groups) = (caller.identity.token.as_deref(), &grant.groups);
+    tracing::info!(target: "audit", token = by, from = %caller.origin, name, %role, ?groups, owner = grant.owner, expires_in_s, "adding a token");
+    submit(&api, AccessCommand::Add { name: name.clone(), grant }).await?;
+    Ok(Json(TokenAdded { name, token: token.encode(), addresses: token.addresses, missing }))
+}
+
+/// `DELETE /v1/tokens/NAME`
+pub async fn remove(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+) -> Result<Json<ChangeResponse>, ApiError> {
+    check_name(&name).map_err(|cause| bad_request(format!("the token's name {cause}")))?;
+    let revision = submit(&api, AccessCommand::Remove { name: name.clone() }).await?;
+    Ok(Json(ChangeResponse { revision, message: format!("removed token {name}") }))
+}
+
+/// Commits a command, and waits until it is in force on this director.
+async fn submit(api: &Api, command: AccessCommand) -> Result<u64, ApiError> {
+    quorum::require(&api.node).await?;
+    let (name, exists) = match &command {
+        AccessCommand::Add { name, .. } => (name.clone(), true),
+        AccessCommand::Remove { name } => (name.clone(), false),
+    };
+    let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
+    let command = ControlCommand::Access(command);
+    // Validate the command on this director first, because the leader may run a release that cannot decode it.
+    if let Some(refusal) = holdfast_state_store::control::objection(&cluster, &command) {
+        return Err(refusal.into());
+    }
+    let revision = into_revision(api.node.store.control(command, COMMAND_TIMEOUT).await?)?;
+    let applied = || api.node.cluster().is_some_and(|c| c.access.contains_key(&name) == exists);
+    api.node.wait_until(APPLY_TIMEOUT, applied).await;
+    Ok(revision)
+}
+
+/// Returns the directors' addresses, and the names of the directors whose address is unknown.
+async fn admin_addresses(api: &Api) -> (Vec<String>, Vec<String>) {
+    let Json(list) = machines::list(State(api.clone())).await;
+    let (mut addresses, mut missing) = (Vec::new(), list.missing);
+    for machine in list.machines.into_iter().map(|entry| entry.machine) {
+        match machine.admin_address {
+            Some(address) => addresses.push(address.to_string()),
+            None => missing.push(machine.director),
+        }
+    }
+    addresses.truncate(MAX_ADDRESSES);
+    (addresses, missing)
+}
+
+fn bad_request(message: String) -> ApiError {
+    ApiError::new(ErrorCode::BadRequest, message, "no token was changed")
+}
+
+fn validate(request: &TokenRequest, cluster: &ClusterState) -> Result<(), ApiError> {
+    let TokenRequest { name, role, groups, owner, expires_in_s, addresses } = request;
+    check_name(name).map_err(|cause| bad_request(format!("the token's name {cause}")))?;
+    addresses.iter().try_for_each(|address| check_address(address)).map_err(bad_request)?;
+    let problem = match (role, groups.len()) {
+        (Role::Deployer, 1..=MAX_TOKEN_GROUPS)
+        | (Role::Viewer | Role::Editor | Role::Admin | Role::Owner, 0) => None,
+        (Role::Deployer, _) => {
+            Some(format!("a deployer's token needs 1 to {MAX_TOKEN_GROUPS} groups"))
+        }
+        _ => Some(format!("groups limit only the role deployer, and not the role {role}")),
+    };
+    let problem = problem.or_else(|| match expires_in_s {
+        None | Some(1..=MAX_LIFETIME_S) => None,
+        Some(_) => Some(format!("the lifetime of a token must be 1 to {MAX_LIFETIME_S} s")),
+    });
+    let too_many = || format!("a token holds at most {MAX_ADDRESSES} addresses");
+    if let Some(problem) = problem.or_else(|| (addresses.len() > MAX_ADDRESSES).then(too_many)) {
+        return Err(bad_request(problem));
+    }
+    match owner {
+        _ if owner.is_some() != (*role == Role::Owner) => {
+            return Err(bad_request(
+                "the role owner needs an owner's name, and other roles take none".to_owned(),
+            ));
+        }
+        Some(owner) if cluster.spec.owner(owner).is_none() => return Err(owners::unknown(owner)),
+        _ => {}
+    }
+    let existing: Vec<&str> = cluster.spec.groups.iter().map(|group| group.name.as_str()).collect();
+    match groups.iter().find(|group| !existing.contains(&group.as_str())) {
+        None => Ok(()),
+        Some(group) => {
+            let message = format!("there is no group \"{}\"", group.escape_debug());
+            Err(ApiError::new(ErrorCode::NotFound, message, list_existing(&existing)))
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Tests that a failure message never shows the password, and that only a verified server receives the password.
+
+use super::*;
+use crate::health::check::Authority;
+
+#[tokio::test]
+async fn repeated_password_is_not_shown() {
+    let mysql: &[u8] = b"\x05\0\0\0\x0a8.4\0";
+    let request: &[u8] = b"R\0\0\0\x08\0\0\0\x03";
+    type Bytes = &'static [u8];
+    let cases: [(CheckType, Bytes, &[Bytes]); 9] = [
+        (CheckType::Redis, b"", &[b"-ERR hunter2\r\n"]),
+        (CheckType::Redis, b"", &[b"hunter2"]),
+        (CheckType::Redis, b"", &[b"+OK\r\n", b"-LOADING hunter2\r\n"]),
+        (CheckType::Mysql, mysql, &[b"\x0a\0\0\x02\xff\x15\x04hunter2"]),
+        (CheckType::Mysql, mysql, &[b"hunter2"]),
+        (CheckType::Mysql, mysql, &[b"\x09\0\0\x02hunter2"]),
+        (CheckType::Postgresql, b"", &[b"N", request, b"E\0\0\0\x15C28P01\0Mhunter2\0\0"]),
+        (CheckType::Postgresql, b"", &[b"N", request, b"E\0\0\0\x11Chunter2\0Ma\0\0"]),
+        (CheckType::Postgresql, b"", &[b"N", request, b"p\0\0\0\x0chunter2\0"]),
+    ];
+    for (kind, greeting, replies) in cases {
+        let check =
+            HealthCheck { password_file: Some(PASSWORD_FILE.into()), ..HealthCheck::new(kind) };
+        let reason = converse(&check, greeting, replies).await.0.unwrap_err();
+        assert!(!reason.contains("hunter"), "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_verified_server_receives_the_password() {
+    let [ca, other] = [(); 2].map(|()| {
+        let mut params = rcgen::CertificateParams::default();
+        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap()
+    });
+    let (key, folder) = (rcgen::KeyPair::generate().unwrap(), tempfile::tempdir().unwrap());
+    let params = rcgen::CertificateParams::new(["db.test".to_owned()]).unwrap();
+    let certificate = params.signed_by(&key, &ca).unwrap();
+    std::fs::write(folder.path().join(PASSWORD_FILE), "hunter2").unwrap();
+    let settings = LocalSettings { passwords: folder.path().into(), ..Default::default() };
+    for (trusted, name, expected) in [
+        (ca.pem(), Some("db.test"), ""),
+        (ca.pem(), Some("*"), ""),
+        (certificate.pem(), None, ""),
+        (ca.pem(), None, "not valid for 127.0.0.1"),
+        (ca.pem(), Some("other.test"), "not valid for other.test"),
+        (other.pem(), Some("*"), "not signed by health `ca`"),
+    ] {
+        let acceptor = acceptor_with(&certificate, &key, &[]);
+        let (address, server) = serve_once(async move |stream| {
+            let (mut stream, mut received) = (acceptor.accept(stream).await.ok()?, Vec::new());
+            for reply in ["+OK\r\n", "+PONG\r\n"] {
+                stream.read_buf(&mut received).await.ok()?;
+                stream.write_all(reply.as_bytes()).await.ok()?;
+            }
+            String::from_utf8(received).ok()
+        })
+        .await;
+        let check =
+            HealthCheck { server_name: name.map(Into::into), ..verifying(CheckType::Redis) };
+        let authority = Some(Arc::new(Authority::new(&trusted)));
+        let target = Target { authority, ..target(&check, address, TIMEOUT_MS) };
+        let result = result_with(&target, &mut ProxyHeader::new(target.header), &settings).await;
+        assert_result(&result, expected);
+        assert_eq!(
+            server.await.unwrap().is_some_and(|text| text.contains("hunter2")),
+            result.is_ok()
+        );
+    }
+}
+
+#[tokio::test]
+async fn ca_forbids_a_login_without_tls() {
+    let (postgresql, mysql) = (verifying(CheckType::Postgresql), verifying(CheckType::Mysql));
+    assert_result(&converse(&postgresql, b"", &[b"N"]).await.0, "does not offer TLS");
+    let accepted: &[u8] = b"\x07\0\0\x02\0\0\0\x02\0\0\0";
+    assert_result(
+        &converse(&mysql, b"\x05\0\0\0\x0a8.4\0", &[accepted]).await.0,
+        "does not offer TLS",
+    );
+}
+
+fn verifying(kind: CheckType) -> HealthCheck {
+    let (password_file, ca) = (Some(PASSWORD_FILE.into()), Some("db".into()));
+    HealthCheck { password_file, ca, ..HealthCheck::new(kind) }
+}

@@ -1,0 +1,127 @@
+//! Performs the TLS handshake of a health check. The backend's certificate is verified only if the check has a `ca`.
+//! Such certificates often come from a private CA, or name the public service instead of the backend.
+
+use std::sync::{Arc, LazyLock};
+
+use holdfast_common::tls::{algorithms, any_server, server_verifier};
+use holdfast_schema::config::CheckType;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::client::{
+    Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+};
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::{CertificateError, ClientConfig, Error, RootCertStore, crypto};
+
+use crate::health::failure::Failure;
+use crate::health::target::Target;
+
+/// The certificates of a stored CA.
+#[derive(Debug)]
+pub struct Authority {
+    certificates: Vec<CertificateDer<'static>>,
+    roots: RootCertStore,
+}
+
+impl PartialEq for Authority {
+    fn eq(&self, other: &Authority) -> bool {
+        self.certificates == other.certificates
+    }
+}
+
+impl Authority {
+    /// Trusts the valid certificates in a PEM text.
+    pub fn new(pem: &str) -> Authority {
+        let certificates: Vec<_> =
+            CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(certificates.iter().cloned());
+        Authority { certificates, roots }
+    }
+
+    fn verifier(self: Arc<Self>, name: Option<ServerName<'static>>) -> Arc<dyn ServerCertVerifier> {
+        server_verifier(move |certificate, intermediates, now| {
+            // Accept a certificate that is itself stored as the CA, without checking its chain or name. An exact match
+            // of a self-signed certificate is enough to identify the server.
+            if self.certificates.iter().any(|stored| stored == certificate) {
+                return Ok(());
+            }
+            let (parsed, all) = (certificate.try_into()?, algorithms().all);
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &self.roots,
+                intermediates,
+                now,
+                all,
+            )?;
+            name.as_ref().map_or(Ok(()), |name| verify_server_name(&parsed, name))
+        })
+    }
+}
+
+static PROVIDER: LazyLock<Arc<crypto::CryptoProvider>> =
+    LazyLock::new(|| Arc::new(crypto::ring::default_provider()));
+
+pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
+    stream: S,
+    target: &Target,
+) -> Result<TlsStream<S>, Failure> {
+    let check = &target.health.check;
+    let named = check.server_name.clone().and_then(|name| name.try_into().ok());
+    // An IP address is not sent as a server name.
+    let name =
+        named.or(check.host.as_deref().and_then(server_name)).unwrap_or(target.address.ip().into());
+    let verifier = match (&check.ca, target.authority.clone()) {
+        (None, _) => any_server(),
+        (Some(ca), None) => return Err(Failure::Setup(format!("the CA {ca} is not available"))),
+        (_, Some(ca)) => {
+            ca.verifier((check.server_name.as_deref() != Some("*")).then(|| name.clone()))
+        }
+    };
+    let mut config = ClientConfig::builder_with_provider(PROVIDER.clone())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| Failure::Setup(format!("TLS: {error}")))?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth();
+    config.alpn_protocols.extend((check.kind == CheckType::Grpc).then(|| b"h2".to_vec()));
+    // A resumed session would not show whether the server can complete a new client's handshake.
+    config.resumption = Resumption::disabled();
+    let connecting = TlsConnector::from(Arc::new(config)).connect(name.clone(), stream);
+    connecting.await.map_err(|error| match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+        Some(Error::InvalidCertificate(cause)) => {
+            Failure::Backend(format!("TLS handshake: the certificate {}", describe(cause, &name)))
+        }
+        _ => Failure::of_io("TLS handshake", &error),
+    })
+}
+
+fn describe(error: &CertificateError, name: &ServerName<'_>) -> String {
+    use CertificateError::*;
+    let text = error.to_string();
+    match error {
+        NotValidForNameContext { presented, .. } if presented.is_empty() => {
+            "has no subjectAltName: set health `server-name` to \"*\"".to_owned()
+        }
+        NotValidForName | NotValidForNameContext { .. } => {
+            format!("is not valid for {}: set health `server-name`", name.to_str())
+        }
+        Expired | ExpiredContext { .. } => "has expired".to_owned(),
+        UnknownIssuer | BadSignature => "is not signed by health `ca`".to_owned(),
+        _ if text.contains("CaUsedAsEndEntity") => {
+            "is marked CA:TRUE: store it in health `ca`, or issue it with CA:FALSE".to_owned()
+        }
+        _ if text.contains("UnsupportedCertVersion") => {
+            "has X.509 version 1: issue it with a subjectAltName".to_owned()
+        }
+        _ => format!("is invalid: {text}"),
+    }
+}
+
+/// The server name in the value of a `Host` header, which may end with a port.
+fn server_name(host: &str) -> Option<ServerName<'static>> {
+    ServerName::try_from(host.split(':').next()?.to_owned()).ok()
+}

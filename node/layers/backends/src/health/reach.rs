@@ -1,0 +1,250 @@
+//! Runs an additional health check for backends that use direct server return. The check takes the same path as the
+//! clients' packets, and verifies that the backend decapsulates tunnelled packets and accepts packets for the VIP.
+//!
+//! The backend's reply is addressed to one of this director's LIPs, which all directors announce. If the reply does not
+//! arrive here, this director asks the others whether they received it. Replies can be lost while routes change, so a
+//! result counts only if the announcements have been stable for a while.
+
+use std::collections::HashSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use holdfast_director::reach::{ReachCheck, ReachResult};
+use holdfast_director::session::SessionTable;
+use holdfast_node_cluster::Node;
+use holdfast_node_cluster::node::Call;
+use holdfast_node_cluster::summary::Summary;
+use holdfast_node_os::clock::mono_ms;
+use holdfast_node_traffic::forward::{Forwarder, ForwarderCell};
+use holdfast_schema::admin::Announcement;
+use holdfast_schema::cluster::{BackendId, MemberState};
+use holdfast_schema::config::ListenerSpec;
+use holdfast_schema::flow::Protocol;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::failure::Failure;
+
+/// Polling interval while waiting for the reply.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The VIP and port of a listener whose packets reach the backend unmodified.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Service {
+    /// The listener's VIP.
+    pub vip: IpAddr,
+    /// One of the listener's ports.
+    pub port: u16,
+    /// Whether the backend must accept connections at this port. A backend need not listen on every port of a range.
+    /// Its reset then suffices, because a reset also proves that the backend has the VIP.
+    pub must_accept: bool,
+}
+
+/// The VIPs and ports of the TCP listeners that have a single `port`. They take precedence over listeners with `ports`.
+pub type SinglePorts = HashSet<(IpAddr, u16)>;
+
+/// Collects the [`SinglePorts`] of a cluster's listeners.
+pub fn single_ports<'l>(listeners: impl Iterator<Item = &'l ListenerSpec>) -> SinglePorts {
+    let single = listeners.filter(|l| l.transport() == Protocol::Tcp && l.options.ports.is_none());
+    single.map(|listener| (listener.vip, listener.port)).collect()
+}
+
+/// Returns the VIP and port of each direct-server-return TCP listener of a group. UDP listeners are skipped, because
+/// there is no request that every UDP server answers.
+///
+/// The result is empty if the group also has listeners in other modes. Health is tracked per backend and not per
+/// listener, so a failed check would also remove the backend from those listeners, although they can still use it.
+///
+/// A listener with several ports is checked at `open_port`, the port to which the ordinary check connects. If the
+/// listener does not serve that port, its lowest port is used.
+pub fn services(
+    listeners: &[&ListenerSpec],
+    single_ports: &SinglePorts,
+    open_port: Option<u16>,
+) -> Vec<Service> {
+    if !listeners.iter().all(|listener| listener.mode.is_direct()) {
+        return Vec::new();
+    }
+    let service = |listener: &&ListenerSpec| {
+        let vip = listener.vip;
+        let Some(ports) = &listener.options.ports else {
+            return Some(Service { vip, port: listener.port, must_accept: true });
+        };
+        let preferred = open_port.filter(|port| ports.contains(*port));
+        let mut candidates = preferred.into_iter().chain(ports.ranges().iter().cloned().flatten());
+        let port = candidates.find(|port| !single_ports.contains(&(vip, *port)))?;
+        Some(Service { vip, port, must_accept: preferred.or(ports.only()) == Some(port) })
+    };
+    let tcp = listeners.iter().filter(|listener| listener.transport() == Protocol::Tcp);
+    tcp.filter_map(service).collect()
+}
+
+/// The conclusion from a backend's replies at its VIPs.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Reachability {
+    /// The backend accepts connections at one or more VIPs. If it fails at another VIP, the value gives the reason for
+    /// that failure.
+    Reachable(Option<String>),
+    /// The backend accepts no connections.
+    Unreachable(Failure),
+}
+
+/// Classifies a backend by its replies, or returns `None` if there are no results. A backend that answers at one VIP
+/// is healthy. The reason is that a new VIP is configured on the backends one after another, and a backend that lacks
+/// the new VIP must not lose its connections at the other VIPs.
+pub fn classify(answers: Vec<Result<(), Failure>>) -> Option<Reachability> {
+    let total = answers.len();
+    let mut failures: Vec<Failure> = answers.into_iter().filter_map(Result::err).collect();
+    if failures.is_empty() {
+        return (total > 0).then_some(Reachability::Reachable(None));
+    }
+    let first = failures.swap_remove(0);
+    Some(match first {
+        Failure::Backend(reason) if failures.len() + 1 < total => {
+            Reachability::Reachable(Some(reason))
+        }
+        failure => Reachability::Unreachable(failure),
+    })
+}
+
+/// A check in progress. Dropping this value frees the check's slot in the session table.
+struct PendingCheck<'t> {
+    table: &'t SessionTable,
+    check: ReachCheck,
+}
+
+impl Drop for PendingCheck<'_> {
+    fn drop(&mut self) {
+        self.table.reach().end(&self.check);
+    }
+}
+
+/// The handles for sending checks.
+pub struct Sender {
+    pub(super) node: Arc<Node>,
+    pub(super) forwarder: ForwarderCell,
+}
+
+/// A request to another director.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Request {
+    /// Asks whether a backend has accepted the check with this sequence number.
+    CheckReply(u32),
+}
+
+impl Call for Request {
+    type Response = Option<bool>;
+}
+
+/// Whether routers prefer this director for its own LIPs. The summary gives the preference of the VIPs. `keeps_lips`
+/// returns whether the director has lost its majority, but has not given up its LIPs.
+fn receives_replies(own: &Summary, state: MemberState, keeps_lips: impl FnOnce() -> bool) -> bool {
+    match own.announcement {
+        Some(Announcement::Announced) => true,
+        Some(Announcement::Worse) => own.ready && state == MemberState::Active && keeps_lips(),
+        _ => false,
+    }
+}
+
+impl Sender {
+    /// Returns the result of a check whose reply has reached another director.
+    async fn remote_result(&self, check: ReachCheck, limit: Duration) -> Option<ReachResult> {
+        let request = Request::CheckReply(check.isn);
+        let others = self.node.live_others().into_iter();
+        let mut responses =
+            FuturesUnordered::from_iter(others.map(|id| self.node.request(id, &request, limit)));
+        loop {
+            match responses.next().await? {
+                Ok(Some(true)) => break,
+                Ok(Some(false)) => return Some(ReachResult::Refused),
+                Ok(None) | Err(_) => {}
+            }
+        }
+        let mut reset = check;
+        reset.resets = true;
+        self.forwarder.get()?.check_reach(reset);
+        Some(ReachResult::Accepted)
+    }
+
+    /// Returns the packet forwarder, or `None` if replies to checks might currently not reach this director.
+    fn receiving_forwarder(&self) -> Option<&Forwarder> {
+        let (node, forwarder) = (&self.node, self.forwarder.get()?);
+        let state = node.cluster()?.members.get(&node.me()?)?.state;
+        let keeps_lips =
+            || !node.store.has_majority() && !forwarder.tables().lacks_lease(mono_ms());
+        let receives = receives_replies(&node.summaries.own.load(), state, keeps_lips);
+        (receives && node.denial_is_authoritative()).then_some(forwarder)
+    }
+}
+
+/// Checks a backend at a VIP. Returns `None` if the check cannot be sent or its reply might not reach this director.
+pub async fn check(
+    sender: &Sender,
+    Service { vip, port, must_accept }: Service,
+    backend: BackendId,
+    timeout: Duration,
+) -> Option<Result<(), Failure>> {
+    let forwarder = sender.receiving_forwarder()?;
+    let table = forwarder.sessions();
+    let check = table.reach().begin((vip.into(), port), backend, rand::random())?;
+    let pending = PendingCheck { table, check };
+    let started = Instant::now();
+    // Send the check a second time after half of the timeout, in case the first packet is lost.
+    for until in [timeout / 2, timeout] {
+        forwarder.check_reach(check);
+        let local = || pending.table.reach().result(&check);
+        while local().is_none() && started.elapsed() < until {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        let result = match local() {
+            None => sender.remote_result(check, timeout / 4).await,
+            result => result,
+        };
+        match result {
+            Some(ReachResult::Accepted) => return Some(Ok(())),
+            // The check could not be sent. That is a local problem and says nothing about the backend.
+            Some(ReachResult::Unsent) => return None,
+            Some(ReachResult::Refused) if !must_accept => return Some(Ok(())),
+            Some(ReachResult::Refused) => {
+                let reason = format!("the backend refuses connections to {vip} port {port}");
+                return Some(Err(Failure::Backend(reason)));
+            }
+            None => {}
+        }
+    }
+    sender.receiving_forwarder()?;
+    let reason = format!(
+        "the backend does not answer for {vip} port {port} along the clients' path: check that holdfast-backend \
+         runs there and has that VIP, and that the backend has a route to the LIPs"
+    );
+    Some(Err(Failure::Backend(reason)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backend_reachable_at_one_vip_is_healthy() {
+        let silent = |at: &str| Err(Failure::Backend(format!("silent at {at}")));
+        assert_eq!(classify(Vec::new()), None);
+        assert_eq!(classify(vec![Ok(()), Ok(())]), Some(Reachability::Reachable(None)));
+        let partial = Reachability::Reachable(Some("silent at b".to_owned()));
+        assert_eq!(classify(vec![Ok(()), silent("b"), silent("c")]), Some(partial));
+        let unreachable = Reachability::Unreachable(Failure::Backend("silent at a".to_owned()));
+        assert_eq!(classify(vec![silent("a"), silent("b")]), Some(unreachable));
+    }
+
+    #[test]
+    fn survivor_without_majority_still_checks_the_path() {
+        let own =
+            Summary { ready: true, announcement: Some(Announcement::Worse), ..Summary::default() };
+        assert!(receives_replies(&own, MemberState::Active, || true));
+        assert!(!receives_replies(&own, MemberState::Active, || false));
+        assert!(!receives_replies(&own, MemberState::Draining, || true));
+    }
+}

@@ -1,0 +1,455 @@
+//! Exchanges health reports and health versions with the other directors.
+//!
+//! A report contains one director's check results. The leader of the control group aggregates the reports into a health
+//! version.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use holdfast_node_cluster::{Node, broadcast};
+use holdfast_node_os::clock::{TICK, mono_ms, until_next_tick};
+use holdfast_node_os::sys;
+use holdfast_node_traffic::forward::ForwarderCell;
+use holdfast_node_traffic::lan::Lan;
+use holdfast_schema::availability::Transitions;
+use holdfast_schema::cluster::{
+    BackendId, Choices, ClusterState, ControlCommand, DirectorId, ExtensionCommand, Group, GroupId,
+    PROXY_GROUP,
+};
+use holdfast_schema::config::CheckType;
+use holdfast_schema::format::Format;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use super::aggregate::{Aggregator, HealthReport, HealthVersion};
+use super::repeats::LastReceived;
+use super::runner::Runner;
+use super::selection::select;
+use super::target::have_same_targets;
+use super::timers::{Interim, Timers};
+use crate::proxy_reports::Registry;
+
+/// How often the leader re-evaluates backend health while a new health version is due or a timer is running.
+const BUSY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// How long health changes are collected before they are reported. A failing rack can cause thousands of changes.
+const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// How long a newly started leader waits for the other directors to report which backends are active. Until
+/// then, it makes no selection for a group that has no known active backend. From format 10 on, the cluster state
+/// stores the active backends, so the leader does not wait.
+const LEARN_ACTIVE_MS: u64 = 3_000;
+
+/// The lowest `KEY_LEVEL` (the version of the set of configuration keys) at which directors apply SRV priorities.
+const SRV_RANKS_LEVEL: u16 = 6;
+
+/// The broadcasts about health.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Message {
+    /// The results of the sender's health checks.
+    HealthReport(HealthReport),
+    /// The health of the backends, as decided by the leader.
+    HealthVersion(HealthVersion),
+}
+
+/// This director's view of the backends' health.
+pub struct Health {
+    node: Arc<Node>,
+    lan: Option<Arc<Lan>>,
+    /// This director's own checks.
+    pub runner: Arc<Runner>,
+    aggregator: Mutex<Aggregator>,
+    version: ArcSwap<HealthVersion>,
+    /// Present while the control group has no leader.
+    interim: Mutex<Option<Interim>>,
+    last_reports: Mutex<LastReceived<HealthReport>>,
+    last_versions: Mutex<LastReceived<HealthVersion>>,
+    served: Mutex<Option<ServedVips>>,
+    /// The *rank* of each backup SRV target, from this leader's latest DNS answers. A rank is added to the backend's
+    /// priority.
+    srv_ranks: Mutex<BTreeMap<BackendId, u16>>,
+    /// For each group, the backend that any director has most recently claimed as active. A restarted leader keeps
+    /// these backends active.
+    pub(crate) claimed: Mutex<BTreeMap<GroupId, BackendId>>,
+    started_ms: u64,
+}
+
+/// The VIPs that have a healthy backend, and the inputs from which they were computed.
+struct ServedVips {
+    cluster: Arc<ClusterState>,
+    generation: u64,
+    vips: Arc<BTreeSet<IpAddr>>,
+}
+
+impl Health {
+    /// Creates the state without any results.
+    pub fn new(node: Arc<Node>, lan: Option<Arc<Lan>>) -> Health {
+        Health {
+            node,
+            lan,
+            // Checks may use half of the file descriptors. The other half is left for connections, files and requests.
+            runner: Runner::new(sys::file_limit() / 2),
+            aggregator: Mutex::default(),
+            version: ArcSwap::default(),
+            interim: Mutex::default(),
+            last_reports: Mutex::default(),
+            last_versions: Mutex::default(),
+            served: Mutex::default(),
+            srv_ranks: Mutex::default(),
+            claimed: Mutex::default(),
+            started_ms: mono_ms(),
+        }
+    }
+
+    /// Handles a director's message without parsing it, if it repeats that director's last report or version. Returns
+    /// whether it does.
+    pub fn receive_repeat(&self, from: DirectorId, message: &[u8]) -> bool {
+        let report = self.last_reports.lock().repeated(from, message);
+        // A repeated version has already been applied.
+        report.map(|report| self.record_report(from, report)).is_some()
+            || self.last_versions.lock().repeated(from, message).is_some()
+    }
+
+    /// Handles another director's message, which was parsed from `bytes`.
+    pub fn receive(&self, from: DirectorId, bytes: Vec<u8>, message: Message) {
+        match message {
+            Message::HealthReport(report) => {
+                let report = self.last_reports.lock().record(from, bytes, report);
+                self.record_report(from, report);
+            }
+            Message::HealthVersion(version) => {
+                let version = self.last_versions.lock().record(from, bytes, version);
+                self.apply(version);
+            }
+        }
+    }
+
+    fn record_report(&self, from: DirectorId, report: Arc<HealthReport>) {
+        if self.aggregator.lock().report(from, report, mono_ms()) {
+            self.node.notify();
+        }
+    }
+
+    /// Applies a version if it is newer than the current version.
+    fn apply(&self, version: Arc<HealthVersion>) {
+        let is_newer = |current: &HealthVersion| version.version > current.version;
+        if is_newer(
+            &self.version.rcu(|current| if is_newer(current) { &version } else { current }.clone()),
+        ) {
+            self.node.notify();
+        }
+    }
+
+    /// Sets the ranks (priority offsets) of SRV targets for the next health version. Backends without an entry keep
+    /// their ranks.
+    pub(crate) fn set_srv_ranks(&self, ranks: BTreeMap<BackendId, u16>) {
+        if std::mem::replace(&mut *self.srv_ranks.lock(), ranks.clone()) != ranks {
+            self.node.notify();
+        }
+    }
+
+    /// Whether the cluster has two directors and no tie-breaker, and the directors cannot reach each other although
+    /// both may be running.
+    pub(crate) fn is_split_pair(&self, state: &ClusterState) -> bool {
+        state.is_bare_pair()
+            && !state.members.values().any(|member| state.has_stopped(member))
+            && !self.node.store.peers().iter().any(|peer| peer.up)
+    }
+
+    /// The latest version.
+    pub fn current(&self) -> Arc<HealthVersion> {
+        self.version.load_full()
+    }
+
+    /// Returns the current health version, for building the forwarding tables. If there is no leader, backends that the
+    /// version lacks get this director's own check results. The same applies while the version is still empty after a
+    /// start.
+    pub fn view(&self, leaderless: bool) -> Arc<HealthVersion> {
+        let mut version = self.current();
+        if leaderless || version.healthy.is_empty() {
+            let HealthVersion { version, healthy, transitions } = Arc::make_mut(&mut version);
+            if let Some(cluster) = self.node.cluster().filter(|_| *version == 0) {
+                *transitions = Transitions::resumed(&cluster.extensions.choices);
+            }
+            for (id, local) in self.runner.local() {
+                if let Some(is_healthy) = local.healthy {
+                    healthy.entry(id).or_insert(is_healthy);
+                }
+            }
+        }
+        version
+    }
+
+    /// Like [`Health::view`], but without a leader this director's own results override the health version. The version
+    /// could otherwise stay stale indefinitely, because a cluster of two has no leader while its voter is down.
+    pub fn view_for(&self, leaderless: bool) -> Arc<HealthVersion> {
+        let mut version = self.view(leaderless);
+        if leaderless && !self.may_be_cut_off() {
+            Arc::make_mut(&mut version).healthy.extend(&self.runner.report().healthy);
+        }
+        if leaderless && let Some(interim) = &*self.interim.lock() {
+            Arc::make_mut(&mut version).transitions = interim.version.transitions.clone();
+        }
+        version
+    }
+
+    /// Whether this director may have lost its network, which would make its checks fail. If it acted on those
+    /// failures, it would end the sessions of healthy backends when the network returns.
+    fn may_be_cut_off(&self) -> bool {
+        if let Some(lan) = &self.lan {
+            return lan.was_detached();
+        }
+        let (cluster, report) = (self.node.cluster(), self.runner.report());
+        let groups = cluster.iter().flat_map(|cluster| cluster.groups.values());
+        // Ignore the proxies, because a proxy on this machine passes its check even without a network.
+        let remote = groups
+            .filter(|g| g.spec.health.check.kind != CheckType::None && g.spec.name != PROXY_GROUP);
+        let mut checked = remote.flat_map(|g| g.backends.values()).peekable();
+        checked.peek().is_some() && !checked.any(|b| report.healthy.get(&b.id) == Some(&true))
+    }
+
+    /// The VIPs that have a healthy backend according to this director's own checks.
+    pub fn healthy_vips(&self, cluster: &Arc<ClusterState>) -> Arc<BTreeSet<IpAddr>> {
+        let generation = self.runner.generation();
+        let mut served = self.served.lock();
+        if let Some(known) = &*served
+            && known.generation == generation
+            && Arc::ptr_eq(&known.cluster, cluster)
+        {
+            return known.vips.clone();
+        }
+        let local = self.runner.report();
+        let up = |group: &str| {
+            let group = cluster.groups.get(group);
+            group.is_some_and(|g| {
+                g.backends.values().any(|b| local.healthy.get(&b.id) == Some(&true))
+            })
+        };
+        let listeners = cluster.listeners.values();
+        let vips: BTreeSet<IpAddr> =
+            listeners.filter(|l| up(&l.spec.group)).map(|l| l.spec.vip).collect();
+        let vips = Arc::new(vips);
+        *served = Some(ServedVips { cluster: cluster.clone(), generation, vips: vips.clone() });
+        vips
+    }
+
+    /// Runs the checks and broadcasts their results. The leader also produces and broadcasts health versions.
+    pub async fn run(self: Arc<Self>, forwarder: ForwarderCell, proxies: Arc<Registry>) {
+        let node = &self.node;
+        self.runner.attach(node.clone(), forwarder);
+        let report_results = async {
+            loop {
+                self.runner.changed.notified().await;
+                tokio::time::sleep(BATCH_DELAY).await;
+                node.notify();
+            }
+        };
+        let report = |_| {
+            let report = self.runner.report();
+            self.record_report(node.me()?, report.clone());
+            Some(report)
+        };
+        let version = |_| {
+            let current = self.current();
+            (node.control_term()? <= current.version >> 32).then_some(current)
+        };
+        let (choices, unstored) = watch::channel(None);
+        tokio::join!(
+            report_results,
+            self.follow_cluster(&proxies, choices),
+            self.store_choices(unstored),
+            broadcast::publish(node, report, |report| Message::HealthReport(report.clone())),
+            broadcast::publish(node, version, |version| Message::HealthVersion(version.clone())),
+        );
+    }
+
+    /// Proposes the leader's choices to the control group: the active backends, and the tiers that groups keep using
+    /// during a `failback-delay`. If a proposal fails, the leader's next step sends the choices again.
+    async fn store_choices(&self, mut unstored: watch::Receiver<Option<Choices>>) {
+        while unstored.changed().await.is_ok() {
+            let Some(choices) = unstored.borrow_and_update().clone() else { continue };
+            let command = ControlCommand::Extension(ExtensionCommand::Choose(choices));
+            if let Err(error) = self.node.store.control(command, TICK).await {
+                tracing::warn!(%error, "cannot store the choice of backends; retrying");
+            }
+            tokio::time::sleep(BATCH_DELAY).await;
+        }
+    }
+
+    /// Returns the active backends and tiers chosen in the current health version, if the cluster state lacks them.
+    /// Returns `None` if that version is not from `term`. `state` is the cluster state from which the version was
+    /// derived.
+    fn unstored_choices(&self, term: u64, state: &ClusterState) -> Option<Choices> {
+        let (current, stored) = (self.current(), &state.extensions.choices);
+        let may_store = state.format >= Format::TENTH && current.version >> 32 == term;
+        Some(current.transitions.choices(stored.version)).filter(|new| may_store && new != stored)
+    }
+
+    /// Configures the checks after each change of the cluster state, and runs the leader's steps.
+    async fn follow_cluster(&self, proxies: &Registry, choices: watch::Sender<Option<Choices>>) {
+        let (mut changes, mut timers) = (self.node.changes(), Timers::default());
+        let mut configured: Option<Arc<ClusterState>> = None;
+        loop {
+            let (mut pause, mut unstored) = (None, None);
+            let is_current = self.node.store.has_current_cluster();
+            if let Some(state) = self.node.cluster() {
+                let old = configured.replace(state.clone());
+                let is_new = old.as_ref().is_none_or(|old| !Arc::ptr_eq(old, &state));
+                if is_new {
+                    let unaffected = old.filter(|old| have_same_targets(old, &state));
+                    if unaffected.is_none() {
+                        self.runner.configure(&state);
+                    }
+                    if unaffected.is_none_or(|old| old.members != state.members) {
+                        self.aggregator.lock().invalidate();
+                    }
+                    self.last_reports.lock().retain(|id| state.members.contains_key(&id));
+                    self.last_versions.lock().retain(|id| state.members.contains_key(&id));
+                    self.node.notify();
+                }
+                if self.step_without_leader(&state, proxies) {
+                    pause = Some(until_next_tick(BUSY_INTERVAL));
+                }
+                if let Some(term) = self.node.control_term().filter(|_| is_current) {
+                    let stopping = proxies.stopping(&state, mono_ms());
+                    let is_busy = !stopping.is_empty()
+                        | self.lead(term, (&state, is_new), &mut timers, stopping);
+                    unstored = self.unstored_choices(term, &state);
+                    // Wake up periodically even when idle, because the leader must notice when a report expires.
+                    pause = Some(until_next_tick(if is_busy { BUSY_INTERVAL } else { TICK }));
+                }
+            }
+            choices.send_replace(unstored);
+            changes.wait(pause).await;
+        }
+    }
+
+    /// Runs the leader's timers for this director alone while there is no leader. Returns whether a timer is running.
+    fn step_without_leader(&self, state: &ClusterState, proxies: &Registry) -> bool {
+        if self.node.store.groups().first().is_some_and(|control| control.leader.is_some()) {
+            if self.interim.lock().take().is_some() {
+                self.node.notify();
+            }
+            return false;
+        }
+        let (own, now_ms) = (Arc::unwrap_or_clone(self.view_for(true)), mono_ms());
+        let (stopping, srv_ranks) =
+            (proxies.stopping(state, now_ms), self.next_srv_ranks(state, &own));
+        let mut interim = self.interim.lock();
+        let interim =
+            interim.get_or_insert_with(|| Interim::new(Arc::unwrap_or_clone(self.view(true))));
+        if interim.advance(state, own.healthy, stopping, srv_ranks, now_ms) {
+            self.node.notify();
+        }
+        interim.is_running()
+    }
+
+    fn next_srv_ranks(
+        &self,
+        state: &ClusterState,
+        current: &HealthVersion,
+    ) -> BTreeMap<BackendId, u16> {
+        let (new, old) = (self.srv_ranks.lock(), &current.transitions.srv_ranks);
+        // Publish no ranks while any director is too old to apply them, because that director would choose different
+        // backends from the others.
+        let mut summaries = state.members.keys().filter_map(|id| self.node.summaries.get(*id));
+        if new.is_empty() && old.is_empty()
+            || summaries.any(|s| s.key_level < Some(SRV_RANKS_LEVEL))
+        {
+            return BTreeMap::new();
+        }
+        let backups =
+            state.groups.values().flat_map(|g| g.backends.values()).filter(|b| b.spec.backup);
+        let ranks = backups.filter_map(|b| Some((b.id, *new.get(&b.id).or(old.get(&b.id))?)));
+        ranks.filter(|(_, rank)| *rank > 0).collect()
+    }
+
+    fn next_active(
+        &self,
+        state: &ClusterState,
+        current: &HealthVersion,
+        healthy: &BTreeMap<BackendId, bool>,
+        transitions: &Transitions,
+    ) -> BTreeMap<GroupId, BackendId> {
+        let next = |group: &Group| {
+            let claimed = self.claimed.lock().get(&group.id).copied();
+            let stored = state.extensions.choices.active.get(&group.id);
+            let active = stored.or(current.transitions.active.get(&group.id)).copied().or(claimed);
+            let stays = match active {
+                Some(_) if transitions.resuming.contains(&group.id) => true,
+                // Keep the active backend while the two directors of a pair cannot reach each other. Each director can
+                // then keep its current lease, but cannot obtain a lease for another backend.
+                Some(_) => self.is_split_pair(state),
+                None if state.format >= Format::TENTH => false,
+                None => state.members.len() > 1 && mono_ms() < self.started_ms + LEARN_ACTIVE_MS,
+            };
+            if stays { active } else { select(group, active, healthy, transitions) }
+        };
+        let groups = state.groups.values().filter(|group| group.spec.single_active);
+        groups.filter_map(|group| Some((group.id, next(group)?))).collect()
+    }
+
+    /// Produces a new health version if one is due. Returns whether there was anything to do.
+    fn lead(
+        &self,
+        term: u64,
+        (state, is_new_state): (&ClusterState, bool),
+        timers: &mut Timers,
+        stopping: BTreeSet<BackendId>,
+    ) -> bool {
+        let mut current = self.current();
+        if current.version == 0 {
+            Arc::make_mut(&mut current).transitions =
+                Transitions::resumed(&state.extensions.choices);
+        }
+        let new_leader = current.version >> 32 < term;
+        if new_leader {
+            *timers = Timers::default();
+        }
+        // Aggregate only when needed, because it takes milliseconds with thousands of backends. Also skip the
+        // aggregation if this leader has lost the LAN. Its checks then fail even for healthy backends, and the other
+        // directors would receive those results when the LAN returns.
+        let detached = self.lan.as_ref().is_some_and(|lan| lan.was_detached());
+        let aggregates = new_leader || (!detached && self.aggregator.lock().due(mono_ms()));
+        let (before, srv_ranks) = (&current.transitions, self.next_srv_ranks(state, &current));
+        // Return if nothing can have changed. A new cluster state counts as a change even without an aggregation,
+        // because a changed weight or drain can start a slow start or a failback delay.
+        if !aggregates
+            && (!is_new_state || detached)
+            && !timers.is_running()
+            && stopping == before.stopping
+            && srv_ranks == before.srv_ranks
+            && self.next_active(state, &current, &current.healthy, before) == before.active
+        {
+            return detached;
+        }
+        let aggregate = || {
+            let backends: BTreeSet<BackendId> =
+                state.groups.values().flat_map(|g| g.backends.values().map(|b| b.id)).collect();
+            let live = state.members.values().filter(|m| !m.down).map(|m| m.id).collect();
+            self.aggregator.lock().next(term, &current, &backends, &live, mono_ms())
+        };
+        let mut next = aggregates.then(aggregate).flatten();
+        let healthy = &next.as_ref().unwrap_or(&current).healthy;
+        let mut transitions = timers.advance(state, &current, healthy, mono_ms());
+        transitions.stopping = stopping;
+        transitions.srv_ranks = srv_ranks;
+        transitions.active = self.next_active(state, &current, healthy, &transitions);
+        if transitions != current.transitions && !new_leader {
+            next.get_or_insert_with(|| HealthVersion {
+                version: current.version + 1,
+                ..(*current).clone()
+            });
+        }
+        if let Some(next) = next {
+            tracing::info!(version = next.version, "new health version");
+            self.apply(Arc::new(HealthVersion { transitions, ..next }));
+        }
+        true
+    }
+}

@@ -1,0 +1,244 @@
+//! Defines the *summary*, the status that each director broadcasts, and keeps each director's latest summary.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use holdfast_node_os::clock::mono_ms;
+use holdfast_schema::admin::Announcement;
+use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::format::Format;
+use holdfast_schema::prefix::Prefix;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+/// A director's `Summary` is ignored once it is older than this many milliseconds.
+pub const SUMMARY_LIFETIME_MS: u64 = 3_000;
+
+/// The broadcast of a summary.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Message {
+    /// The sender's status.
+    Summary(Summary),
+}
+
+/// A director's self-reported status.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+pub struct Summary {
+    /// The director's incarnation.
+    pub incarnation: u64,
+    /// Whether the director is ready.
+    pub ready: bool,
+    /// The reasons why the director is not ready.
+    #[serde(default)]
+    pub not_ready: Vec<String>,
+    /// The state of the director's VIPs in BIRD. `None` if the state is unknown or announcements are not configured.
+    pub announcement: Option<Announcement>,
+    /// Whether the director is configured to announce routes at all.
+    pub announces: bool,
+    /// The number of sessions that the director owns.
+    pub owned: u64,
+    /// The VIPs that have a healthy backend according to the director's own checks.
+    #[serde(default)]
+    pub healthy_vips: BTreeSet<IpAddr>,
+    /// The configuration revision of the director's forwarding tables.
+    pub revision: u64,
+    /// The health version of the director's forwarding tables.
+    pub health_version: u64,
+    /// The version of the discovered backends in the director's forwarding tables.
+    #[serde(default)]
+    pub discovery_version: u64,
+    /// The hash of the director's forwarding tables.
+    pub table_hash: u64,
+    /// Whether the director's Raft replicas have caught up.
+    pub caught_up: bool,
+    /// The newest data format that the director can read. The first software release does not send this field.
+    #[serde(default)]
+    pub reads: Format,
+    /// The director's key level, which determines the configuration keys that it supports. Releases before level 4 do
+    /// not send this field.
+    #[serde(default)]
+    pub key_level: Option<u16>,
+    /// Whether an operator has configured this director to keep the cluster at its current data format.
+    #[serde(default)]
+    pub holds_format: bool,
+    /// The expiry time of the director's certificate, in seconds since the Unix epoch.
+    #[serde(default)]
+    pub certificate_ends_s: Option<i64>,
+    /// Whether the director lacks a key that encrypts secrets in the replicated state.
+    #[serde(default)]
+    pub lacks_storage_key: bool,
+    /// Whether the director is in LAN mode.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lan: bool,
+    /// In LAN mode, the director's current subnets and addresses. The member list has only those that the director had
+    /// when it started.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub connected: Vec<Prefix>,
+    /// The length of a stall that the director has just recovered from, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stalled_ms: Option<u64>,
+    /// The clock that selects the keys of SYN cookies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cookie_clock: Option<CookieClock>,
+    /// Whether the director's record of used SYN cookies may be missing cookies that are still valid.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_claims: bool,
+    /// The flooded listeners for which the director handles SYNs without creating sessions.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub defending_listeners: BTreeSet<holdfast_schema::cluster::ListenerId>,
+}
+
+/// The clock by which all directors rotate their SYN cookie keys. It is not a secret.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CookieClock {
+    /// Identifies this clock. A restart of the whole cluster starts a new clock with a different value.
+    pub origin: u64,
+    /// The clock's age.
+    pub elapsed_ms: u64,
+}
+
+impl Summary {
+    /// Whether two summaries differ in more than the number of sessions and the clock, which change all the time.
+    pub fn differs_from(&self, other: &Summary) -> bool {
+        *self != Summary { owned: self.owned, cookie_clock: self.cookie_clock, ..other.clone() }
+    }
+
+    /// Returns the reason why this director cannot take traffic, or `None` if it is ready and BIRD announces its VIPs.
+    pub fn unavailable_reason(&self) -> Option<String> {
+        if !self.ready {
+            return Some(format!("not ready ({})", self.not_ready.join(", ")));
+        }
+        match self.announcement {
+            Some(Announcement::Announced) => None,
+            Some(other) => Some(announcement_problem(Some(other), self.lan).to_owned()),
+            None if self.announces => Some(announcement_problem(None, self.lan).to_owned()),
+            None => Some("it announces nothing (no `[announce]` in its node file)".to_owned()),
+        }
+    }
+}
+
+/// Explains, for the operator, a value of `Summary::announcement` other than `announced`.
+pub fn announcement_problem(announcement: Option<Announcement>, lan: bool) -> &'static str {
+    match announcement {
+        Some(Announcement::Worse) if lan => {
+            "it holds VIPs only as a last resort (it is draining or has lost contact with the cluster)"
+        }
+        _ if lan => "it does not offer to hold VIPs",
+        Some(Announcement::Withdrawn) => "BIRD announces none of its VIPs",
+        Some(_) => {
+            "BIRD does not announce all its VIPs at normal preference (a VIP was just added, or the director is \
+             draining or has lost contact with the cluster)"
+        }
+        None => "the state of its BIRD announcements is unknown",
+    }
+}
+
+/// The latest summaries.
+#[derive(Default)]
+pub struct Summaries {
+    /// The summary that this director has broadcast last.
+    pub own: ArcSwap<Summary>,
+    received: Mutex<BTreeMap<DirectorId, (Arc<Summary>, u64)>>,
+}
+
+impl Summaries {
+    /// Stores another director's summary. Returns whether it [differs](Summary::differs_from) from the previous one.
+    pub fn put(&self, from: DirectorId, summary: Summary) -> bool {
+        let changed = self.get(from).is_none_or(|previous| previous.differs_from(&summary));
+        self.received.lock().insert(from, (Arc::new(summary), mono_ms()));
+        changed
+    }
+
+    /// Another director's latest summary, unless it is stale.
+    pub fn get(&self, director: DirectorId) -> Option<Arc<Summary>> {
+        let received = self.received.lock();
+        let (summary, at_ms) = received.get(&director)?;
+        (mono_ms() < at_ms + SUMMARY_LIFETIME_MS).then(|| summary.clone())
+    }
+
+    /// Returns true if it is certain that no other director took over traffic while this director was stalled. This
+    /// needs a newer summary from each director that was running at `since_ms`. Each summary must show that its
+    /// director announces no routes, or also stalled for at least `length_ms`.
+    pub fn all_stalled(&self, since_ms: u64, length_ms: u64) -> bool {
+        let received = self.received.lock();
+        let mut running =
+            received.values().filter(|(_, at_ms)| since_ms < at_ms + SUMMARY_LIFETIME_MS);
+        running.all(|(summary, at_ms)| {
+            let has_no_routes =
+                !summary.lan && summary.announcement == Some(Announcement::Withdrawn);
+            *at_ms > since_ms && (has_no_routes || summary.stalled_ms >= Some(length_ms))
+        })
+    }
+
+    /// Whether another director is ready, announces its routes, and has healthy backends for this VIP.
+    pub fn any_serves(&self, vip: IpAddr) -> bool {
+        let now_ms = mono_ms();
+        let received = self.received.lock();
+        let fresh = received.values().filter(|(_, at_ms)| now_ms < at_ms + SUMMARY_LIFETIME_MS);
+        fresh
+            .into_iter()
+            .any(|(s, _)| s.unavailable_reason().is_none() && s.healthy_vips.contains(&vip))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether one director with this announcement counts as serving the VIP.
+    fn serves(ready: bool, announcement: Option<Announcement>) -> bool {
+        let vip: IpAddr = "203.0.113.10".parse().unwrap();
+        let summaries = Summaries::default();
+        let summary = Summary {
+            ready,
+            announces: true,
+            announcement,
+            healthy_vips: [vip].into(),
+            ..Summary::default()
+        };
+        summaries.put(DirectorId(2), summary);
+        assert!(!summaries.any_serves("203.0.113.11".parse().unwrap()));
+        summaries.any_serves(vip)
+    }
+
+    #[test]
+    fn director_serves_vip_only_when_ready_and_announcing() {
+        assert!(serves(true, Some(Announcement::Announced)));
+        assert!(!serves(false, Some(Announcement::Announced)));
+        // The three cases are a draining director, a director whose BGP sessions are down, and a director whose BIRD
+        // does not respond.
+        for announcement in [Some(Announcement::Worse), Some(Announcement::Withdrawn), None] {
+            assert!(!serves(true, announcement), "{announcement:?}");
+        }
+    }
+
+    #[test]
+    fn director_without_routes_has_not_taken_over() {
+        for (announcement, keeps_routes) in [
+            (Some(Announcement::Withdrawn), true),
+            (Some(Announcement::Worse), false),
+            (Some(Announcement::Announced), false),
+            (None, false),
+        ] {
+            let summaries = Summaries::default();
+            let stalled = Summary { stalled_ms: Some(400), ..Summary::default() };
+            let ran = Summary { announcement, ..Summary::default() };
+            let received =
+                [(2, stalled), (3, ran)].map(|(id, s)| (DirectorId(id), (Arc::new(s), 1_500)));
+            summaries.received.lock().extend(received);
+            assert_eq!(summaries.all_stalled(1_000, 300), keeps_routes, "{announcement:?}");
+        }
+    }
+
+    #[test]
+    fn session_count_alone_is_no_change() {
+        let (summaries, director) = (Summaries::default(), DirectorId(2));
+        assert!(summaries.put(director, Summary::default()));
+        assert!(!summaries.put(director, Summary { owned: 7, ..Summary::default() }));
+        assert_eq!(summaries.get(director).unwrap().owned, 7);
+        assert!(summaries.put(director, Summary { ready: true, ..Summary::default() }));
+    }
+}

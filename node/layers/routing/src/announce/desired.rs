@@ -1,0 +1,184 @@
+//! Computes which routes a director should announce, and with which metrics.
+//!
+//! A director announces every VIP and every LIP. Each LIP is owned by one director.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use holdfast_node_os::netlink::routes::{DesiredRoutes, METRIC_YIELDING};
+pub use holdfast_node_os::netlink::routes::{
+    METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
+};
+use holdfast_schema::admin::Announcement;
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+
+/// The preference with which VIPs or LIPs are announced.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub enum Level {
+    /// The routes are not announced.
+    #[default]
+    Nothing,
+    /// The routes are announced as a last resort, with the BGP community GRACEFUL_SHUTDOWN.
+    Draining,
+    /// The routes are announced, but routers use them only if no director announces a better route.
+    Worse,
+    /// The routes are announced with one extra hop in their AS path. Distant routers then prefer other racks, while the
+    /// adjacent router still prefers this director.
+    Yielding,
+    /// The routes are announced with normal preference.
+    Normal,
+}
+
+impl Level {
+    /// The level as other directors and operators see it.
+    pub fn announcement(self) -> Announcement {
+        match self {
+            Level::Nothing => Announcement::Withdrawn,
+            Level::Draining | Level::Worse | Level::Yielding => Announcement::Worse,
+            Level::Normal => Announcement::Announced,
+        }
+    }
+}
+
+/// The desired announcement levels.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DesiredLevels {
+    /// The level of the VIPs.
+    pub vips: Level,
+    /// The level of all LIPs, whichever director owns them.
+    pub lips: Level,
+}
+
+impl DesiredLevels {
+    /// Whether these levels announce any route.
+    pub fn any(&self) -> bool {
+        self.vips != Level::Nothing || self.lips != Level::Nothing
+    }
+
+    /// The routes for these levels. VIPs in `withheld` are left out.
+    pub fn routes(
+        &self,
+        cluster: &ClusterState,
+        me: DirectorId,
+        withheld: &BTreeSet<IpAddr>,
+    ) -> DesiredRoutes {
+        let mut desired = BTreeMap::new();
+        for (lip, assignment) in &cluster.lips {
+            let own = assignment.owner == Some(me);
+            let metric = match self.lips {
+                Level::Nothing => continue,
+                Level::Draining => METRIC_DRAINING,
+                Level::Normal if own => METRIC_BEST,
+                Level::Normal | Level::Yielding | Level::Worse => METRIC_OTHERS,
+            };
+            desired.insert(*lip, metric);
+        }
+        for vip in cluster.vips() {
+            let metric = match self.vips {
+                Level::Nothing => continue,
+                Level::Draining => METRIC_DRAINING,
+                Level::Worse => METRIC_WORSE,
+                Level::Yielding => METRIC_YIELDING,
+                Level::Normal => METRIC_BEST,
+            };
+            if !withheld.contains(&vip) {
+                desired.insert(vip, metric);
+            }
+        }
+        desired
+    }
+}
+
+/// Gives the lowest preference to the standby routes, which are the routes for other directors' LIPs. A director does
+/// this when it is cut off, because it cannot look up the others' sessions. Without the demotion, a router that is
+/// closer to this director than to a LIP's owner might send that LIP's traffic here.
+pub fn demote_standby(routes: &mut DesiredRoutes) {
+    routes
+        .values_mut()
+        .filter(|m| **m == METRIC_OTHERS)
+        .for_each(|metric| *metric = METRIC_DRAINING);
+}
+
+/// Ranks all LIPs below the standby routes of a serving director. A director does this when it is cut off and has lost
+/// a lease, because it would drop the replies of sessions that the majority can continue. If all directors do so, each
+/// LIP stays with its owner.
+pub fn yield_lips(routes: &mut DesiredRoutes, cluster: &ClusterState, me: DirectorId) {
+    for (lip, assignment) in &cluster.lips {
+        let lowered = if assignment.owner == Some(me) { METRIC_WORSE } else { METRIC_DRAINING };
+        routes.entry(*lip).and_modify(|metric| *metric = lowered.max(*metric));
+    }
+}
+
+/// Lowers the preference of a director's routes by one step for each unusable data interface, up to four steps. One
+/// step outweighs the preference for a LIP's owner, so a LIP's traffic moves to a director with fewer unusable
+/// interfaces. The metric never exceeds that of a draining director.
+pub fn demoted(mut routes: DesiredRoutes, lacking: usize) -> DesiredRoutes {
+    let penalty = [0, 200, 310, 420, 530][lacking.min(4)];
+    routes.values_mut().for_each(|metric| *metric = METRIC_DRAINING.min(*metric + penalty));
+    routes
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_node_fixture::cluster;
+
+    use super::*;
+
+    fn routes(vips: Level, lips: Level) -> Vec<(String, u32)> {
+        let desired =
+            DesiredLevels { vips, lips }.routes(&cluster(), DirectorId(1), &BTreeSet::new());
+        desired.into_iter().map(|(a, m)| (a.to_string(), m)).collect()
+    }
+
+    fn list(rows: &[(&str, u32)]) -> Vec<(String, u32)> {
+        rows.iter().map(|(a, m)| ((*a).to_owned(), *m)).collect()
+    }
+
+    #[test]
+    fn fewer_lacking_interfaces_win_and_then_the_owner() {
+        let ip = IpAddr::from([192, 0, 2, 1]);
+        let metric = |metric, lacking| demoted([(ip, metric)].into(), lacking)[&ip];
+        let order =
+            (0..=4).flat_map(|lacking| [METRIC_BEST, METRIC_OTHERS].map(|m| metric(m, lacking)));
+        assert!(
+            order
+                .chain([metric(METRIC_WORSE, 64), metric(METRIC_DRAINING, 0)])
+                .is_sorted_by(|a, b| a < b)
+        );
+    }
+
+    #[test]
+    fn own_lip_gets_better_metric_than_other_lips() {
+        assert_eq!(
+            routes(Level::Normal, Level::Normal),
+            list(&[("198.51.100.1", 100), ("198.51.100.2", 200), ("203.0.113.10", 100)])
+        );
+        assert_eq!(
+            routes(Level::Draining, Level::Normal),
+            list(&[("198.51.100.1", 100), ("198.51.100.2", 200), ("203.0.113.10", 900)])
+        );
+        assert_eq!(routes(Level::Nothing, Level::Nothing), list(&[]));
+        assert_eq!(
+            routes(Level::Worse, Level::Worse),
+            list(&[("198.51.100.1", 200), ("198.51.100.2", 200), ("203.0.113.10", 300)])
+        );
+    }
+
+    #[test]
+    fn a_withheld_vip_is_not_announced() {
+        let levels = DesiredLevels { vips: Level::Normal, lips: Level::Nothing };
+        let withheld = ["203.0.113.10".parse().unwrap()].into();
+        assert!(levels.routes(&cluster(), DirectorId(1), &withheld).is_empty());
+    }
+
+    #[test]
+    fn yielded_lip_moves_only_to_a_serving_director() {
+        let levels = DesiredLevels { vips: Level::Worse, lips: Level::Normal };
+        let [owner, other] = [1, 2].map(DirectorId).map(|me| {
+            let mut routes = levels.routes(&cluster(), me, &BTreeSet::new());
+            yield_lips(&mut routes, &cluster(), me);
+            routes[&IpAddr::from([198, 51, 100, 1])]
+        });
+        assert!(METRIC_OTHERS < owner && owner < other);
+    }
+}

@@ -1,0 +1,234 @@
+//! Measures how much of each finite resource the live sessions use, and warns before one runs out. Finished sessions are
+//! not counted, because they yield their resources. This module does no I/O.
+
+use std::collections::BTreeSet;
+
+use holdfast_director::load::Counted;
+use holdfast_director::session::SessionTable;
+use holdfast_director::tables::{CLASS_PORTS, ForwardingTables};
+use holdfast_schema::bucket::BUCKETS;
+use holdfast_schema::cluster::ClusterState;
+use holdfast_schema::copies::CopyTable;
+use holdfast_schema::flow::FlowKey;
+
+/// The share from which a resource is nearly used up. The alert `HoldfastResourceNearLimit` has the same value.
+const NEARLY_USED: f64 = 0.8;
+
+/// The number of rounds from one measurement to the next. A measurement may read the whole persistence table.
+const INTERVAL_ROUNDS: u32 = 5;
+
+/// The part of a resource that live sessions use.
+pub struct Usage {
+    /// The metric's label.
+    pub resource: &'static str,
+    name: String,
+    remedy: &'static str,
+    used: u64,
+    capacity: u64,
+}
+
+impl Usage {
+    /// The used share of the capacity.
+    pub fn ratio(&self) -> f64 {
+        self.used as f64 / self.capacity.max(1) as f64
+    }
+
+    fn warning(&self) -> Option<String> {
+        let Usage { name, remedy, used, capacity, .. } = self;
+        (self.ratio() >= NEARLY_USED)
+            .then(|| format!("live sessions use {used} of {capacity} {name}: {remedy}"))
+    }
+}
+
+/// Measures the resources that are in use.
+pub fn measure(
+    cluster: &ClusterState,
+    sessions: &SessionTable,
+    tables: &ForwardingTables,
+    now_ms: u64,
+) -> Vec<Usage> {
+    let live = sessions.live_sessions();
+    let slots = Usage {
+        resource: "session_slots",
+        name: "session slots".to_owned(),
+        remedy: "raise `max-sessions`, which also sizes the fast lane, or shorten `idle-timeout`",
+        used: live.into(),
+        capacity: sessions.stats().capacity.into(),
+    };
+    if live == 0 {
+        return vec![slots];
+    }
+    let stats = sessions.copy_stats();
+    let copies = Usage {
+        resource: "witness_copies",
+        name: "copies of other directors' young sessions".to_owned(),
+        remedy: "raise `max-young-sessions`, or shorten `replicate-after`",
+        used: stats.records.saturating_sub(stats.finished),
+        capacity: stats.capacity,
+    };
+    let entries = tables.bindings().map(|bindings| Usage {
+        resource: "persistence_entries",
+        name: "persistence entries".to_owned(),
+        remedy: "raise `max-persistence-entries` on all directors, or set `persistence-prefix`",
+        // An entry also counts as in use shortly after its last session, or after it was copied.
+        used: bindings.in_use(now_ms).min(live.into()),
+        capacity: bindings.capacity().into(),
+    });
+    [slots, copies]
+        .into_iter()
+        .chain(local_ports(cluster, sessions, tables))
+        .chain(entries)
+        .collect()
+}
+
+/// The local ports of this director for the backend that has the fewest left. For a listener with several ports, only
+/// the lowest is examined.
+fn local_ports(
+    cluster: &ClusterState,
+    sessions: &SessionTable,
+    tables: &ForwardingTables,
+) -> Option<Usage> {
+    let mut all = Vec::new();
+    for (group_name, group) in &cluster.groups {
+        let backends = group
+            .backends
+            .iter()
+            .filter(|(_, b)| sessions.load().backend_sessions(b.id, Counted::Open) > 0);
+        for (name, backend) in backends.filter_map(|(name, b)| Some((name, tables.backend(b.id)?)))
+        {
+            let listeners = tables.listeners().iter().filter(|l| l.group == Some(group.id));
+            let services = BTreeSet::from_iter(
+                listeners.map(|l| (l.protocol, l.backend_port(backend, l.port))),
+            );
+            let lips = tables.own_lips().iter().filter(|lip| lip.is_v4() == backend.addr.is_v4());
+            let classes = lips.flat_map(|lip| (0..BUCKETS as u16).map(|bucket| (*lip, bucket)));
+            for (protocol, src_port) in services {
+                let reply = |(dst, dst_port)| FlowKey {
+                    src: backend.addr,
+                    dst,
+                    src_port,
+                    dst_port,
+                    protocol,
+                };
+                all.push(Usage {
+                    resource: "local_ports",
+                    name: format!("local ports for backend {group_name}/{name}"),
+                    remedy: "add backends, or raise `lips-per-director` and enlarge `lip-pool`",
+                    used: classes
+                        .clone()
+                        .map(|class| u64::from(sessions.class_live(&reply(class))))
+                        .sum(),
+                    capacity: classes.clone().count() as u64 * u64::from(CLASS_PORTS),
+                });
+            }
+        }
+    }
+    all.into_iter().max_by(|a, b| a.ratio().total_cmp(&b.ratio()))
+}
+
+/// The warnings of the latest measurement.
+#[derive(Default)]
+pub(super) struct Shortages {
+    round: u32,
+    warnings: Vec<String>,
+}
+
+impl Shortages {
+    /// Returns this round's warnings.
+    pub(super) fn warnings(&mut self, measure: impl FnOnce() -> Vec<Usage>) -> &[String] {
+        if self.round == 0 {
+            self.warnings = measure().iter().filter_map(Usage::warning).collect();
+        }
+        self.round = (self.round + 1) % INTERVAL_ROUNDS;
+        &self.warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+    use std::sync::Arc;
+
+    use holdfast_director::persistence::{BindingClaim, Use};
+    use holdfast_director::session::{NewSession, SweepPolicy, Sweeper};
+    use holdfast_director::tables::NextHops;
+    use holdfast_node_fixture as fixture;
+    use holdfast_schema::bucket::Bucket;
+    use holdfast_schema::cluster::{DirectorId, LipAssignment};
+    use holdfast_schema::flow::Protocol::Tcp;
+    use holdfast_schema::persistence::Evidence;
+    use holdfast_schema::session::SessionFlags;
+
+    use super::*;
+
+    /// The warnings two seconds after `count` clients have connected to one backend.
+    fn warnings(count: u16, flags: SessionFlags) -> Vec<String> {
+        let (mut cluster, me) = (fixture::with_proxies(), DirectorId(1));
+        let lip = [198, 51, 100, 1].into();
+        cluster.lips = [(lip, LipAssignment { owner: Some(me), quarantined: false })].into();
+        let spec = &mut cluster.listeners.get_mut("sql").unwrap().spec;
+        (spec.group, spec.options.persistence_ms) = ("api".to_owned(), Some(60_000));
+        let hops = Arc::new(NextHops::from_routes([], None));
+        let tables = ForwardingTables::build(&cluster, me, &|_| true, hops, None);
+        let listener = tables.listener_by_id(cluster.listeners["sql"].id).unwrap();
+        let (table, backend) =
+            (Arc::new(SessionTable::new(60_000, 1, me, 1)), fixture::id(&cluster, "api", "b"));
+        for port in 1_024..1_024 + count {
+            let client = (u32::from(port).to_be_bytes(), 1).into();
+            let key = FlowKey::new(Tcp, client, ([203, 0, 113, 1], 5_432).into());
+            let new = NewSession {
+                key,
+                reply: FlowKey::new(Tcp, ([10, 0, 1, 2], 5_432).into(), SocketAddr::new(lip, port)),
+                listener: listener.id,
+                backend,
+                mode: listener.mode,
+                bucket: Bucket::of_local_port(port),
+                idle_timeout_ms: listener.idle_timeout_ms,
+                replicate_after: listener.replicate_after,
+                stamp: 0,
+                isn: 0,
+                // One session always stays open.
+                flags: if port == 1_024 { SessionFlags::ESTABLISHED } else { flags },
+                seq_end: 0,
+                ack: 0,
+                replaces: None,
+                cookie: None,
+            };
+            table.open(new, 0).unwrap();
+            let claim =
+                BindingClaim { key: listener.affinity.unwrap().key(&key.src), backend, stamp: 0 };
+            let session = Use { claim, evidence: Evidence::Verified, timeout_ms: 60_000 };
+            tables.bindings().unwrap().confirm(&session, 0, |_| true, |_| true);
+        }
+        Sweeper::new(&table).step(
+            &table,
+            &tables,
+            2_000,
+            &SweepPolicy::STEADY,
+            60_000,
+            &mut Vec::new(),
+        );
+        assert_eq!(table.sessions(), u32::from(count));
+        Shortages::default().warnings(|| measure(&cluster, &table, &tables, 2_000)).to_vec()
+    }
+
+    #[test]
+    fn warning_names_resource_and_remedy() {
+        assert_eq!(warnings(3_000, SessionFlags::ESTABLISHED), [""; 0]);
+        let text = warnings(52_000, SessionFlags::ESTABLISHED).join("\n");
+        for expected in [
+            "52000 of 60000 session slots: raise `max-sessions`",
+            "of 64512 local ports for backend api/b: add backends",
+            "of 4096 persistence entries: raise `max-persistence-entries`",
+        ] {
+            assert!(text.contains(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn finished_sessions_cause_no_warning() {
+        for flag in [SessionFlags::RESET, SessionFlags::ONE_QUERY] {
+            assert_eq!(warnings(52_000, SessionFlags::ESTABLISHED.with(flag)), [""; 0]);
+        }
+    }
+}

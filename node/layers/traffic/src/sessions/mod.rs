@@ -1,0 +1,74 @@
+//! Connects the session table that the workers use to the replicated store.
+//!
+//! [`sweep`] scans the session table and proposes changes to the store; [`pass`] implements one step of that scan.
+//! [`young`] registers new sessions with their witnesses. The same module hands the workers' queries about unknown
+//! sessions to [`misses`]. [`query`] and [`gather`] list and count sessions for operators.
+
+pub mod coverage;
+pub mod flushes;
+pub mod gather;
+pub mod messages;
+pub mod misses;
+pub mod pass;
+pub mod query;
+pub mod sweep;
+pub mod young;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use flushes::Flushes;
+use holdfast_node_cluster::Node;
+use messages::{Request, Response};
+use parking_lot::Mutex;
+
+use super::forward::ForwarderCell;
+
+/// The sessions of this director.
+pub struct Sessions {
+    node: Arc<Node>,
+    forwarder: ForwarderCell,
+    /// The progress of this director's flush for each planned change.
+    flushes: Mutex<Flushes>,
+    /// The counters for the metrics.
+    pub counters: Counters,
+}
+
+/// The counters of [`Sessions`].
+#[derive(Debug, Default)]
+pub struct Counters {
+    /// The number of queries about unknown sessions that were dropped because too many were in progress.
+    pub misses_overflow: AtomicU64,
+    /// The number of lookups that the resolver has retransmitted.
+    pub misses_repeated: AtomicU64,
+    /// The number of queries to other directors about unknown sessions that are in progress.
+    pub misses_pending: AtomicU64,
+    /// Session changes that the store refused for lack of capacity.
+    pub proposals_refused: AtomicU64,
+}
+
+impl Sessions {
+    /// Creates the state of a starting director.
+    pub fn new(node: Arc<Node>, forwarder: ForwarderCell) -> Sessions {
+        Sessions { node, forwarder, flushes: Mutex::default(), counters: Counters::default() }
+    }
+
+    /// Whether this director has replicated all sessions that existed when the change `planned` began. Always true
+    /// before the forwarder has started.
+    pub fn has_flushed(&self, planned: u64) -> bool {
+        self.forwarder.get().is_none() || self.flushes.lock().done(planned)
+    }
+
+    /// Answers a request. This function blocks, because it may scan the session table.
+    pub fn respond(&self, request: Request) -> Response {
+        match request {
+            Request::Flush { planned } => Response::Flush {
+                flushed: self.has_flushed(planned),
+                unreplicated: self.forwarder.get().map_or(0, |f| f.sessions().unreplicated()),
+            },
+            Request::Sessions(query) => Response::Sessions(query::list(self, &query)),
+            Request::Count(query) => Response::Count(query::count(self, &query)),
+            Request::Live(uses) => Response::Count(query::live(self, &uses)),
+        }
+    }
+}

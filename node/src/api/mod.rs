@@ -1,9 +1,0 @@
-//! Presents the daemon to operators: the admin API and the metrics.
-
-pub mod admin;
-pub mod event_log;
-pub mod events;
-pub mod features;
-pub mod metrics;
-pub mod notifications;
-pub mod requests;

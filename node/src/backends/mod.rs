@@ -1,7 +1,0 @@
-//! Determines which backends exist and which of them are healthy.
-
-pub mod discovery;
-pub mod facts;
-pub mod health;
-pub mod proxy_reports;
-pub mod single_active;

@@ -1,4 +1,0 @@
-//! Supplies the proxies, which serve the `http`, `https` and `tls` listeners, with their configuration and certificates.
-
-pub mod proxies;
-pub mod site_certificates;
