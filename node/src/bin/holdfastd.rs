@@ -14,7 +14,6 @@ use holdfast_node_os::fd_store::FdStorage;
 use holdfast_node_os::{privileges, sys};
 use holdfast_schema::config::{NodeSpec, TextError, decode, parse_node};
 use holdfast_state_store::StoreError;
-use tracing_subscriber::EnvFilter;
 
 /// The Holdfast director daemon: forwards packets, replicates sessions and announces routes.
 #[derive(Parser, Debug)]
@@ -70,7 +69,7 @@ enum LogFormat {
 }
 
 fn start_logging(format: LogFormat) {
-    let filter = EnvFilter::try_from_env("HOLDFAST_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
+    let filter = daemon::log_filter::parse(std::env::var("HOLDFAST_LOG").ok());
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match format {
         LogFormat::Text => log.with_ansi(false).init(),

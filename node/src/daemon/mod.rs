@@ -5,6 +5,7 @@ mod essential;
 mod forwarder;
 mod inbox;
 pub mod install;
+pub mod log_filter;
 mod shutdown;
 pub mod tie_breaker;
 
