@@ -177,6 +177,7 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         announcer,
         summary,
     });
-    let features = inbox.0.get_or_init(|| Arc::new(Receivers { api, load, discovery })).clone();
+    let features =
+        inbox.receivers.get_or_init(|| Arc::new(Receivers { api, load, discovery })).clone();
     Ok(Daemon { features, readiness, netlink, routing })
 }

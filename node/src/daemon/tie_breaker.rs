@@ -9,7 +9,6 @@ use std::sync::{Arc, OnceLock};
 use anyhow::Context;
 use futures_util::future::BoxFuture;
 use holdfast_node_backends::single_active::TieBreakerGrants;
-use holdfast_node_cluster::node::Failure;
 use holdfast_node_cluster::recovery;
 use holdfast_schema::cluster::{DirectorId, tie_breaker_marker};
 use holdfast_state_store::pki::JoinToken;
@@ -17,7 +16,7 @@ use holdfast_state_store::storage::spare;
 use holdfast_state_store::{PeerCalls, Phase, Store, StoreConfig, StoreError};
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::inbox::encode;
+use super::inbox::wire;
 
 #[derive(Default)]
 struct Inbox {
@@ -28,23 +27,23 @@ struct Inbox {
 impl PeerCalls for Inbox {
     fn call(&self, from: DirectorId, request: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
         let (store, grants) = (self.store.get().cloned(), self.grants.clone());
-        let response = async move {
-            let store = store.ok_or("the tie-breaker is still starting")?;
-            if let Ok(request) = serde_json::from_slice(&request) {
-                return encode(recovery::respond(&store, request).await?);
+        let answer = async move {
+            let store = store.context("the tie-breaker is still starting")?;
+            match wire::name(&request) {
+                Some("standing") => {
+                    let response = recovery::respond(&store, serde_json::from_slice(&request)?);
+                    wire::encode(response.await.map_err(anyhow::Error::msg)?)
+                }
+                Some("active-backends") => {
+                    let cluster =
+                        store.cluster().borrow().clone().filter(|_| store.has_current_cluster());
+                    let cluster = cluster.context("the tie-breaker has not caught up")?;
+                    wire::encode(grants.respond(&cluster, from, serde_json::from_slice(&request)?))
+                }
+                _ => anyhow::bail!("this member is a tie-breaker"),
             }
-            let claims =
-                serde_json::from_slice(&request).map_err(|_| "this member is a tie-breaker")?;
-            let cluster = store.cluster().borrow().clone().filter(|_| store.has_current_cluster());
-            encode(grants.respond(
-                cluster.as_ref().ok_or("the tie-breaker has not caught up")?,
-                from,
-                claims,
-            ))
         };
-        Box::pin(async {
-            response.await.or_else(|cause| encode(Failure::Error(cause))).unwrap_or_default()
-        })
+        Box::pin(async { wire::response(answer.await) })
     }
 
     fn message(&self, _: DirectorId, _: Vec<u8>) {}

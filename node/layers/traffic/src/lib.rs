@@ -3,6 +3,7 @@
 
 pub mod forward;
 pub mod inspect;
+pub mod json;
 pub mod lan;
 pub mod load;
 pub mod persistence;

@@ -10,15 +10,21 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::Path;
 
+use holdfast_node_api::admin::peers;
 use holdfast_node_backends::health::aggregate::{HealthReport, HealthVersion};
+use holdfast_node_backends::health::reach;
 use holdfast_node_backends::health::service::Message;
-use holdfast_node_backends::single_active;
-use holdfast_node_cluster::node::Call;
+use holdfast_node_backends::{discovery, single_active};
+use holdfast_node_cluster::node::{Call, Failure};
 use holdfast_node_cluster::summary::Summary;
+use holdfast_node_cluster::{recovery, summary, take_over};
+use holdfast_node_http::site_certificates::keys;
+use holdfast_node_routing::outages::watch as outages;
+use holdfast_node_traffic::persistence::messages as persistence;
 use holdfast_node_traffic::sessions::messages::{
     HeldCount, HeldSessions, Request, ResourceSet, Response,
 };
-use holdfast_node_traffic::syn_cookies;
+use holdfast_node_traffic::{inspect, syn_cookies};
 use holdfast_schema::admin::{Announcement, DrainStatus, SessionQuery};
 use holdfast_schema::cluster::{BackendId, ListenerId, MemberState};
 use holdfast_schema::flow::FlowKey;
@@ -27,6 +33,7 @@ use holdfast_schema::format::Format;
 use holdfast_schema::session::{
     DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord,
 };
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -242,6 +249,13 @@ fn messages_of_earlier_releases_keep_all_fields() {
             _ => panic!("unknown type {name}"),
         };
         check(json);
+        match name.split_once('-') {
+            None => assert!(wire::find(MESSAGES, json.as_bytes()).is_some(), "{line}"),
+            Some((_, "request")) => {
+                assert!(wire::find(REQUESTS, json.as_bytes()).is_some(), "{line}")
+            }
+            Some(_) => {}
+        }
     }
 }
 
@@ -300,4 +314,21 @@ fn each_name_of_a_released_message_belongs_to_one_feature() {
         "active-backends archive bindings check-reply claim claim-cookie claim-cookies clear-bindings cookie-ledger count drain events flush idle-backends \
          inspect live machine sessions standing status storage-keys store-storage-key traffic withdraw-cookie"
     );
+    assert_eq!(sorted(&rows(MESSAGES)), sorted(&messages));
+    assert_eq!(sorted(&rows(REQUESTS)), sorted(&requests));
+}
+
+fn rows<H>(table: &wire::Table<H>) -> Vec<Vec<String>> {
+    table.iter().map(|(names, _)| names.iter().map(|name| name.to_string()).collect()).collect()
+}
+
+#[test]
+fn claims_are_answered_at_once_and_scans_on_a_thread() {
+    let responder = |name| wire::find(REQUESTS, format!("\"{name}\"").as_bytes()).unwrap().1;
+    for name in ["claim", "claim-cookie", "claim-cookies"] {
+        assert!(matches!(responder(name), Responder::Immediate(_)), "{name}");
+    }
+    for name in ["sessions", "bindings", "cookie-ledger", "idle-backends"] {
+        assert!(matches!(responder(name), Responder::Blocking(_)), "{name}");
+    }
 }

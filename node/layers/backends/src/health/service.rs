@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use futures_util::future::BoxFuture;
 use holdfast_node_cluster::{Node, broadcast};
 use holdfast_node_os::clock::{TICK, mono_ms, until_next_tick};
 use holdfast_node_os::sys;
@@ -108,16 +109,19 @@ impl Health {
 
     /// Handles a director's message without parsing it, if it repeats that director's last report or version. Returns
     /// whether it does.
-    pub fn receive_repeat(&self, from: DirectorId, message: &[u8]) -> bool {
+    fn receive_repeat(&self, from: DirectorId, message: &[u8]) -> bool {
         let report = self.last_reports.lock().repeated(from, message);
         // A repeated version has already been applied.
         report.map(|report| self.record_report(from, report)).is_some()
             || self.last_versions.lock().repeated(from, message).is_some()
     }
 
-    /// Handles another director's message, which was parsed from `bytes`.
-    pub fn receive(&self, from: DirectorId, bytes: Vec<u8>, message: Message) {
-        match message {
+    /// Handles another director's message, which is a [`Message`] in JSON.
+    pub fn receive(&self, from: DirectorId, bytes: Vec<u8>) -> serde_json::Result<()> {
+        if self.receive_repeat(from, &bytes) {
+            return Ok(());
+        }
+        match serde_json::from_slice(&bytes)? {
             Message::HealthReport(report) => {
                 let report = self.last_reports.lock().record(from, bytes, report);
                 self.record_report(from, report);
@@ -127,6 +131,7 @@ impl Health {
                 self.apply(version);
             }
         }
+        Ok(())
     }
 
     fn record_report(&self, from: DirectorId, report: Arc<HealthReport>) {
@@ -239,33 +244,41 @@ impl Health {
     }
 
     /// Runs the checks and broadcasts their results. The leader also produces and broadcasts health versions.
-    pub async fn run(self: Arc<Self>, forwarder: ForwarderCell, proxies: Arc<Registry>) {
-        let node = &self.node;
-        self.runner.attach(node.clone(), forwarder);
-        let report_results = async {
-            loop {
-                self.runner.changed.notified().await;
-                tokio::time::sleep(BATCH_DELAY).await;
-                node.notify();
-            }
-        };
-        let report = |_| {
-            let report = self.runner.report();
-            self.record_report(node.me()?, report.clone());
-            Some(report)
-        };
-        let version = |_| {
-            let current = self.current();
-            (node.control_term()? <= current.version >> 32).then_some(current)
-        };
-        let (choices, unstored) = watch::channel(None);
-        tokio::join!(
-            report_results,
-            self.follow_cluster(&proxies, choices),
-            self.store_choices(unstored),
-            broadcast::publish(node, report, |report| Message::HealthReport(report.clone())),
-            broadcast::publish(node, version, |version| Message::HealthVersion(version.clone())),
-        );
+    pub fn run(
+        self: Arc<Self>,
+        forwarder: ForwarderCell,
+        proxies: Arc<Registry>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let node = &self.node;
+            self.runner.attach(node.clone(), forwarder);
+            let report_results = async {
+                loop {
+                    self.runner.changed.notified().await;
+                    tokio::time::sleep(BATCH_DELAY).await;
+                    node.notify();
+                }
+            };
+            let report = |_| {
+                let report = self.runner.report();
+                self.record_report(node.me()?, report.clone());
+                Some(report)
+            };
+            let version = |_| {
+                let current = self.current();
+                (node.control_term()? <= current.version >> 32).then_some(current)
+            };
+            let (choices, unstored) = watch::channel(None);
+            tokio::join!(
+                report_results,
+                self.follow_cluster(&proxies, choices),
+                self.store_choices(unstored),
+                broadcast::publish(node, report, |report| Message::HealthReport(report.clone())),
+                broadcast::publish(node, version, |version| Message::HealthVersion(
+                    version.clone()
+                )),
+            );
+        })
     }
 
     /// Proposes the leader's choices to the control group: the active backends, and the tiers that groups keep using
