@@ -2,6 +2,7 @@
 
 use std::future::Future;
 
+use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 
 /// A marker that a thread or task holds while it runs. Dropping the marker, also during a panic, stops the daemon with
@@ -26,6 +27,11 @@ impl Essential {
 
     /// Spawns `work` as an essential task.
     pub fn spawn(self, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(Box::pin(work));
+    }
+
+    /// Not generic, so that tokio's code for a task is compiled once.
+    fn spawn_boxed(self, work: BoxFuture<'static, ()>) {
         tokio::spawn(async move {
             let essential = self;
             work.await;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::future::BoxFuture;
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, ControlOutcome, DirectorId, JoinSlot, Refusal, RefusalCode,
     RequestId, RevisionCommand,
@@ -68,54 +69,57 @@ impl Store {
         self.control_with_id(new_request(), command, 0, deadline).await
     }
 
-    pub(super) async fn control_with_id(
+    /// The future is boxed, so that only this crate compiles it.
+    pub(super) fn control_with_id(
         &self,
         request: RequestId,
         command: ControlCommand,
         incarnation: u64,
         deadline: Duration,
-    ) -> Result<ControlOutcome, StoreError> {
-        let until = Instant::now() + deadline;
-        let proposal = Proposal { request, command, incarnation };
-        let mut cause = "the control group has no leader".to_owned();
-        let mut hint = None;
-        let mut round = 0;
-        loop {
-            let member = self.member()?;
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                let deadline_ms = deadline.as_millis() as u64;
-                let operation = "the control command".to_owned();
-                return Err(StoreError::Deadline { operation, deadline_ms, cause });
-            }
-            let attempt = left.min(ATTEMPT_TIMEOUT);
-            // If no leader is known, try the peers in turn. That happens when this director has just started, or when
-            // the leader does not know this director's address yet.
-            let leader = hint.take().or_else(|| member.control_leader()).or_else(|| {
-                let peers = self.live_peers(&member);
-                round += 1;
-                peers.get(round % peers.len().max(1)).copied()
-            });
-            if member.leads_control() {
-                match self.propose_control(&member, &proposal, attempt).await {
-                    Attempt::Decided(outcome) => return Ok(outcome),
-                    Attempt::NotLeader(other) => hint = other.filter(|o| *o != member.me),
-                    Attempt::Unknown(reason) => cause = reason,
+    ) -> BoxFuture<'_, Result<ControlOutcome, StoreError>> {
+        Box::pin(async move {
+            let until = Instant::now() + deadline;
+            let proposal = Proposal { request, command, incarnation };
+            let mut cause = "the control group has no leader".to_owned();
+            let mut hint = None;
+            let mut round = 0;
+            loop {
+                let member = self.member()?;
+                let left = until.saturating_duration_since(Instant::now());
+                if left.is_zero() {
+                    let deadline_ms = deadline.as_millis() as u64;
+                    let operation = "the control command".to_owned();
+                    return Err(StoreError::Deadline { operation, deadline_ms, cause });
                 }
-            } else if let Some(leader) = leader.filter(|l| *l != member.me) {
-                let forwarded = Request::Control(Box::new(proposal.clone()));
-                match self.request(&member, leader, &forwarded, attempt).await {
-                    Ok(Response::Outcome(outcome)) => {
-                        self.wait_until_applied(&outcome).await;
-                        return Ok(outcome);
+                let attempt = left.min(ATTEMPT_TIMEOUT);
+                // If no leader is known, try the peers in turn. That happens when this director has just started, or when
+                // the leader does not know this director's address yet.
+                let leader = hint.take().or_else(|| member.control_leader()).or_else(|| {
+                    let peers = self.live_peers(&member);
+                    round += 1;
+                    peers.get(round % peers.len().max(1)).copied()
+                });
+                if member.leads_control() {
+                    match self.propose_control(&member, &proposal, attempt).await {
+                        Attempt::Decided(outcome) => return Ok(outcome),
+                        Attempt::NotLeader(other) => hint = other.filter(|o| *o != member.me),
+                        Attempt::Unknown(reason) => cause = reason,
                     }
-                    Ok(Response::NotLeader(other)) => hint = other.filter(|o| *o != member.me),
-                    Ok(other) => cause = unexpected(leader, &other).to_string(),
-                    Err(e) => cause = e.to_string(),
+                } else if let Some(leader) = leader.filter(|l| *l != member.me) {
+                    let forwarded = Request::Control(Box::new(proposal.clone()));
+                    match self.request(&member, leader, &forwarded, attempt).await {
+                        Ok(Response::Outcome(outcome)) => {
+                            self.wait_until_applied(&outcome).await;
+                            return Ok(outcome);
+                        }
+                        Ok(Response::NotLeader(other)) => hint = other.filter(|o| *o != member.me),
+                        Ok(other) => cause = unexpected(leader, &other).to_string(),
+                        Err(e) => cause = e.to_string(),
+                    }
                 }
+                tokio::time::sleep(RETRY_DELAY.min(left)).await;
             }
-            tokio::time::sleep(RETRY_DELAY.min(left)).await;
-        }
+        })
     }
 
     /// Waits until the local replica has applied every command that was committed before the call. Returns false if no

@@ -37,6 +37,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::prefix::Prefix;
@@ -255,23 +256,26 @@ impl Store {
         members.filter(|m| !m.down && m.id != member.me).map(|m| m.id).collect()
     }
 
-    async fn request(
-        &self,
-        member: &Member,
+    /// The future is boxed, so that only this crate compiles it.
+    fn request<'a>(
+        &'a self,
+        member: &'a Member,
         to: DirectorId,
-        request: &Request,
+        request: &'a Request,
         deadline: Duration,
-    ) -> Result<Response, StoreError> {
-        let failed = |cause: String| StoreError::Peer { peer: to.0, cause };
-        let body = Bytes::from(codec::encode(request));
-        let answer = member
-            .transport
-            .request(to, TrafficClass::Control, body, deadline)
-            .await
-            .map_err(failed)?;
-        codec::decode(&answer).map_err(|e| {
-            count(&self.shared.metrics.messages_malformed);
-            failed(e.to_string())
+    ) -> BoxFuture<'a, Result<Response, StoreError>> {
+        Box::pin(async move {
+            let failed = |cause: String| StoreError::Peer { peer: to.0, cause };
+            let body = Bytes::from(codec::encode(request));
+            let answer = member
+                .transport
+                .request(to, TrafficClass::Control, body, deadline)
+                .await
+                .map_err(failed)?;
+            codec::decode(&answer).map_err(|e| {
+                count(&self.shared.metrics.messages_malformed);
+                failed(e.to_string())
+            })
         })
     }
 }

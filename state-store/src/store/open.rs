@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use holdfast_schema::cluster::{ControlCommand, ControlOutcome, RefusalCode, ReplicaId};
 use parking_lot::RwLock;
 
@@ -165,54 +166,57 @@ impl Store {
     }
 
     /// Starts the connections to other directors, the Raft groups and the background tasks.
-    pub(super) async fn start_member(
+    /// The future is boxed, so that only this crate compiles it.
+    pub(super) fn start_member(
         &self,
         mut identity: Identity,
-    ) -> Result<Arc<Member>, StoreError> {
-        let shared = &self.shared;
-        if let Err(e) = renewal::at_start(&shared.control_db, &mut identity) {
-            tracing::warn!(%e, "certificate renewal failed; starting with the current certificate");
-        }
-        let format = identity.cluster.as_ref().map(|cluster| cluster.format);
-        storage::format::record(&shared.config.data_dir, format.unwrap_or_default())?;
-        let inbox = Arc::new(Inbox::new(Arc::downgrade(shared)));
-        let transport = shared.connector.bind(shared.config.listen, &identity, inbox)?;
-        let waits_for_replica = identity.replica == ReplicaId(0);
-        let started = Member::start(
-            shared.dependencies(),
-            shared.control_db.clone(),
-            identity,
-            transport.clone(),
-        );
-        let member = match started {
-            Ok(member) => Arc::new(member),
-            Err(e) => {
-                transport.close().await;
+    ) -> BoxFuture<'_, Result<Arc<Member>, StoreError>> {
+        Box::pin(async move {
+            let shared = &self.shared;
+            if let Err(e) = renewal::at_start(&shared.control_db, &mut identity) {
+                tracing::warn!(%e, "certificate renewal failed; starting with the current certificate");
+            }
+            let format = identity.cluster.as_ref().map(|cluster| cluster.format);
+            storage::format::record(&shared.config.data_dir, format.unwrap_or_default())?;
+            let inbox = Arc::new(Inbox::new(Arc::downgrade(shared)));
+            let transport = shared.connector.bind(shared.config.listen, &identity, inbox)?;
+            let waits_for_replica = identity.replica == ReplicaId(0);
+            let started = Member::start(
+                shared.dependencies(),
+                shared.control_db.clone(),
+                identity,
+                transport.clone(),
+            );
+            let member = match started {
+                Ok(member) => Arc::new(member),
+                Err(e) => {
+                    transport.close().await;
+                    return Err(e);
+                }
+            };
+            let sessions = match waits_for_replica {
+                true => Ok(()),
+                false => member.start_sessions(),
+            };
+            let sessions = match sessions {
+                // Only a restarted member discards damaged sessions and fetches them again. A new member has none to fetch.
+                Err(StoreError::Damaged { cause, .. }) if member.incarnation > 1 => {
+                    tracing::warn!(
+                        cause,
+                        "the sessions on this director's disk cannot be read and will be fetched again; check the disk"
+                    );
+                    member.discard_sessions()
+                }
+                other => other,
+            };
+            if let Err(e) = sessions {
+                member.stop().await;
                 return Err(e);
             }
-        };
-        let sessions = match waits_for_replica {
-            true => Ok(()),
-            false => member.start_sessions(),
-        };
-        let sessions = match sessions {
-            // Only a restarted member discards damaged sessions and fetches them again. A new member has none to fetch.
-            Err(StoreError::Damaged { cause, .. }) if member.incarnation > 1 => {
-                tracing::warn!(
-                    cause,
-                    "the sessions on this director's disk cannot be read and will be fetched again; check the disk"
-                );
-                member.discard_sessions()
-            }
-            other => other,
-        };
-        if let Err(e) = sessions {
-            member.stop().await;
-            return Err(e);
-        }
-        self.publish_member(&member);
-        watch::start(self, &member);
-        Ok(member)
+            self.publish_member(&member);
+            watch::start(self, &member);
+            Ok(member)
+        })
     }
 
     /// Makes the member visible to other tasks. Also gives the member the cluster state and the sink (the receiver of

@@ -8,6 +8,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use holdfast_director::load::{LoadExchange, LoadReport};
 use holdfast_node_cluster::{Node, broadcast};
 use holdfast_node_os::clock::{mono_ms, mono_ns};
@@ -51,30 +52,33 @@ impl Load {
     }
 
     /// Broadcasts this director's counts. The forwarder must have started.
-    pub async fn run(self: Arc<Self>, node: Arc<Node>) {
-        let Some(forwarder) = self.forwarder.get() else { return };
-        let turn = |_| {
-            let mut exchange = self.exchange.lock();
-            let (load, tables) = (forwarder.sessions().load(), forwarder.tables());
-            if let Some(report) = exchange.report(load, &tables, mono_ms()) {
-                broadcast::send(&node, &Message::Load(report));
-            }
-            let is_busy = forwarder.opens_sessions() || !exchange.is_idle();
-            drop(exchange);
-            let (table, cluster, mut shares) =
-                (forwarder.sessions(), node.cluster()?, self.shares.lock());
-            let was_copying = shares.is_copying();
-            let has_caught_up = || node.store.caught_up().is_ok();
-            if let Some(report) = shares.turn((table, &tables), &cluster, has_caught_up, mono_ms())
-            {
-                broadcast::send(&node, &Message::Share(report));
-            }
-            if was_copying != shares.is_copying() {
-                node.notify();
-            }
-            (is_busy || !shares.is_idle(table, &tables)).then_some(REPORT_INTERVAL)
-        };
-        broadcast::run(&node, turn).await;
+    pub fn run(self: Arc<Self>, node: Arc<Node>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Some(forwarder) = self.forwarder.get() else { return };
+            let turn = |_| {
+                let mut exchange = self.exchange.lock();
+                let (load, tables) = (forwarder.sessions().load(), forwarder.tables());
+                if let Some(report) = exchange.report(load, &tables, mono_ms()) {
+                    broadcast::send(&node, &Message::Load(report));
+                }
+                let is_busy = forwarder.opens_sessions() || !exchange.is_idle();
+                drop(exchange);
+                let (table, cluster, mut shares) =
+                    (forwarder.sessions(), node.cluster()?, self.shares.lock());
+                let was_copying = shares.is_copying();
+                let has_caught_up = || node.store.caught_up().is_ok();
+                if let Some(report) =
+                    shares.turn((table, &tables), &cluster, has_caught_up, mono_ms())
+                {
+                    broadcast::send(&node, &Message::Share(report));
+                }
+                if was_copying != shares.is_copying() {
+                    node.notify();
+                }
+                (is_busy || !shares.is_idle(table, &tables)).then_some(REPORT_INTERVAL)
+            };
+            broadcast::run(&node, turn).await;
+        })
     }
 
     /// Applies another director's counts.

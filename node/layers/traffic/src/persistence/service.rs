@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use holdfast_director::persistence::Bindings;
 use holdfast_node_cluster::{Node, broadcast};
 use holdfast_node_os::clock::{mono_ms, unix_ms};
@@ -51,41 +52,44 @@ impl Persistence {
     }
 
     /// Broadcasts this director's bindings and copies those of other directors. The forwarder must have started.
-    pub async fn run(self: Arc<Self>) {
-        let (node, Some(forwarder)) = (&self.node, self.forwarder.get()) else { return };
-        let mut changes = node.changes();
-        let table = loop {
-            match self.bindings() {
-                Some(table) => break table,
-                None => changes.wait(None).await,
-            }
-        };
-        let restoring = self.clone();
-        // The task only reads a file; if it fails, the clients get new bindings.
-        let _ = tokio::task::spawn_blocking(move || saved::restore(&restoring)).await;
-        let exchange =
-            self.exchange.get_or_init(|| Mutex::new(Exchange::new(node.store.incarnation())));
-        let turn = |_| {
-            let (tables, live) = (forwarder.tables(), node.live_others());
-            let mut exchange = exchange.lock();
-            if let Some(update) = exchange.take_update(&tables, mono_ms()) {
-                broadcast::send(node, &Message::Bindings(update));
-            }
-            let was_complete = exchange.is_complete();
-            for director in exchange.begin_copies(&live, mono_ms()) {
-                tokio::spawn(self.clone().copy(table.clone(), director));
-            }
-            if exchange.is_complete() != was_complete {
-                node.notify();
-            }
-            let binds = forwarder.opens_sessions() && tables.shortest_persistence_ms().is_some();
-            (binds || !exchange.is_idle(&live)).then_some(Duration::from_millis(TICK_MS))
-        };
-        tokio::join!(
-            broadcast::run(node, turn),
-            self.prolong(forwarder, exchange),
-            saved::run(&self)
-        );
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (node, Some(forwarder)) = (&self.node, self.forwarder.get()) else { return };
+            let mut changes = node.changes();
+            let table = loop {
+                match self.bindings() {
+                    Some(table) => break table,
+                    None => changes.wait(None).await,
+                }
+            };
+            let restoring = self.clone();
+            // The task only reads a file; if it fails, the clients get new bindings.
+            let _ = tokio::task::spawn_blocking(move || saved::restore(&restoring)).await;
+            let exchange =
+                self.exchange.get_or_init(|| Mutex::new(Exchange::new(node.store.incarnation())));
+            let turn = |_| {
+                let (tables, live) = (forwarder.tables(), node.live_others());
+                let mut exchange = exchange.lock();
+                if let Some(update) = exchange.take_update(&tables, mono_ms()) {
+                    broadcast::send(node, &Message::Bindings(update));
+                }
+                let was_complete = exchange.is_complete();
+                for director in exchange.begin_copies(&live, mono_ms()) {
+                    tokio::spawn(self.clone().copy(table.clone(), director));
+                }
+                if exchange.is_complete() != was_complete {
+                    node.notify();
+                }
+                let binds =
+                    forwarder.opens_sessions() && tables.shortest_persistence_ms().is_some();
+                (binds || !exchange.is_idle(&live)).then_some(Duration::from_millis(TICK_MS))
+            };
+            tokio::join!(
+                broadcast::run(node, turn),
+                self.prolong(forwarder, exchange),
+                saved::run(&self)
+            );
+        })
     }
 
     /// Periodically prolongs the bindings of the clients that have an open session.

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use holdfast_director::session::SessionTable;
 use holdfast_director::tables::{ALL_BLOCKS, PortCursors, protocol_index};
 use holdfast_node_cluster::Node;
@@ -84,25 +85,31 @@ pub fn step(
 }
 
 /// Keeps the forwarder's usable port blocks up to date. Call this only after the forwarder has started.
-pub async fn run(node: Arc<Node>, forwarder: ForwarderCell, mut ledger: Ledger) {
-    let Some(forwarder) = forwarder.get() else { return };
-    let (mut changes, shortage) = (node.changes(), Arc::new(Notify::new()));
-    let notifier = shortage.clone();
-    forwarder.tables().ports().on_shortage.set(move || notifier.notify_one());
-    loop {
-        let was_behind = !ledger.has_caught_up();
-        let (shared, table, tables) =
-            (node.clone(), forwarder.sessions().clone(), forwarder.tables());
-        let work = move || (step(&shared, &mut ledger, &table, tables.ports()), ledger);
-        let Ok((Some(due), returned)) = tokio::task::spawn_blocking(work).await else { return };
-        ledger = returned;
-        if was_behind && ledger.has_caught_up() {
-            node.notify();
+pub fn run(
+    node: Arc<Node>,
+    forwarder: ForwarderCell,
+    mut ledger: Ledger,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let Some(forwarder) = forwarder.get() else { return };
+        let (mut changes, shortage) = (node.changes(), Arc::new(Notify::new()));
+        let notifier = shortage.clone();
+        forwarder.tables().ports().on_shortage.set(move || notifier.notify_one());
+        loop {
+            let was_behind = !ledger.has_caught_up();
+            let (shared, table, tables) =
+                (node.clone(), forwarder.sessions().clone(), forwarder.tables());
+            let work = move || (step(&shared, &mut ledger, &table, tables.ports()), ledger);
+            let Ok((Some(due), returned)) = tokio::task::spawn_blocking(work).await else { return };
+            ledger = returned;
+            if was_behind && ledger.has_caught_up() {
+                node.notify();
+            }
+            tokio::select! {
+                () = changes.wait(None), if !ledger.has_caught_up() => {}
+                () = shortage.notified() => {}
+                () = tokio::time::sleep(due) => {}
+            }
         }
-        tokio::select! {
-            () = changes.wait(None), if !ledger.has_caught_up() => {}
-            () = shortage.notified() => {}
-            () = tokio::time::sleep(due) => {}
-        }
-    }
+    })
 }

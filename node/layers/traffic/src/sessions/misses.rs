@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use holdfast_director::core::tuning::{LIFETIME_NS, MAX_QUERIES};
 use holdfast_director::core::{ClaimResult, MissAnswer, MissKind, MissQuery, Resolution};
 use holdfast_director::director::WorkerId;
@@ -103,47 +104,53 @@ impl Misses {
     }
 
     /// Runs the resolver until [`Event::Stop`]. This director must be a member.
-    pub async fn run(self: Arc<Self>, mut queue: mpsc::Receiver<Event>) -> Option<()> {
-        let Sessions { node, counters, .. } = &*self.sessions;
-        let mut resolver = Resolver::new(node.me()?, node.store.incarnation());
-        let (started, mut events) = (Instant::now(), Vec::new());
-        // Begin to measure the silence of peers that never send a heartbeat.
-        resolver.poll(0, &(&*self, &*node.cluster()?));
-        loop {
-            let received = queue.recv_many(&mut events, MAX_QUERIES);
-            match resolver.wake_ns() {
-                Some(at_ns) => drop(
-                    tokio::time::timeout_at(started + Duration::from_nanos(at_ns), received).await,
-                ),
-                None => drop(received.await),
-            }
-            let now_ns = started.elapsed().as_nanos() as u64;
-            for event in events.drain(..) {
-                match event {
-                    Event::Queries(queries) => {
-                        let refused = queries
-                            .iter()
-                            .filter(|(worker, query)| !resolver.submit(now_ns, *worker, *query));
-                        refused.for_each(|(worker, query)| self.refuse(*worker, query));
-                    }
-                    Event::Answers(from, batch) => {
-                        batch.into_iter().for_each(|(id, answer)| {
-                            resolver.receive(now_ns, from, id, Reply::Lookup(answer))
-                        });
-                    }
-                    Event::Reply(from, id, reply) => resolver.receive(now_ns, from, id, reply),
-                    Event::Stop => return Some(()),
+    pub fn run(
+        self: Arc<Self>,
+        mut queue: mpsc::Receiver<Event>,
+    ) -> BoxFuture<'static, Option<()>> {
+        Box::pin(async move {
+            let Sessions { node, counters, .. } = &*self.sessions;
+            let mut resolver = Resolver::new(node.me()?, node.store.incarnation());
+            let (started, mut events) = (Instant::now(), Vec::new());
+            // Begin to measure the silence of peers that never send a heartbeat.
+            resolver.poll(0, &(&*self, &*node.cluster()?));
+            loop {
+                let received = queue.recv_many(&mut events, MAX_QUERIES);
+                match resolver.wake_ns() {
+                    Some(at_ns) => drop(
+                        tokio::time::timeout_at(started + Duration::from_nanos(at_ns), received)
+                            .await,
+                    ),
+                    None => drop(received.await),
                 }
+                let now_ns = started.elapsed().as_nanos() as u64;
+                for event in events.drain(..) {
+                    match event {
+                        Event::Queries(queries) => {
+                            let refused = queries.iter().filter(|(worker, query)| {
+                                !resolver.submit(now_ns, *worker, *query)
+                            });
+                            refused.for_each(|(worker, query)| self.refuse(*worker, query));
+                        }
+                        Event::Answers(from, batch) => {
+                            batch.into_iter().for_each(|(id, answer)| {
+                                resolver.receive(now_ns, from, id, Reply::Lookup(answer))
+                            });
+                        }
+                        Event::Reply(from, id, reply) => resolver.receive(now_ns, from, id, reply),
+                        Event::Stop => return Some(()),
+                    }
+                }
+                let actions = resolver.poll(now_ns, &(&*self, &*node.cluster()?));
+                actions.requests.into_iter().for_each(|(to, request)| self.request(to, request));
+                actions
+                    .results
+                    .into_iter()
+                    .for_each(|(worker, query, result)| self.deliver(worker, &query, result));
+                counters.misses_repeated.fetch_add(actions.repeated, Ordering::Relaxed);
+                counters.misses_pending.store(resolver.unresolved() as u64, Ordering::Relaxed);
             }
-            let actions = resolver.poll(now_ns, &(&*self, &*node.cluster()?));
-            actions.requests.into_iter().for_each(|(to, request)| self.request(to, request));
-            actions
-                .results
-                .into_iter()
-                .for_each(|(worker, query, result)| self.deliver(worker, &query, result));
-            counters.misses_repeated.fetch_add(actions.repeated, Ordering::Relaxed);
-            counters.misses_pending.store(resolver.unresolved() as u64, Ordering::Relaxed);
-        }
+        })
     }
 
     fn request(self: &Arc<Self>, to: DirectorId, request: Request) {

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use claims::{CookieClaim, Vote};
+use futures_util::future::BoxFuture;
 use holdfast_director::core::tuning::CLAIM_NS;
 use holdfast_director::tables::ForwardingTables;
 use holdfast_node_cluster::summary::CookieClock;
@@ -148,26 +149,31 @@ impl SynCookies {
     }
 
     /// Frees expired claims, and copies the other directors' ledgers while this director's ledger is incomplete.
-    pub async fn maintain_ledger(self: Arc<Self>) {
-        let (node, mut changes) = (&self.node, self.node.changes());
-        loop {
-            let had_all_claims = self.has_all_claims();
-            let source = node.cluster().zip(node.me()).and_then(|(cluster, me)| {
-                let (mut ledger, mut rotation) = (self.ledger.lock(), self.rotation.lock());
-                ledger.review(mono_ms(), (&cluster, me), &mut rotation, |id| node.summaries.get(id))
-            });
-            if self.has_all_claims() != had_all_claims {
-                node.notify();
+    pub fn maintain_ledger(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (node, mut changes) = (&self.node, self.node.changes());
+            loop {
+                let had_all_claims = self.has_all_claims();
+                let source = node.cluster().zip(node.me()).and_then(|(cluster, me)| {
+                    let (mut ledger, mut rotation) = (self.ledger.lock(), self.rotation.lock());
+                    ledger.review(mono_ms(), (&cluster, me), &mut rotation, |id| {
+                        node.summaries.get(id)
+                    })
+                });
+                if self.has_all_claims() != had_all_claims {
+                    node.notify();
+                }
+                let deadline = Duration::from_nanos(CLAIM_NS);
+                if let Some(source) = source
+                    && let Ok(copy) =
+                        node.request(source, &LedgerRequest::CookieLedger, deadline).await
+                    && self.ledger.lock().merge(mono_ms(), source, copy)
+                {
+                    continue;
+                }
+                changes.wait(Some(until_next_tick(TICK))).await;
             }
-            let deadline = Duration::from_nanos(CLAIM_NS);
-            if let Some(source) = source
-                && let Ok(copy) = node.request(source, &LedgerRequest::CookieLedger, deadline).await
-                && self.ledger.lock().merge(mono_ms(), source, copy)
-            {
-                continue;
-            }
-            changes.wait(Some(until_next_tick(TICK))).await;
-        }
+        })
     }
 
     /// Copies the ledger for another director. This can take milliseconds.

@@ -151,7 +151,7 @@ impl Merged {
     fn merge_from(&mut self, other: Merged) {
         let is_better = other.rank() < self.rank();
         self.holders.extend(other.holders);
-        self.holders.sort();
+        self.holders.sort_unstable();
         self.replicated |= other.replicated;
         let flags = self.record.flags.with(other.record.flags);
         let backend_seen = match other.record.backend_seen.age_ms < self.record.backend_seen.age_ms
