@@ -39,12 +39,12 @@ pub(crate) struct Permit<'r> {
 
 impl Requests {
     /// The number of requests in progress.
-    pub fn in_progress(&self) -> u64 {
+    pub(crate) fn in_progress(&self) -> u64 {
         self.in_progress.lock().values().sum::<usize>() as u64
     }
 
     /// Admits a request, or returns the reason for refusing it.
-    pub fn permit(&self, token: Option<&str>) -> Result<Permit<'_>, String> {
+    pub(crate) fn permit(&self, token: Option<&str>) -> Result<Permit<'_>, String> {
         let (mut counts, token) = (self.in_progress.lock(), token.map(str::to_owned));
         let same_kind = counts.iter().filter(|(other, _)| other.is_some() == token.is_some());
         let refusal = if same_kind.map(|(_, count)| count).sum::<usize>() >= MAX_CONCURRENT_REQUESTS
@@ -81,7 +81,7 @@ pub(crate) struct LineBudget {
 impl LineBudget {
     /// Rate-limits log lines. Returns `None` if this line must be omitted. Otherwise returns how many lines were
     /// omitted since the last logged line.
-    pub fn admit(&mut self, now_ms: u64) -> Option<u64> {
+    pub(crate) fn admit(&mut self, now_ms: u64) -> Option<u64> {
         if now_ms / 1_000 != self.second {
             (self.second, self.lines) = (now_ms / 1_000, 0);
         }

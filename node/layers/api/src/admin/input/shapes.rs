@@ -8,7 +8,7 @@ use holdfast_schema::config::closest;
 use serde_json::{Map, Value};
 
 /// A test of the crate `holdfast-schema` generates this file from the API's types, and fails if it is outdated.
-pub const DESCRIPTION: &str = include_str!("../../../../../../../docs/openapi.json");
+pub const DESCRIPTION: &str = include_str!("../../../../../../docs/openapi.json");
 
 /// The names that a JSON value may contain.
 #[derive(Clone, Default)]

@@ -8,7 +8,7 @@ mod on_request;
 mod state;
 #[cfg(test)]
 mod tests;
-pub(crate) mod tracking;
+pub mod tracking;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};

@@ -12,8 +12,9 @@ use crate::health::target::Target;
 
 /// A backend whose check result is also used for another backend.
 #[derive(PartialEq)]
-pub(crate) struct Tracked {
-    pub(crate) id: BackendId,
+pub struct Tracked {
+    /// The tracked backend.
+    pub id: BackendId,
     /// The tracked backend's name, as `GROUP/BACKEND`. `None` if the check is shared automatically rather than through
     /// `track`.
     name: Option<String>,
@@ -29,7 +30,7 @@ impl Tracked {
 }
 
 /// Maps each backend that has `track` to the backend whose check result it uses.
-pub(crate) fn resolve(cluster: &ClusterState) -> BTreeMap<BackendId, Tracked> {
+pub fn resolve(cluster: &ClusterState) -> BTreeMap<BackendId, Tracked> {
     let backends = cluster.groups.values().flat_map(|g| g.backends.values().map(move |b| (g, b)));
     backends
         .filter_map(|(g, b)| Some((b.id, follow(cluster, g.spec.tracked_by(&b.spec)?)?)))
