@@ -63,20 +63,12 @@ fn expect_same_history(directors: &[Director]) -> Result<()> {
     })
 }
 
-fn record_change_of_release(director: &Director, programs: &str) -> Result<()> {
-    let mut old = Command::new(Path::new(programs).join("holdfast"));
-    stdout_of(old.args(["--socket", &director.admin_socket, "group", "add", "two"]))?;
+/// Adds the group `two` with the program `cli`, and checks the new entry of the history.
+pub fn record_change(director: &Director, cli: &Path) -> Result<()> {
+    stdout_of(Command::new(cli).args(["--socket", &director.admin_socket, "group", "add", "two"]))?;
     let entry = newest(director)?;
     ensure!(entry["message"] == "added group two" && entry["author"]["user"] == "root", "{entry}");
     Ok(())
-}
-
-#[test]
-#[ignore = "make test-all: needs the first release"]
-fn change_by_first_release_is_recorded() -> Result<()> {
-    let lab = Lab::serving(1, 1, 1, &[])?;
-    Cluster::of(&lab).wait_for_newest_format()?;
-    record_change_of_release(&lab.directors[0], &older_release()?)
 }
 
 fn changes_are_recorded_and_restored(directors: &[Director]) -> Result<()> {
@@ -87,7 +79,7 @@ fn changes_are_recorded_and_restored(directors: &[Director]) -> Result<()> {
     ensure!(author["user"] == "root" && author["sudo_user"] == "ada", "{entry}");
     ensure!(author["director"] == "d2" && entry["message"] == "ticket-12", "{entry}");
 
-    record_change_of_release(d2, &previous_release()?)?;
+    record_change(d2, &binary("holdfast"))?;
 
     expect(d2, &format!("config diff {start}"), 0, "2 to add, 0 to change, 0 to remove")?;
     expect(d2, &format!("config diff {} {start}", start + 1), 0, "- group one")?;

@@ -1,11 +1,19 @@
 //! Tests a rolling upgrade from an older release of Holdfast to the current release, and the downgrade back. The
 //! command `holdfast-chaos demo` performs both steps under client traffic and reports any lost connections.
+//!
+//! Every test that needs an older release belongs here, unless it is ignored. `make test` skips this module, and
+//! `make test-upgrade` runs it.
 
-use anyhow::Result;
+use std::path::Path;
+
 use holdfast_chaos::scenario::report::Verdict;
-use holdfast_tests::{older_release, previous_release};
+use holdfast_tests::prelude::*;
 
+use crate::history::record_change;
 use crate::scenario::expect;
+use crate::syn_cookies::switching::RATE;
+use crate::syn_cookies::testbed::{IPV4, Testbed, accept};
+use crate::syn_cookies::transfer::exchange_blocks;
 
 #[test]
 #[ignore = "make test-all: builds and upgrades the first release"]
@@ -26,7 +34,6 @@ fn previous_release_on_a_lan_loses_no_connection() -> Result<()> {
 }
 
 #[test]
-#[ignore = "make test-all: needs an idle machine"]
 fn mixed_cluster_survives_a_crash_of_either_release() -> Result<()> {
     let command = "demo --steps upgrade-one,kill-daemon,kill-daemon --modes --seed 2";
     let report = expect(Verdict::Pass, command, &["--older-bin-dir", &previous_release()?])?;
@@ -46,4 +53,44 @@ fn check_steps(older: &str, steps: &str, options: &[&str]) -> Result<()> {
         assert!(step.ages.iter().all(|age| age.lost + age.wrong_backend == 0), "{step:#?}");
     }
     Ok(())
+}
+
+#[test]
+fn cookies_work_beside_the_previous_release() -> Result<()> {
+    let lab = Lab::up_with(2, 1, 1, &["--older-bin-dir", &previous_release()?])?;
+    let mut bed = Testbed::new(&lab);
+    let service = bed.add(IPV4, "")?;
+    let listener = bed.listen(&service)?;
+    let director = bed.cluster.stop("d2")?;
+    bed.cluster.restart(director)?;
+    bed.cluster.wait_until_routed(service.vip.ip())?;
+    let flood = Background::start(&mut lab.syn_flood(service.vip, RATE, 60))?;
+    eventually("both directors issue cookies", TIMEOUT, || {
+        let sent = bed.cookies(&service.name, "sent")?;
+        ensure!(!sent.contains(&0.0), "{sent:?}");
+        Ok(())
+    })?;
+    exchange_blocks(&bed.connect(&service)?, &accept(&listener)?)?;
+    bed.wait_for_accepted(&service.name, 1)?;
+    drop((flood, bed));
+    lab.down()
+}
+
+#[test]
+fn change_by_previous_release_is_recorded() -> Result<()> {
+    check_history(&previous_release()?)
+}
+
+#[test]
+#[ignore = "make test-all: needs the first release"]
+fn change_by_first_release_is_recorded() -> Result<()> {
+    check_history(&older_release()?)
+}
+
+/// Changes the configuration with an older CLI, through a director that has joined the cluster.
+fn check_history(older: &str) -> Result<()> {
+    let lab = Lab::serving(2, 1, 1, &[])?;
+    Cluster::of(&lab).wait_for_newest_format()?;
+    record_change(&lab.directors[1], &Path::new(older).join("holdfast"))?;
+    lab.down()
 }

@@ -4,9 +4,9 @@ mod addresses;
 mod comparison;
 mod handshakes;
 mod options;
-mod switching;
-mod testbed;
-mod transfer;
+pub mod switching;
+pub mod testbed;
+pub mod transfer;
 
 use holdfast_tests::prelude::*;
 use testbed::Testbed;

@@ -9,7 +9,7 @@ use super::transfer::exchange_blocks;
 
 /// The flood's SYNs per second. The rate at each of the two directors is about four times the threshold for issuing
 /// cookies.
-const RATE: u32 = 4_000;
+pub const RATE: u32 = 4_000;
 
 #[test]
 fn auto_issues_cookies_only_during_a_flood() -> Result<()> {
@@ -55,25 +55,4 @@ fn check_flood_limits(lab: &Lab, vip: SocketAddr) -> Result<()> {
         ensure!(output.code == 1 && output.stderr.contains(error), "{}", output.stderr);
     }
     Ok(())
-}
-
-#[test]
-fn cookies_work_beside_the_previous_release() -> Result<()> {
-    let lab = Lab::up_with(2, 1, 1, &["--older-bin-dir", &previous_release()?])?;
-    let mut bed = Testbed::new(&lab);
-    let service = bed.add(IPV4, "")?;
-    let listener = bed.listen(&service)?;
-    let director = bed.cluster.stop("d2")?;
-    bed.cluster.restart(director)?;
-    bed.cluster.wait_until_routed(service.vip.ip())?;
-    let flood = Background::start(&mut lab.syn_flood(service.vip, RATE, 60))?;
-    eventually("both directors issue cookies", TIMEOUT, || {
-        let sent = bed.cookies(&service.name, "sent")?;
-        ensure!(!sent.contains(&0.0), "{sent:?}");
-        Ok(())
-    })?;
-    exchange_blocks(&bed.connect(&service)?, &accept(&listener)?)?;
-    bed.wait_for_accepted(&service.name, 1)?;
-    drop((flood, bed));
-    lab.down()
 }
