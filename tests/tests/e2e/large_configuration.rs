@@ -1,5 +1,5 @@
 //! Runs a cluster with the largest permitted configuration: 1,000 listeners and 10,000 backends. The test checks that
-//! the cluster applies it and keeps forwarding. Benchmarks print the cost of an idle cluster and the cost of a change.
+//! the cluster applies it and keeps forwarding. Benchmarks limit the cost of an idle cluster and the cost of a change.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -123,13 +123,15 @@ fn largest_configuration_is_applied_and_forwards() -> Result<()> {
 }
 
 #[test]
-#[ignore = "make test-all: a measurement without a limit"]
-fn idle_cost_of_largest_configuration_is_printed() -> Result<()> {
+#[ignore = "make test-all: needs an idle machine"]
+fn largest_configuration_at_most_doubles_idle_cost() -> Result<()> {
     let lab = Lab::up(3, 1, 1)?;
     let small = idle_percent(&lab.directors)?;
     apply_large(&lab, &binary("holdfast"), LISTENERS)?;
     let large = idle_percent(&lab.directors)?;
     println!("idle: {large:.1} % of a core, and {small:.1} % with the lab's configuration");
+    // One percentage point allows for the resolution of both samples.
+    ensure!(large <= 2.0 * small + 1.0, "the idle cost rose from {small:.1} % to {large:.1} %");
     lab.down()
 }
 
