@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::arguments::EnrolOptions;
 use super::feed::{Credentials, Messages, send};
 use super::files;
-use super::identity::Identity;
+use super::identity::{self, Identity};
 use super::saved::StateFile;
 
 /// The file that stores the key until the cluster has replied. After a lost reply, a retry must use the same key.
@@ -167,6 +167,7 @@ async fn register(
 pub fn enrol(request: &Request, state_dir: &Path) -> Result<()> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(state_dir);
     created.map_err(|error| files::explain("create", state_dir, error))?;
+    let _lock = identity::lock(state_dir);
     let secret = request.token.secret.0.as_bytes();
     let token_hash = STANDARD.encode(ring::digest::digest(&ring::digest::SHA256, secret));
     let key = key_for(&token_hash, state_dir)?;

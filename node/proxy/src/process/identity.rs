@@ -1,10 +1,12 @@
 //! Stores the result of the enrolment, which does not change until the proxy enrols again.
 
+use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use holdfast_schema::proxy::{DirectorContact, Position, Secret};
+use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
 use super::{NotEnrolled, files};
@@ -30,6 +32,14 @@ pub struct Identity {
 
 pub fn exists(state_dir: &Path) -> bool {
     state_dir.join(FILE).exists()
+}
+
+/// Waits for an exclusive lock on the stored identity. Returns `None` if there is no readable identity to protect.
+///
+/// The cluster revokes the old key before an enrolment can store the new key. The enrolment holds this lock meanwhile,
+/// so that a running proxy does not mistake the revocation for its removal and delete the identity.
+pub fn lock(state_dir: &Path) -> Option<Flock<File>> {
+    Flock::lock(File::open(state_dir.join(FILE)).ok()?, FlockArg::LockExclusive).ok()
 }
 
 impl Identity {

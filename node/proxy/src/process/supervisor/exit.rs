@@ -8,7 +8,7 @@ use sd_notify::NotifyState;
 use tokio::time::{Instant, timeout_at};
 
 use super::{PID_FILE, Supervisor, notify};
-use crate::process::identity::Identity;
+use crate::process::identity::{self, Identity};
 use crate::process::saved::StateFile;
 use crate::process::{NotEnrolled, files, sockets};
 
@@ -53,7 +53,7 @@ impl Supervisor {
                 self.close_traffic_port();
                 self.begin_stop();
                 self.stop_saving().await;
-                result = self.forget_cluster();
+                result = self.forget_cluster().await;
             }
         }
         self.wait_for_clients().await;
@@ -113,13 +113,19 @@ impl Supervisor {
     }
 
     /// Deletes the key and the configuration, and returns the error with which the process ends.
-    fn forget_cluster(&self) -> Result<()> {
-        if Identity::read(&self.state_dir).is_ok_and(|stored| stored.key != self.identity.key) {
+    async fn forget_cluster(&self) -> Result<()> {
+        let state_dir = self.state_dir.clone();
+        let _lock = tokio::task::spawn_blocking(move || identity::lock(&state_dir)).await?;
+        let stored = Identity::read(&self.state_dir).ok();
+        if stored.as_ref().is_some_and(|stored| stored.key != self.identity.key) {
             bail!("the proxy was enrolled again; start it again to use the new key");
         }
-        if let Err(error) =
-            StateFile::remove(&self.state_dir).and(Identity::remove(&self.state_dir))
-        {
+        let mut removed = StateFile::remove(&self.state_dir);
+        // Without a stored identity, no lock keeps an enrolment from writing one at this moment.
+        if stored.is_some() {
+            removed = removed.and(Identity::remove(&self.state_dir));
+        }
+        if let Err(error) = removed {
             tracing::error!("{error:#}");
         }
         Err(NotEnrolled(format!("the cluster has removed the proxy {}", self.identity.name)).into())

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 
 use super::director::Cluster;
+use super::eventually;
 use super::machine::{Machine, fails, succeeds};
 use super::traffic::{Serving, config};
 
@@ -100,7 +101,13 @@ fn refused_enrolment_keeps_the_existing_identity() {
 #[test]
 fn old_process_does_not_delete_a_new_identity() {
     let Serving { mut proxy, machine, cluster, .. } = Serving::start(|_| {}, &[]);
-    succeeds(&mut machine.enrol(&["--token", &cluster.token().encode()]));
+    // The reply is withheld until the old process has learned that its key is revoked.
+    cluster.director(0).loses_reply = true;
+    let mut command = machine.enrol(&["--token", &cluster.token().encode(), "--timeout", "60s"]);
+    let enrolment = std::thread::spawn(move || succeeds(&mut command));
+    eventually("the old key is refused", || proxy.log().contains("no longer accepts"));
+    cluster.director(0).loses_reply = false;
+    enrolment.join().unwrap();
     assert_eq!(proxy.exit_code(), Some(1));
     assert!(proxy.log().contains("was enrolled again"));
     cluster.configure(&config(2, None));
