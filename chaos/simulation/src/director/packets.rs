@@ -199,8 +199,7 @@ impl PacketPath {
                 .iter_mut()
                 .map(|chunk| {
                     let len = chunk.len();
-                    chunk.splice(0..0, [0; HEADROOM]);
-                    chunk.resize(HEADROOM + len + TAILROOM_BYTES, 0);
+                    *chunk = [&[0; HEADROOM][..], &chunk[..], &[0; TAILROOM_BYTES][..]].concat();
                     Frame::new(chunk, HEADROOM, len)
                 })
                 .collect();

@@ -455,4 +455,10 @@ impl Client {
         let flows = self.flows.iter().filter(|(_, flow)| !flow.finished);
         connections.chain(flows.map(|(sockets, flow)| open(flow.id(), sockets, "UDP"))).collect()
     }
+
+    /// Whether [`Client::open`] would return no connection.
+    #[must_use]
+    pub fn all_closed(&self) -> bool {
+        self.connections.values().all(|c| c.ended) && self.flows.values().all(|flow| flow.finished)
+    }
 }

@@ -108,7 +108,7 @@ impl Hosts {
 
     /// Whether all client connections have ended.
     pub(super) fn all_closed(&self) -> bool {
-        self.clients.iter().all(|client| client.host.open().is_empty())
+        self.clients.iter().all(|client| client.host.all_closed())
     }
 
     /// The local sockets of the clients' open connections.

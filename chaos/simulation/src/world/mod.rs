@@ -418,12 +418,12 @@ impl World {
     /// Runs a director's periodic work.
     fn turn(&mut self, id: u32, at_us: u64) {
         let now_us = self.queue.now_us();
+        if self.director(id).turn_us != at_us {
+            return;
+        }
         let is_idle = self.healed && self.hosts.all_closed();
         let cut = !self.healed && self.director(id).cut_since.is_some();
         let director = self.director(id);
-        if director.turn_us != at_us {
-            return;
-        }
         director.turn_us = u64::MAX;
         if !director.is_running() {
             return;

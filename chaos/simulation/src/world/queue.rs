@@ -3,42 +3,25 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-struct Entry<E> {
-    at_us: u64,
-    sequence: u64,
-    event: E,
-}
-
-impl<E> PartialEq for Entry<E> {
-    fn eq(&self, other: &Self) -> bool {
-        self.sequence == other.sequence
-    }
-}
-
-impl<E> Eq for Entry<E> {}
-
-impl<E> PartialOrd for Entry<E> {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl<E> Ord for Entry<E> {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at_us, self.sequence).cmp(&(other.at_us, other.sequence))
-    }
-}
-
 /// The scheduled events and the current time.
 pub struct Queue<E> {
     now_us: u64,
     sequence: u64,
-    heap: BinaryHeap<Reverse<Entry<E>>>,
+    /// The time, sequence number and slot of each event. Events are large, so the heap does not move them.
+    heap: BinaryHeap<Reverse<(u64, u64, usize)>>,
+    slots: Vec<Option<E>>,
+    free_slots: Vec<usize>,
 }
 
 impl<E> Default for Queue<E> {
     fn default() -> Queue<E> {
-        Queue { now_us: 0, sequence: 0, heap: BinaryHeap::new() }
+        Queue {
+            now_us: 0,
+            sequence: 0,
+            heap: BinaryHeap::new(),
+            slots: Vec::new(),
+            free_slots: Vec::new(),
+        }
     }
 }
 
@@ -57,22 +40,28 @@ impl<E> Queue<E> {
     pub fn at(&mut self, at_us: u64, event: E) {
         let at_us = at_us.max(self.now_us);
         self.sequence += 1;
-        self.heap.push(Reverse(Entry { at_us, sequence: self.sequence, event }));
+        let slot = self.free_slots.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
+        });
+        self.slots[slot] = Some(event);
+        self.heap.push(Reverse((at_us, self.sequence, slot)));
     }
 
     /// Removes the next event and advances the time to that event. If no event is due before `until_us`, advances the
     /// time to `until_us`.
     pub fn next(&mut self, until_us: u64) -> Option<E> {
         match self.heap.peek() {
-            Some(Reverse(entry)) if entry.at_us < until_us => {}
+            Some(Reverse((at_us, ..))) if *at_us < until_us => {}
             _ => {
                 self.now_us = self.now_us.max(until_us);
                 return None;
             }
         }
-        let Reverse(entry) = self.heap.pop()?;
-        self.now_us = entry.at_us;
-        Some(entry.event)
+        let Reverse((at_us, _, slot)) = self.heap.pop()?;
+        self.now_us = at_us;
+        self.free_slots.push(slot);
+        self.slots[slot].take()
     }
 }
 
