@@ -137,8 +137,8 @@ mod tests {
 
     /// Restarts a follower in a cluster of three directors at 12 s, and stalls one log stream to that follower until
     /// 17 s. The stream comes from the leader if `of_leader` is true, and from the third director otherwise. Returns
-    /// the result of `is_start_unrecorded` for the follower, as if the leader died at `now_us`.
-    fn unrecorded(of_leader: bool, now_us: u64) -> bool {
+    /// a function that runs until `now_us`, and calls `is_start_unrecorded` for the follower as if the leader died.
+    fn restart_follower(of_leader: bool) -> impl FnMut(u64) -> bool {
         let three = |plan: &Plan| plan.directors == 3 && plan.founding == 3;
         let mut world = World::new(
             (1..).map(Plan::fault_free).find(three).expect("some seed has three directors"),
@@ -155,25 +155,26 @@ mod tests {
         world.begin_fault(0);
         world.kill(witness, Death::Process);
         world.start(witness);
-        while world.step(now_us) {}
-        let process = world.directors[leader as usize - 1]
-            .process
-            .as_deref()
-            .expect("the director is running");
-        world.is_start_unrecorded(witness, process, now_us)
+        move |now_us| {
+            while world.step(now_us) {}
+            let process = world.directors[leader as usize - 1]
+                .process
+                .as_deref()
+                .expect("the director is running");
+            world.is_start_unrecorded(witness, process, now_us)
+        }
     }
 
     #[test]
     fn restart_is_recorded_late_only_if_the_leaders_log_stream_stalls() {
-        assert!(!unrecorded(true, 14 * S), "the follower is not declared down yet");
-        assert!(unrecorded(true, 17 * S - S / 2));
-        assert!(unrecorded(true, 17 * S + S / 4), "the entry has only just arrived");
-        assert!(
-            !unrecorded(true, 18 * S),
-            "there has been time to register since the stream resumed"
-        );
+        let mut unrecorded = restart_follower(true);
+        assert!(!unrecorded(14 * S), "the follower is not declared down yet");
+        assert!(unrecorded(17 * S - S / 2));
+        assert!(unrecorded(17 * S + S / 4), "the entry has only just arrived");
+        assert!(!unrecorded(18 * S), "there has been time to register since the stream resumed");
+        let mut unrecorded = restart_follower(false);
         for now_us in [14 * S, 17 * S - S / 2, 17 * S + S / 4] {
-            assert!(!unrecorded(false, now_us), "the stalled stream does not come from the leader");
+            assert!(!unrecorded(now_us), "the stalled stream does not come from the leader");
         }
     }
 

@@ -68,9 +68,15 @@ fn without_expiry_cancellation_live_connections_are_reset() {
     });
 }
 
+/// The regression test `ack_reaches_only_the_backend_that_the_client_chose` runs these seeds with all protections.
 #[test]
 fn without_duplicate_detection_a_split_syn_reaches_the_wrong_backend() {
-    control(Without::DuplicateDetection, 75, &[Rule::OneBackend, Rule::NoReset], Plan::split_syns);
+    fails_without(
+        Without::DuplicateDetection,
+        75,
+        &[Rule::OneBackend, Rule::NoReset],
+        Plan::split_syns,
+    );
 }
 
 /// The client completes the handshake of the newer of two duplicate sessions, and its ACK reaches a director that has
