@@ -32,6 +32,13 @@ pub(super) mod counting {
             unsafe { System.alloc(layout) }
         }
 
+        // The default method would write to every page of each test's large, mostly unused tables.
+        unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+            let _ = COUNT.try_with(|count| count.set(count.get() + 1));
+            // SAFETY: as above.
+            unsafe { System.alloc_zeroed(layout) }
+        }
+
         unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
             // SAFETY: as above.
             unsafe { System.dealloc(pointer, layout) }
