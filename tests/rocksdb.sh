@@ -1,18 +1,15 @@
 #!/usr/bin/env bash
-# Compiles RocksDB in about a fifth of the time that cargo needs for it.
+# Compiles RocksDB from the crate librocksdb-sys that Cargo.lock names, without the features that Holdfast does not link.
+# Many files are compiled as one unit, because most of the time is spent on headers that they share.
 #
-# The sources are those of the crate librocksdb-sys that Cargo.lock names. Features that Holdfast does not link are
-# omitted, and only the files that run for each write or each key are optimised. Many files are compiled as one unit,
-# because most of the time is spent on headers that they share. If a unit fails to compile, its files are compiled
-# separately.
-#
-# Usage: eval "$(tests/rocksdb.sh TARGET_DIR [--locate])"
-# Prints the environment variable that cargo needs to link the library. Builds nothing if the library exists, or with
-# --locate.
+# Usage: eval "$(tests/rocksdb.sh TARGET_DIR [--release | --locate])"
+# Prints the variable that cargo needs to link the library. Builds nothing if the library exists, or with --locate.
+# --release optimises every file. Otherwise, only the files that run for each write or each key are optimised.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-target=${1:?usage: tests/rocksdb.sh TARGET_DIR [--locate]}
+target=${1:?usage: tests/rocksdb.sh TARGET_DIR [--release | --locate]}
 cxx=${CXX:-clang++}
+cold_level=$([ "${2:-}" = --release ] && echo O2 || echo O0)
 
 # Patterns of source files. If the linker reports undefined symbols of RocksDB, `unused` matches too many files.
 unused=(tools/ test_util/ util/build_version 'db/(repair|experimental)' 'table/sst_file_(dumper|reader)'
@@ -48,7 +45,7 @@ flags=(-std=c++20 -fPIE -ffunction-sections -fdata-sections -fno-omit-frame-poin
     -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT)
 [ "$(uname -m)" != aarch64 ] || flags+=(-march=armv8-a+crc+aes+crypto)
 
-key=$({ "$cxx" --version; echo "$crate" "${flags[@]}"; cat tests/rocksdb.sh; } | sha256sum | cut -c1-16)
+key=$({ "$cxx" --version; echo "$crate" "$cold_level" "${flags[@]}"; cat tests/rocksdb.sh; } | sha256sum | cut -c1-16)
 out=$(realpath -m "$target/rocksdb/$key")
 printf 'export ROCKSDB_LIB_DIR=%q\n' "$out"
 if [ -e "$out/librocksdb.a" ] || [ "${2:-}" = --locate ]; then
@@ -57,7 +54,7 @@ fi
 
 started=$SECONDS
 mkdir -p "$target/rocksdb"
-work=$(mktemp -d "$target/rocksdb/build.XXXXXX")
+work=$(mktemp -d "$out.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
@@ -68,34 +65,34 @@ units() { # NAME COUNT
     sed 's/.*/#include "&"/' | split --numeric-suffixes --lines "$2" --additional-suffix .cc - "$work/$1-"
 }
 sources=$(sed 's/^ *//' "$crate/rocksdb_lib_sources.txt" | grep -vE "^($(any_of "${unused[@]}"))")
-grep -xE "($(any_of "${hot[@]}"))\.cc" <<<"$sources" | units O2-rocksdb 20
-{ grep -vxE "($(any_of "${hot[@]}"))\.cc" <<<"$sources" && echo build_version.cc; } | units O0-rocksdb 45
+grep -xE "($(any_of "${hot[@]}"))\.cc" <<<"$sources" | units O2-hot 20
+{ grep -vxE "($(any_of "${hot[@]}"))\.cc" <<<"$sources" && echo build_version.cc; } | units "$cold_level-cold" 45
 # The linker reads cargo's copy of LZ4 before this library, which is too early for GNU ld.
 printf '%s\n' lz4.c lz4hc.c | units O2-lz4 1
+# Debian's libstdc++.a calls arc4random, which glibc has only from version 2.36.
+cat >"$work/O2-random.cc" <<'END'
+#include <unistd.h>
+extern "C" [[gnu::visibility("hidden")]] uint32_t arc4random() {
+    uint32_t value;
+    if (getentropy(&value, sizeof value) != 0) __builtin_abort();
+    return value;
+}
+END
 
-# shellcheck disable=SC2016 # the inner shell expands these
-compile='
-    unit=$1; shift
-    name=${unit##*/}
-    set -- "$@" "-${name%%-*}" -c
-    "$@" "$unit" -o "${unit%.cc}.o" 2>/dev/null && exit 0
-    n=0
-    while read -r line; do
-        n=$((n + 1))
-        "$@" -x c++ - -o "${unit%.cc}-$n.o" <<<"$line" || exit 255
-    done <"$unit"'
-jobs=$(nproc)
-echo "compiling RocksDB with $cxx, $jobs jobs in parallel" >&2
-# The longest units come first, so that no processor is still compiling one of them after the others have finished.
-if ! printf '%s\0' "$work"/{O2-rocksdb,O0-rocksdb,O2-lz4}-*.cc |
-    xargs -0 -P "$jobs" -I{} bash -c "$compile" unit {} "$cxx" "${flags[@]}" >&2; then
-    echo "error: RocksDB could not be compiled (see the output of $cxx above)" >&2
-    exit 1
-fi
-# The library is a linker script that names the optimised objects first, because the linker keeps the first copy of each
-# inline function.
-(cd "$work" && echo "INPUT($(echo O2-*.o O0-*.o))" >librocksdb.a)
+echo "compiling RocksDB with $cxx, $(nproc) jobs in parallel" >&2
+cd "$work"
+for unit in *-{hot,cold,lz4,random}*.cc; do echo "-${unit%%-*} $unit"; done | xargs -L 1 -P "$(nproc)" "$cxx" "${flags[@]}" -c >&2
 mkdir -p "$out"
-mv "$work"/*.o "$out"
-mv "$work/librocksdb.a" "$out"
+# The linker searches this folder first, so it links the C++ library statically. That of RHEL 9 is too old.
+cp "$("$cxx" -print-file-name=libstdc++.a)" "$out"
+ar rsD "$out/libstdc++.a" O2-random.o
+objects=(*-{hot,cold,lz4}-*.o)
+if [ "$cold_level" = O2 ]; then
+    ar crsD librocksdb.a "${objects[@]}"
+else
+    # The linker keeps the first copy of each inline function. Unlike an archive, a script puts the optimised copies first.
+    echo "INPUT(${objects[*]})" >librocksdb.a
+    mv "${objects[@]}" "$out"
+fi
+mv librocksdb.a "$out"
 echo "compiled RocksDB in $((SECONDS - started)) s" >&2
