@@ -41,21 +41,22 @@ part_core() {
     done
 
     echo
+    echo "== new sessions: with and without registration with their witnesses, ns per session (medians of one run)"
+    "$EXAMPLES/new_session_bench"
+
+    echo
     echo "== packet core compared with the first release: a million sessions, alternating, ns per packet"
-    older=$(tests/older-release.sh "$TARGET_DIR")
-    older=$(realpath "$older/../..")
-    (cd "$older/source" && CARGO_TARGET_DIR=$older/bench $CARGO build --release --locked --quiet -p holdfast-director \
-        --example core_bench)
+    local first=9c75bef older=$TARGET_DIR/older/core-bench
+    git cat-file -e $first 2>/dev/null || { echo "skipped: these sources lack the first release" && return; }
+    mkdir -p "$older"
+    git archive $first | tar -x -C "$older"
+    (cd "$older" && $CARGO build --target-dir bench --release --locked --quiet -p holdfast-director --example core_bench)
     measure() { "$1" --sessions 1000000 | sed 's/.*ns_per_packet=\([0-9.]*\).*/\1/'; }
     pairs=$(for _ in 1 2 3 4 5; do
         echo "$(measure "$older/bench/release/examples/core_bench") $(measure "$EXAMPLES/core_bench")"
     done | awk '{ printf "first_release=%s this=%s ratio=%.2f\n", $1, $2, $2 / $1 }')
     echo "$pairs"
     echo "median $(sed 's/.* //' <<<"$pairs" | sort | sed -n 3p)"
-
-    echo
-    echo "== new sessions: with and without registration with their witnesses, ns per session (medians of one run)"
-    "$EXAMPLES/new_session_bench"
 }
 
 part_xdp() {
@@ -124,6 +125,8 @@ for part; do
     fi
 done
 
+rocksdb=$(tests/rocksdb.sh "$TARGET_DIR" --release)
+eval "$rocksdb"
 $CARGO build --release --locked --quiet --examples --bins
 
 log=$(mktemp)
