@@ -5,16 +5,31 @@
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
+# Prerequisites run in order, so that requirements are checked before anything is installed or compiled.
+.NOTPARALLEL:
 
 export CARGO ?= cargo
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),$(CURDIR)/target)
 # If HOLDFAST_BIN_DIR is set, the packages and the labs use the binaries in that folder.
-BIN := $(or $(HOLDFAST_BIN_DIR),$(TARGET_DIR)/release)
-LAB_BIN := $(or $(HOLDFAST_BIN_DIR),$(TARGET_DIR)/lab)
-SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
+BIN := $(or $(abspath $(HOLDFAST_BIN_DIR)),$(TARGET_DIR)/release)
+LAB_BIN := $(or $(abspath $(HOLDFAST_BIN_DIR)),$(TARGET_DIR)/lab)
+export SUDO := $(shell [ "$$(id -u)" = 0 ] || echo sudo)
+# The tests run without sudo if the user may not use it.
+run_tests = SUDO="$$($(SUDO) true 2>/dev/null && echo $(SUDO))" tests/run.sh
+or_skip = $(if $(HOLDFAST_REQUIRE_ALL),,|| echo "The tests that need this will be skipped, and listed at the end." >&2)
 # The programs that the demo runs without ARGS.
 DEMO_PROGRAMS := $(addprefix --bin=holdfast,d -guard -chaos) --bin=holdfast
 
+# make deb
+ALL_PACKAGES := holdfast $(addprefix holdfast-,director proxy backend kubernetes)
+PACKAGES := $(ALL_PACKAGES)
+$(if $(filter-out $(ALL_PACKAGES),$(or $(PACKAGES),none)),$(error PACKAGES must be some of: $(ALL_PACKAGES)))
+crates = $(patsubst holdfast,holdfast-cli,$(patsubst %-director,%-node,$(filter-out %-kubernetes,$(1))))
+# Builds the programs of the given crates for users.
+optimise = $(if $(filter %-node,$(1)),rocksdb=$$(tests/rocksdb.sh "$(TARGET_DIR)" --release) && eval "$$rocksdb" &&) \
+    $(if $(1),$(CARGO) build --release --locked $(addprefix -p ,$(1)))
+# make test-release
+RELEASE_STAGES ?= e2e upgrade ignored openapi kubernetes models seeds fuzz
 # make demo, make chaos: additional options for holdfast-chaos
 ARGS ?=
 # make demo
@@ -22,7 +37,8 @@ SEED ?= 1
 REPORT ?= target/demo-report.json
 # The commit that appears in reports and simulation failures. It ends in -dirty if the working tree
 # has uncommitted changes.
-COMMIT = $(shell git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null || echo unknown)
+COMMIT = $(shell grep -soE '^[0-9a-f]{12}' cli/version/archive-commit || \
+    git --git-dir=.git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null || echo unknown)
 # make chaos
 FAULTS ?=
 SEEDS ?= 1
@@ -71,6 +87,7 @@ help: ## Show this list
 	@echo "    demo    SEED=$(SEED) REPORT=$(REPORT) ARGS=$(or $(ARGS),(additional options for \`holdfast-chaos demo'))"
 	@echo "    chaos   SEEDS=$(SEEDS) (number of seeds, starting at 1) or SEED=N (only seed N) MATRIX=$(MATRIX)"
 	@echo "            FAULTS=$(or $(FAULTS),(all, or a comma-separated list)) ARGS=$(or $(ARGS),(as above))"
+	@echo "    deb     PACKAGES=\"$(PACKAGES)\""
 	@echo "    soak    SEEDS=$(SOAK_SEEDS) FROM=$(FROM)"
 	@echo "    lab-up  DIRECTORS=$(DIRECTORS) BACKENDS=$(BACKENDS) CLIENTS=$(CLIENTS) PROXIES=$(PROXIES) CONSOLE=$(CONSOLE) LAB=$(LAB) (lab-down: LAB)"
 	@echo "    demo, chaos, lab-up  PROMETHEUS=$(or $(PROMETHEUS),(1: with dashboards)) LAN=$(or $(LAN),(1: a plain LAN without BGP))"
@@ -82,26 +99,44 @@ help: ## Show this list
 
 .PHONY: cargo
 cargo:
-	@command -v $(CARGO) >/dev/null || { \
-	    echo "error: cargo is not on the PATH of $$(id -un). Install Rust 1.88 or newer (https://rustup.rs);" \
-	        "if it is installed for your own account, run make without sudo: it calls sudo itself." >&2; exit 1; }
+	@tests/requirements.sh build
 
 .PHONY: packages
-packages: cargo ## Install the Debian packages that are missing (starts and enables no service)
-	@$(SUDO) deploy/packages.sh
+packages: lints ## Install the Debian packages that are missing (starts and enables no service)
+	@deploy/packages.sh
+
+.PHONY: lints
+lints: cargo
 	@{ $(CARGO) fmt --version && $(CARGO) clippy --version; } >/dev/null 2>&1 || rustup component add rustfmt clippy
 
+.PHONY: test-requirements
+test-requirements: cargo
+	@tests/requirements.sh lab $(or_skip)
+
+.PHONY: test-packages
+test-packages: test-requirements build-packages lints
+	@deploy/packages.sh test $(or_skip)
+
+.PHONY: lab-requirements
+lab-requirements:
+	@tests/requirements.sh lab || { \
+	    echo "A lab cannot run here. \`make demo-simulated' needs no privileges, and shows a simulated crash." >&2; exit 1; }
+
 .PHONY: lab-packages
-lab-packages: cargo
-	@$(SUDO) deploy/packages.sh $(if $(filter dual-homed unnumbered leaf-spine,$(TOPOLOGY) $(ARGS)),fabric,lab)
+lab-packages: lab-requirements $(if $(HOLDFAST_BIN_DIR),,cargo)
+	@deploy/packages.sh $(if $(filter dual-homed unnumbered leaf-spine,$(TOPOLOGY) $(ARGS)),fabric,lab)
 
 .PHONY: build
-build: build-kubernetes ## Build all programs with full optimisation, in target/release
-	@$(CARGO) build --release --locked
+build: build-kubernetes ## Build all programs with optimisation, in target/release
+	@$(call optimise,$(call crates,$(ALL_PACKAGES)) holdfast-chaos)
+
+.PHONY: build-shipped
+build-shipped: build-packages $(if $(filter %-kubernetes,$(PACKAGES)),build-kubernetes)
+	@$(call optimise,$(call crates,$(PACKAGES)))
 
 .PHONY: build-packages
 build-packages: cargo
-	@$(SUDO) deploy/packages.sh build
+	@deploy/packages.sh build
 
 .PHONY: build-lab
 build-lab: build-packages
@@ -110,28 +145,28 @@ build-lab: build-packages
 # A separate command keeps the features that kube enables in shared dependencies out of the other programs.
 .PHONY: build-kubernetes
 build-kubernetes: build-packages
-	@$(CARGO) build --release --locked -p holdfast-kubernetes
+	@$(call optimise,holdfast-kubernetes)
 
 .PHONY: build-demo
 build-demo: build-packages
 	@tests/cargo.sh build $(DEMO_PROGRAMS)
 
 .PHONY: dist
-dist: $(if $(HOLDFAST_BIN_DIR),,build) ## Pack the programs and deploy/ into an archive named after the commit
+dist: $(if $(HOLDFAST_BIN_DIR),,build-shipped) ## Pack the programs and deploy/ into an archive named after the commit
 	@deploy/dist.sh $(BIN) $(TARGET_DIR)/holdfast-$(COMMIT).tar.gz
 
 .PHONY: deb
-deb: cargo $(if $(HOLDFAST_BIN_DIR),,build) ## Build the Debian packages for directors, proxies, backends, Kubernetes and the command line, in target/deb
-	@$(SUDO) deploy/packages.sh deb
-	@deploy/deb.sh "$(BIN)" "$(TARGET_DIR)/deb"
+deb: cargo $(if $(HOLDFAST_BIN_DIR),,build-shipped) ## Build the Debian packages, in target/deb (PACKAGES="holdfast holdfast-director" selects some)
+	@deploy/packages.sh deb
+	@deploy/deb.sh "$(BIN)" "$(TARGET_DIR)/deb" $(PACKAGES)
 
 .PHONY: manual
 manual: ## Build the manual as a searchable book, in target/manual
 	@deploy/manual.sh "$(TARGET_DIR)/manual"
 
 .PHONY: release
-release: cargo $(if $(HOLDFAST_BIN_DIR),,build) ## Build the Debian and RPM packages, an archive, the image, an SBOM and checksums, in target/dist
-	@$(SUDO) deploy/packages.sh release
+release: cargo $(if $(HOLDFAST_BIN_DIR),,build-shipped) ## Build the Debian and RPM packages, an archive, the image, an SBOM and checksums, in target/dist
+	@deploy/packages.sh release
 	@rm -rf "$(TARGET_DIR)/dist" && mkdir -p "$(TARGET_DIR)"
 	@deploy/release.sh "$(BIN)" "$(TARGET_DIR)/dist"
 
@@ -141,19 +176,24 @@ image: cargo $(if $(HOLDFAST_BIN_DIR),,build-kubernetes) ## Build the Kubernetes
 
 .PHONY: demo
 demo: lab-packages $(if $(HOLDFAST_BIN_DIR),,$(if $(ARGS)$(watched),build-lab,build-demo)) ## Start the lab, inject faults under real traffic and report which connections survived
-	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
+	$(if $(watched),@deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(REPORT)))
 	$(SUDO) $(LAB_BIN)/holdfast-chaos demo --bin-dir $(LAB_BIN) --seed $(SEED) $(network) $(size) $(if $(watched),--prometheus) $(ARGS) --commit $(COMMIT) --report $(abspath $(REPORT))
 
+.PHONY: demo-simulated
+demo-simulated: build-packages ## Show a director's crash in the simulation, which needs no privileges
+	@tests/cargo.sh build --bin holdfast-simulate
+	@$(TARGET_DIR)/lab/holdfast-simulate demo
+
 .PHONY: chaos
 chaos: lab-packages $(if $(HOLDFAST_BIN_DIR),,$(if $(enlarged),build,build-lab)) ## Run a matrix of faults in labs of up to six directors (SEEDS=5 or SEED=3, FAULTS=kill-all,cut-off, MATRIX=FILE)
-	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
+	$(if $(watched),@deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(MATRIX)))
 	$(SUDO) $(CHAOS_BIN)/holdfast-chaos chaos --bin-dir $(CHAOS_BIN) $(CHAOS_SEEDS) $(network) $(size) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
 
 .PHONY: lab-up
 lab-up: $(if $(HOLDFAST_BIN_DIR),,lab-packages build-lab) ## Start the lab with traffic and the web console (DIRECTORS, BACKENDS, CLIENTS, PROXIES=0, CONSOLE=0, LAB=lab.json, PROMETHEUS=1)
-	$(if $(watched),@$(SUDO) deploy/packages.sh watch)
+	$(if $(watched),@deploy/packages.sh watch)
 	$(SUDO) $(LAB_BIN)/holdfast-chaos lab up --bin-dir $(LAB_BIN) --directors $(DIRECTORS) --backends $(BACKENDS) --clients $(CLIENTS) --lab $(abspath $(LAB)) $(if $(filter-out 0 no,$(PROXIES)),--proxies) $(if $(filter-out 0 no,$(CONSOLE)),--console) $(network) $(copies) $(if $(watched),--prometheus)
 
 .PHONY: lab-down
@@ -161,22 +201,30 @@ lab-down: ## Remove the lab that LAB=lab.json describes
 	$(SUDO) $(LAB_BIN)/holdfast-chaos lab down --lab $(abspath $(LAB))
 
 .PHONY: quick
-quick: packages ## Lint and test the changed crates, and run ten seeds (BASE=COMMIT, LAB_TEST=NAME)
-	@SUDO="$(SUDO)" STAGES=quick tests/run.sh
+quick: test-packages ## Lint and test the changed crates, and run ten seeds (BASE=COMMIT, LAB_TEST=NAME)
+	@STAGES=quick $(run_tests)
 
 .PHONY: check
-check: packages ## Run the format check, the lints and the tests that need no lab
-	@SUDO="$(SUDO)" STAGES="fmt javascript clippy unit controller" tests/run.sh
+check: test-packages ## Run the format check, the lints and the tests that need no lab
+	@STAGES="fmt javascript clippy unit controller" $(run_tests)
 
 .PHONY: test
-test: packages ## Run the lints, the unit tests, the labs and the simulation
-	@SUDO="$(SUDO)" tests/run.sh
+test: test-packages ## Run the lints, the unit tests, the labs and the simulation
+	@$(run_tests)
+
+.PHONY: test-upgrade
+test-upgrade: lab-requirements packages ## Test upgrades from the previous release, which is built unless HOLDFAST_PREVIOUS_BIN has its programs
+	@STAGES=upgrade tests/run.sh
+
+.PHONY: test-release
+test-release: lab-requirements packages build ## Run the labs with the release build, all ignored tests and the fuzz targets (RELEASE_STAGES)
+	@STAGES="release $(RELEASE_STAGES)" tests/run.sh
 
 .PHONY: test-all
-test-all: test ## Also run the labs with the release build, all ignored tests, the fuzz targets, the fault matrix and real kernels
-	@SUDO="$(SUDO)" STAGES="release e2e ignored openapi kubernetes models seeds fuzz" tests/run.sh
+test-all: export HOLDFAST_REQUIRE_ALL = 1
+test-all: test test-upgrade test-release ## Run the three targets above, the fault matrix and the tests on real kernels
 	@$(MAKE) chaos HOLDFAST_BIN_DIR=$(BIN)
-	@$(MAKE) test-kernels
+	@$(MAKE) test-kernels HOLDFAST_BIN_DIR=$(BIN)
 
 MINIMUM_RUST = $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 .PHONY: test-minimum-rust
@@ -185,34 +233,34 @@ test-minimum-rust: build-packages ## Check that all crates compile with the olde
 	@RUSTUP_TOOLCHAIN=$(MINIMUM_RUST) tests/cargo.sh check -p 'holdfast-*'
 
 .PHONY: test-peers
-test-peers: packages ## Verify the recorded behaviour of nginx and haproxy, with which the tests compare the proxy
-	@SUDO="$(SUDO)" STAGES="peers" tests/run.sh
+test-peers: lab-requirements packages ## Verify the recorded behaviour of nginx and haproxy, with which the tests compare the proxy
+	@STAGES="peers" tests/run.sh
 
 .PHONY: test-openapi
-test-openapi: packages ## Check the admin API against its OpenAPI description, with schemathesis
-	@SUDO="$(SUDO)" STAGES="openapi" tests/run.sh
+test-openapi: lab-requirements packages ## Check the admin API against its OpenAPI description, with schemathesis
+	@STAGES="openapi" tests/run.sh
 
 .PHONY: test-kubernetes
-test-kubernetes: packages ## Test the Kubernetes controller and its chart with a real API server and kube-proxy
-	@SUDO="$(SUDO)" STAGES="kubernetes" tests/run.sh
+test-kubernetes: lab-requirements packages ## Test the Kubernetes controller and its chart with a real API server and kube-proxy
+	@STAGES="kubernetes" tests/run.sh
 
 .PHONY: test-kernels
 test-kernels: deb ## Test the packages and the quick start on real kernels with emulated network cards (RUNS, KERNELS, CARDS)
-	@$(SUDO) deploy/packages.sh kernels
+	@deploy/packages.sh kernels
 	@$(SUDO) env RUNS="$(RUNS)" KERNELS="$(KERNELS)" CARDS="$(CARDS)" LIMIT="$(LIMIT)" \
 	    tests/kernels/run.sh "$(TARGET_DIR)/deb" "$(TARGET_DIR)/kernels"
 
 # SEEDS on the command line overrides this default.
 soak: SEEDS = $(SOAK_SEEDS)
 .PHONY: soak
-soak: packages ## Run SEEDS seeds of the simulation, beginning with FROM, on all processors
+soak: build-packages ## Run SEEDS seeds of the simulation, beginning with FROM, on all processors
 	@tests/cargo.sh build --quiet -p holdfast-simulation --bins
 	@HOLDFAST_COMMIT=$(COMMIT) $(TARGET_DIR)/lab/holdfast-simulate soak --seeds $(SEEDS) --from $(FROM) --marks
 
 .PHONY: bench
-bench: cargo ## Run the benchmarks: other balancers, HTTP, packets, sessions, takeover (PARTS="packets sessions", ROUNDS=5-20)
-	@$(SUDO) deploy/packages.sh bench
-	@SUDO="$(SUDO)" ROUNDS="$(ROUNDS)" tests/bench.sh $(PARTS)
+bench: lab-requirements cargo ## Run the benchmarks: other balancers, HTTP, packets, sessions, takeover (PARTS="packets sessions", ROUNDS=5-20)
+	@deploy/packages.sh bench
+	@ROUNDS="$(ROUNDS)" tests/bench.sh $(PARTS)
 
 .PHONY: generate
 generate: ## Regenerate the reference pages in docs/ and the Grafana dashboards

@@ -1,17 +1,20 @@
 #!/usr/bin/env bash
 # Builds the Debian packages from existing binaries, and replaces the Holdfast packages in FOLDER with them.
 #
-# Usage: deploy/deb.sh BINARIES FOLDER
+# Usage: deploy/deb.sh BINARIES FOLDER [PACKAGE...]
 #
+# The default is all packages. holdfast-dbg is always built, with the line tables of the selected programs.
 # The packages' version is the programs' version number, followed by the time and the name of their commit, so that
 # apt treats a later commit as an upgrade. DEB_SUFFIX is appended to it, for example `+local1`.
 # HOLDFAST_KUBERNETES_BIN is the path of the Kubernetes controller, if it is not in BINARIES.
 set -euo pipefail
-usage='usage: deploy/deb.sh BINARIES FOLDER'
+usage='usage: deploy/deb.sh BINARIES FOLDER [PACKAGE...]'
 bin=$(realpath "${1:?$usage}")
 out=$(realpath -m "${2:?$usage}")
 root=$(realpath "$(dirname "$0")/..")
-programs=(holdfast holdfastd holdfast-guard holdfast-proxy holdfast-backend holdfast-kubernetes)
+packages=("${@:3}")
+[ $# -gt 2 ] || packages=(holdfast{,-director,-proxy,-backend,-kubernetes})
+read -ra programs <<<"${packages[*]/holdfast-director/holdfastd holdfast-guard}"
 declare -A paths
 for program in "${programs[@]}"; do paths[$program]=$bin/$program; done
 [ -z "${HOLDFAST_KUBERNETES_BIN:-}" ] || paths["holdfast-kubernetes"]=$(realpath -m "$HOLDFAST_KUBERNETES_BIN")
@@ -26,7 +29,7 @@ for program in "${programs[@]}"; do
     [[ $line != *-dirty\) ]] || dirty=-dirty line=${line%-dirty)}\)
     build=${build:-${line#* }}
     [ "${line#* }" = "$build" ] ||
-        fail "the programs come from different builds (holdfast $build, $line); run \`make build'"
+        fail "the programs come from different builds (${programs[0]} $build, $line); run \`make build'"
 done
 [[ $build =~ ^([0-9.]+)\ \((.+)\)$ ]] || fail "\`holdfast $build' names no commit; package release 0.3.0 or newer"
 number=${BASH_REMATCH[1]} commit=${BASH_REMATCH[2]}$dirty
@@ -42,7 +45,9 @@ mkdir -p "$work/holdfast/bin"
 cd "$work/holdfast"
 cp -r "$root"/{deploy,docs,README.md,CHANGELOG.md} .
 mv deploy/debian .
-"$root/deploy/manual.sh" html >/dev/null
+awk -v RS= -v ORS='\n\n' -v wanted=" ${packages[*]} holdfast-dbg " 'NR == 1 || index(wanted, " " $2 " ")' \
+    "$root/deploy/debian/control" >debian/control
+[[ " ${packages[*]} " != *" holdfast "* ]] || "$root/deploy/manual.sh" html >/dev/null
 
 for program in "${programs[@]}"; do
     # Debuggers and Rust's backtraces find the line tables by the program's build ID.
@@ -62,7 +67,7 @@ for unit in holdfast-proxy holdfast-backend holdfast-kubernetes@; do
 done
 cp deploy/sysusers/holdfast-proxy.conf debian/holdfast-proxy.sysusers
 mv debian/lintian-overrides .
-for package in holdfast holdfast-{director,proxy,backend,kubernetes}; do
+for package in "${packages[@]}"; do
     cat lintian-overrides >>"debian/$package.lintian-overrides"
 done
 "$root/deploy/notices.sh" >third-party-notices

@@ -12,8 +12,10 @@
 #   kernels  test on real kernels; includes the packages of `lab` and `deb`
 #
 # Prints each missing package and why it is needed. Skips packages that are already installed, and neither starts
-# nor enables the services of new packages. Run as root.
+# nor enables the services of new packages. Calls sudo only if a package is missing.
 set -euo pipefail
+SUDO=${SUDO-sudo}
+PATH=$PATH:/usr/sbin:/sbin
 
 # Recommended packages are not installed, so list every package that a minimal Debian lacks.
 # purpose | package | command or file that shows that it is installed | reason
@@ -22,6 +24,7 @@ build|clang|clang|compiles the BPF programs and RocksDB
 build|libclang-dev|/usr/lib/llvm-*/lib/libclang*.so*|lets bindgen read the C headers of RocksDB
 build|libbpf-dev|/usr/include/bpf/bpf_helpers.h|headers for the BPF programs
 build|linux-libc-dev|/usr/include/linux/bpf.h|kernel headers for the BPF programs
+build|binutils|ar|packs RocksDB into a library
 build|make|make|runs this Makefile and builds bundled C code
 build|pkg-config|pkg-config|finds C libraries
 build|git|git|names the commit of the programs, and checks out older releases for the upgrade tests
@@ -97,7 +100,7 @@ esac
 present() {
     case "$1" in
         /*) compgen -G "$1" >/dev/null ;;
-        *) PATH="$PATH:/usr/sbin:/sbin" command -v "$1" >/dev/null ;;
+        *) command -v "$1" >/dev/null ;;
     esac
 }
 
@@ -105,6 +108,13 @@ missing=()
 while IFS='|' read -r purpose package probe why; do
     [[ -n "$package" && "$wanted" == *" $purpose "* ]] || continue
     present "$probe" && continue
+    if [ "$package" = chromium ] && grep -qsx ID=ubuntu /etc/os-release; then
+        echo "note: Ubuntu's chromium is a snap, which the tests cannot use. Link another Chrome to /usr/local/bin/chromium."
+        continue
+    fi
+    if [ "$(id -u)" != 0 ] && [ -n "$SUDO" ] && [ ${#missing[@]} -eq 0 ] && $SUDO true 2>/dev/null; then
+        exec $SUDO env SUDO= "$0" "$@"
+    fi
     missing+=("$package")
     printf 'missing: %-16s %s\n' "$package" "$why"
 done <<<"$needs"
@@ -112,7 +122,7 @@ done <<<"$needs"
 [ ${#missing[@]} -eq 0 ] && exit 0
 
 if [ "$(id -u)" != 0 ]; then
-    echo "error: installing packages needs root. Run this again as root, or install them manually: ${missing[*]}" >&2
+    echo "error: installing packages needs root or sudo. As root, run: apt-get install ${missing[*]}" >&2
     exit 1
 fi
 if ! command -v apt-get >/dev/null; then

@@ -6,11 +6,15 @@
 # HOLDFAST_KUBERNETES_BIN is the path of the Kubernetes controller, if it is not in BINARIES.
 set -euo pipefail
 root=$(realpath "$(dirname "$0")/..")
+. "$root/tests/skip.sh"
+needs "the test of the packages" "debhelper, lintian, rpm and rpmlint" hash dh lintian rpmbuild rpmlint
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 fail() { echo "error: $*" >&2; exit 1; }
 
 "$root/deploy/deb.sh" "${1:?usage: tests/deb.sh BINARIES}" "$work" >/dev/null
+selected=$("$root/deploy/deb.sh" "$1" "$work/selected" holdfast-backend | sed 's|.*/||; s/_.*//' | xargs)
+[ "$selected" = "holdfast-backend holdfast-dbg" ] || fail "the selection of one package built $selected"
 cd "$work"
 lintian --allow-root --fail-on error,warning ./*.deb
 dpkg-deb --extract holdfast-dbg_*.deb dbg
@@ -47,6 +51,15 @@ check holdfast-kubernetes sbin/holdfast-kubernetes "$units/holdfast-kubernetes@.
 diff -r "$root/deploy/helm" holdfast/usr/share/holdfast/helm || fail "the packaged Helm chart is incomplete"
 [ -x holdfast/usr/share/holdfast/helm/holdfast-kubernetes/kubeconfig.sh ] || fail "kubeconfig.sh is not executable"
 ! dpkg-deb --field holdfast-director_*.deb Depends Recommends | grep bird || fail "a director on a LAN would get BIRD"
+
+# RHEL 9 has glibc 2.34, and the libraries of GCC 11. Releases are built on Debian 12, which has glibc 2.36.
+versions=$(objdump --private-headers holdfast*/usr/*bin/*)
+! grep -E 'libstdc\+\+|GCC_(1[2-9]|[2-9][0-9])' <<<"$versions" || fail "a program needs these libraries of the build machine's GCC"
+if dpkg --compare-versions "$(getconf GNU_LIBC_VERSION | cut -d' ' -f2)" le 2.36; then
+    ! grep -E 'GLIBC_(2\.3[5-9]|ABI)' <<<"$versions" || fail "a program needs these versions of glibc, which RHEL 9 lacks"
+else
+    skipped "the comparison with the glibc of RHEL 9, which needs a build on Debian 12"
+fi
 
 "$root/tests/deb-functions.sh"
 

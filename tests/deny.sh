@@ -12,7 +12,7 @@ CARGO=${CARGO:-cargo}
 version=0.19.0
 PATH=$tools/bin:$tools/conda/bin:$PATH
 
-skipped() { echo "skipped: $*" | tee -a "${HOLDFAST_SKIPPED:-/dev/null}"; }
+. tests/skip.sh
 installed() { $CARGO deny --version >/dev/null 2>&1; }
 
 if ! installed && command -v micromamba >/dev/null; then

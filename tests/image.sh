@@ -6,6 +6,9 @@ set -euo pipefail
 program=$(realpath "${1:?usage: tests/image.sh PROGRAM}")
 root=$(realpath "$(dirname "$0")/..")
 SUDO=${SUDO-$([ "$(id -u)" = 0 ] || echo sudo)}
+PATH=$PATH:/usr/sbin:/sbin
+. "$root/tests/skip.sh"
+needs "the test of the container image" "umoci and jq" hash umoci jq
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 fail() { echo "error: $*" >&2; exit 1; }
@@ -28,6 +31,8 @@ config=$(blob .config.digest "$manifest")
 
 user=$(jq --raw-output .config.User "layout/$config")
 [[ $user =~ ^[1-9][0-9]*:[1-9][0-9]*$ ]] || fail "the user \`$user' does not satisfy runAsNonRoot"
+# shellcheck disable=SC2086 # no word or a command
+needs "the run of the container image" root $SUDO chroot --userspec "$user" / true
 line=$($SUDO chroot --userspec "$user" files "$(jq --raw-output '.config.Entrypoint[]' "layout/$config")" --version)
 [ "$line" = "$("$program" --version)" ] || fail "the image's program reports \`$line'"
 echo "ok: the image runs $line as user $user"

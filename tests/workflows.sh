@@ -6,10 +6,11 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 prefix=${1:?usage: tests/workflows.sh TARGET_DIR}/tools/actionlint
 PATH=$PATH:$prefix/bin
+. tests/skip.sh
 
 if ! command -v actionlint >/dev/null; then
     if ! command -v micromamba >/dev/null; then
-        echo "skipped: the workflows' lint, which needs actionlint or micromamba" | tee -a "${HOLDFAST_SKIPPED:-/dev/null}"
+        skipped "the workflows' lint, which needs actionlint or micromamba"
         exit 0
     fi
     micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge actionlint

@@ -6,6 +6,8 @@
 set -euo pipefail
 tools=$(realpath -m "${1:?usage: tests/console/lint.sh TARGET_DIR}")/tools/javascript
 cd "$(dirname "$0")/../.."
+. tests/skip.sh
+needs "the lint of the JavaScript" npm hash npm
 packages=(eslint@9.39.1 @eslint/js@9.39.1 typescript@5.9.3)
 
 if [ "$(cat "$tools/installed" 2>/dev/null)" != "${packages[*]}" ]; then

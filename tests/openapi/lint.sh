@@ -5,6 +5,8 @@
 set -euo pipefail
 tools=$(realpath -m "${1:?usage: tests/openapi/lint.sh TARGET_DIR}")/tools/python
 cd "$(dirname "$0")"
+. ../skip.sh
+needs "the lint of the Python scripts" python3-venv python3 -c "import ensurepip"
 packages=(ruff==0.14.0 mypy==1.18.2)
 
 if [ "$(cat "$tools/installed" 2>/dev/null)" != "${packages[*]}" ]; then
