@@ -21,7 +21,16 @@ jobs:
     container:
       image: rust:1.95-bookworm
       options: --privileged --init --shm-size 2g
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/share/dotnet:/unused/dotnet
+    env:
+      CARGO_INCREMENTAL: 0
+      HOLDFAST_REQUIRE_ALL: 1
     steps:
+      - name: Free disk space, of which a runner guarantees only 14 GB
+        if: runner.environment == 'github-hosted'
+        run: find /unused -mindepth 2 -delete
       - uses: actions/checkout@v4
         with:
           # The upgrade tests build older commits.
@@ -31,9 +40,12 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - uses: Swatinem/rust-cache@v2
+      # A repository has 10 GB for caches, so only the jobs for each change use them.
+      - if: github.event_name == 'pull_request' || github.event_name == 'push'
+        uses: Swatinem/rust-cache@v2
         with:
           key: ${{ inputs.targets }}
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: echo "$TARGETS" | xargs make
         env:
           TARGETS: ${{ inputs.targets }}
@@ -43,3 +55,4 @@ jobs:
         with:
           name: release-${{ runner.arch }}
           path: target/dist
+          retention-days: 3

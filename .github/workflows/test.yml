@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [quick, test, test-minimum-rust]
+        targets: [quick, test, test-upgrade, test-minimum-rust]
     uses: ./.github/workflows/make.yml
     with:
       targets: ${{ matrix.targets }}
@@ -26,9 +26,20 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
+        runner: [ubuntu-24.04]
+        # The parts of `make test-all` are separate jobs, because a job ends after six hours.
+        targets:
+          - test test-upgrade
+          - test-release RELEASE_STAGES="e2e upgrade"
+          - test-release RELEASE_STAGES=ignored
+          - test-release RELEASE_STAGES="openapi kubernetes models seeds fuzz"
+          - build chaos HOLDFAST_BIN_DIR=target/release
+          - test-kernels RUNS=cards KERNELS=bullseye
+          - test-kernels RUNS=cards KERNELS=bookworm
+          - test-kernels RUNS=cards KERNELS=bookworm-backports
+          - test-kernels RUNS="packages lan frr kubelet"
+          - release
         include:
-          - {targets: test-all, runner: ubuntu-24.04}
-          - {targets: release, runner: ubuntu-24.04}
           - {targets: release, runner: ubuntu-24.04-arm}
     uses: ./.github/workflows/make.yml
     with:
