@@ -88,6 +88,9 @@ fn ensure_markup_is_text(console: &mut Console) -> Result<()> {
 
 #[test]
 fn operator_changes_cluster_while_connections_continue() -> Result<()> {
+    if !holdfast_test_support::installed(&["chromium"]) {
+        return Ok(());
+    }
     let lab = Lab::serving(3, 2, 1, &["--console"])?;
     let mut cluster = Cluster::of(&lab);
     add_groups(&lab)?;
@@ -159,6 +162,9 @@ fn operator_changes_cluster_while_connections_continue() -> Result<()> {
 
 #[test]
 fn one_form_serves_https_on_an_empty_cluster() -> Result<()> {
+    if !holdfast_test_support::installed(&["chromium"]) {
+        return Ok(());
+    }
     let lab = Lab::serving(1, 3, 1, &["--console", "--proxies"])?;
     let (cluster, vip) = (Cluster::of(&lab), lab.spare_vips[0]);
     let config = cluster.holdfast("config show")?;

@@ -48,13 +48,14 @@ fn service_outlives_configuration_changes_and_drains() -> Result<()> {
     let explanation = cluster.holdfast(&format!("explain {} {vip}:80", exchange.client))?;
     ensure!(explanation.to_string().contains("shop:web:http"), "{explanation}");
     ensure_contains(d1.text("listener list")?, &["shop:web:http"])?;
-    let mut console = Console::open(&lab)?;
-    for link in ["nav a[href='/listeners']", "#list a[href^='/listeners/shop']"] {
-        console.with(link, "element.click()")?;
+    if holdfast_test_support::installed(&["chromium"]) {
+        let mut console = Console::open(&lab)?;
+        for link in ["nav a[href='/listeners']", "#list a[href^='/listeners/shop']"] {
+            console.with(link, "element.click()")?;
+        }
+        console.wait_for("h1", "shop:web:http")?;
+        console.wait_for("main", "owner shop")?;
     }
-    console.wait_for("h1", "shop:web:http")?;
-    console.wait_for("main", "owner shop")?;
-    drop(console);
 
     // Imitate clients of earlier releases, which omit `owners` when they send the configuration back.
     for (expected, key_level) in [(revision, None), (revision + 1, Some(5))] {

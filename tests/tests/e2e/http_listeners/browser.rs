@@ -46,6 +46,9 @@ fn ensure_echo(browser: &mut Browser, text: &str) -> Result<()> {
 
 #[test]
 fn browser_keeps_backend_and_websocket_while_daemons_are_killed() -> Result<()> {
+    if !holdfast_test_support::installed(&["chromium"]) {
+        return Ok(());
+    }
     let lab = Lab::serving(3, 3, 1, &["--proxies"])?;
     let mut cluster = Cluster::of(&lab);
     let (text, file) = (documented_file()?, lab.dir().join("site.toml"));

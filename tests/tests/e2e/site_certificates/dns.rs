@@ -50,7 +50,9 @@ impl Zone<'_> {
         fs::write(self.dir.join("named.conf"), NAMED_CONF)?;
         fs::write(self.dir.join("zone"), ZONE.replace("CLIENT", CLIENT))?;
         self.shell("tsig-keygen acme >key && tsig-keygen acme >wrong && chmod 644 key")?;
-        let mut named = command_in(self.lab.client(), "named");
+        // AppArmor forbids the installed program to read this folder.
+        self.shell("cp $(command -v named) .")?;
+        let mut named = command_in(self.lab.client(), self.dir.join("named"));
         named.args(["-g", "-n", "1", "-c", "named.conf"]).current_dir(self.dir);
         let mut named = Background::start(&mut named)?;
         named.wait_for_line(TIMEOUT, |line| line.ends_with(" running").then_some(()))?;
