@@ -15,6 +15,8 @@ fn tables() -> String {
         let Row { kind, harm, reason, one_in, .. } = cause.row();
         let (table, last) = match kind {
             Kind::Inherent(why) => (&mut inherent, why.to_owned()),
+            // No check permits this loss.
+            Kind::KnownFault if *cause == Cause::Saturated => (&mut faults, "no loss".to_owned()),
             Kind::KnownFault if one_in > 1 => (&mut faults, format!("1 in {one_in}")),
             Kind::KnownFault => (&mut faults, "-".to_owned()),
         };

@@ -45,8 +45,7 @@ table! {
     AllKilled: KnownFault, "Unreplicated connections, also by a reset",
         "all daemons were killed, and their successors recover only the sessions left in memory", one_in: 100;
     Saturated: KnownFault, "New connections while the directors lack CPU time, also by a reset",
-        "registrations fall behind, and a backend with SYN cookies resets a connection whose first segments were dropped; \
-         the lab does not permit this, so its floods fail with six directors on two cores";
+        "registrations fall behind, and a backend with SYN cookies resets a connection whose first segments were dropped";
     OpeningFailed: KnownFault, "Connection attempts around a crash, which end with an error instead of being retransmitted",
         "the router still sent them to a failed director";
     Undetected: Inherent("Detecting a failure takes time, and only the sender can repeat a datagram."),
