@@ -37,7 +37,9 @@ fn start(site: &Site, address: &str, zones: &str) -> Server {
          controls {{ inet {address} allow {{ any; }} keys {{ Acme; }}; }};"
     );
     site.write(address, &(options + zones));
-    site.start(&format!("named -g -n 1 -c {address}"))
+    // AppArmor forbids the installed program to read this folder.
+    site.run("test -e named || cp $(command -v named) .");
+    site.start(&format!("./named -g -n 1 -c {address}"))
 }
 
 fn start_primary(site: &Site) -> Server {
