@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::{Parser, Subcommand, ValueEnum};
 use holdfast_schema::config::SessionCopies;
+use holdfast_simulation::demo::Demo;
 use holdfast_simulation::plan::steady::Steady;
 use holdfast_simulation::plan::{Plan, Without};
 use holdfast_simulation::run;
@@ -24,6 +25,8 @@ struct Args {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Shows a director's crash in a simulated cluster. Needs no privileges.
+    Demo,
     /// Replays a seed exactly.
     Run {
         /// The seed to replay.
@@ -178,6 +181,11 @@ fn run_steady(filter: &str, seed: u64, size: u32) -> bool {
 
 fn main() -> ExitCode {
     let passed = match Args::parse().command {
+        Command::Demo => {
+            let demo = Demo::run(None);
+            print_line(&demo.to_string());
+            demo.passed()
+        }
         Command::Run { seed, without, mild, distant, fair } => {
             let plan = match (mild, fair) {
                 (_, true) => Plan::fault_free(seed),

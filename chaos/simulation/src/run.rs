@@ -80,7 +80,7 @@ pub fn until_clients_leave(plan: Plan) -> Outcome {
 
 /// Creates the simulated world for a plan and calls `drive` to run it. If the run panics, the trace up to the panic is
 /// kept.
-fn run(plan: Plan, drive: impl FnOnce(&mut World)) -> Outcome {
+pub(crate) fn run(plan: Plan, drive: impl FnOnce(&mut World)) -> Outcome {
     let (seed, mild) = (plan.seed, plan.mild);
     let started = Instant::now();
     let replay_command = replay_command(&plan);

@@ -36,7 +36,7 @@ pub(super) struct Paths {
     /// not exist.
     denied: BTreeSet<FlowId>,
     /// The director that forwarded each client's last packet.
-    forwarders: BTreeMap<FlowId, u32>,
+    pub(super) forwarders: BTreeMap<FlowId, u32>,
     /// The half-open sessions that a director has kept beyond their idle timeout, each with that director's ID.
     kept: BTreeSet<(u32, Incarnation)>,
 }

@@ -11,6 +11,7 @@ use super::rules::Rule;
 use super::trace_event::{PacketHeaders, TraceEvent};
 use crate::director::Director;
 use crate::director::process::Process;
+use crate::plan::forwarding::encode_socket;
 
 const S: u64 = 1_000_000;
 
@@ -41,11 +42,28 @@ impl World {
         self.collect_coverage();
     }
 
+    /// Like [`World::run_while_clients_remain`], for a plan without steady traffic. For each TCP connection that was
+    /// established at `at_us`, returns the director that had forwarded its client's last packet.
+    pub fn run_and_list_forwarders(&mut self, at_us: u64) -> Vec<u32> {
+        self.begin();
+        self.run_until(at_us, |_| false);
+        let flows = self.hosts.established().into_iter().map(|(_, client)| encode_socket(client));
+        let forwarders =
+            flows.filter_map(|flow| self.paths.forwarders.get(&flow).copied()).collect();
+        self.safety_and_liveness();
+        self.collect_coverage();
+        forwarders
+    }
+
     fn serve_clients(&mut self) {
         if let Some(steady) = self.plan.steady {
             return self.run_steady(steady);
         }
         self.begin();
+        self.safety_and_liveness();
+    }
+
+    fn safety_and_liveness(&mut self) {
         self.safety();
         if self.violations.is_empty() {
             self.liveness();
