@@ -240,6 +240,9 @@ pub struct Demo {
     /// Write the HTML report to this file instead of next to the JSON report
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
+    /// Print every event of the run, and the detailed tables instead of the overview
+    #[arg(short, long)]
+    pub verbose: bool,
     /// Run only these steps, in this order; faults of the matrix are also accepted
     #[arg(long, value_enum, value_delimiter = ',')]
     pub steps: Vec<StepName>,

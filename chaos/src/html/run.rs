@@ -169,7 +169,7 @@ fn stalls(report: &Report) -> String {
         "A stall is silence beyond a connection's expected gap. Each connection that was open at the start of a \
          phase counts once, with its longest stall in that phase; lost connections are excluded. A curve that stays \
          low until 90 and then rises means that one connection in ten stalled. <i>Without faults</i> is a baseline \
-         before the first fault, with the load, burst of young connections and duration of a crash step. \
+         before or after all faults, with the load, burst of young connections and duration of a crash step. \
          <i>Before</i> and <i>after</i> cover the time between two faults, in which a burst of young connections \
          begins.",
         &plots,

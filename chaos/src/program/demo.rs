@@ -15,7 +15,7 @@ use crate::scenario::report::{Environment, Report, Verdict};
 use crate::scenario::reproduce::ReproCommand;
 use crate::scenario::run::Settings;
 use crate::scenario::steps::{self, StepName};
-use crate::scenario::{environment, replicate_after_ms, run_scenario, table};
+use crate::scenario::{environment, overview, replicate_after_ms, run_scenario, table};
 use crate::{doctor, files, html};
 
 /// Creates a lab, runs the scenario, reports the results and cleans up.
@@ -37,6 +37,7 @@ pub async fn run(demo: Demo) -> Result<ExitCode> {
         seed: demo.seed,
         inject: !demo.no_inject,
         kill_proxies: demo.control == Some(Control::KillProxies),
+        baseline_last: demo.steps.is_empty(),
         prometheus: demo.prometheus,
         replicate_after_ms: replicate_after_ms(&options.replicate_after)?,
         young: YoungLoad::for_demo(demo.young),
@@ -49,15 +50,10 @@ pub async fn run(demo: Demo) -> Result<ExitCode> {
         options.topology.get_or_insert(lab::Topology::TwoRouters);
     }
     let plan = options.spec(true)?.plan()?;
-    let mut steps = demo.steps.clone();
-    if steps.is_empty() {
-        steps.extend(StepName::DEMO.into_iter().chain([
-            StepName::Partition,
-            StepName::LoseRouter,
-            StepName::LoseRack,
-        ]));
-        steps.retain(|step| step.check_topology("", plan.topology).is_ok());
-    }
+    let steps = match demo.steps.is_empty() {
+        true => steps::demo(plan.topology, plan.directors.len()),
+        false => demo.steps.clone(),
+    };
     if let Some(step) = steps.iter().find(|s| s.needs_matrix_lab()) {
         bail!(
             "--steps: {0} needs a lab of the matrix: `holdfast-chaos chaos --faults {0}`",
@@ -84,7 +80,7 @@ pub async fn run(demo: Demo) -> Result<ExitCode> {
     let environment = environment::capture(&plan, demo.commit.as_deref(), command);
     let work = async move {
         doctor::require().await?;
-        Ok(run_scenario(planned, settings, steps, Progress::start(), began_ms).await)
+        Ok(run_scenario(planned, settings, steps, Progress::start(demo.verbose), began_ms).await)
     };
     let outcome = run_interruptible(work).await?;
     doctor::clean_up(!plan.made_netns_mount).await;
@@ -109,8 +105,7 @@ pub async fn run(demo: Demo) -> Result<ExitCode> {
         files::save_logs(&plan.dir(), demo.keep_logs.as_deref(), &plan.run);
     }
     let removed = down::remove(&plan.run).await;
-    let written = report
-        .map_or(Ok(()), |report| output_report(&report, demo.report.as_deref(), page.as_deref()));
+    let written = report.map_or(Ok(()), |report| output_report(&report, &demo, page.as_deref()));
     // If the run did not pass, a cleanup error is only printed, so that the exit code keeps the verdict. If the run
     // passed, a cleanup error makes the command fail.
     match removed.and(written) {
@@ -120,15 +115,20 @@ pub async fn run(demo: Demo) -> Result<ExitCode> {
     Ok(ExitCode::from(code))
 }
 
-fn output_report(report: &Report, file: Option<&Path>, page: Option<&Path>) -> Result<()> {
-    println!("{}", table::render(report));
+fn output_report(report: &Report, demo: &Demo, page: Option<&Path>) -> Result<()> {
+    print!("{}", if demo.verbose { table::render(report) } else { overview::render(report) });
+    let file = demo.report.as_deref();
     if let Some(file) = file {
         files::write_as_sudo_user(file, &(serde_json::to_string_pretty(report)? + "\n"))?;
-        println!("Wrote the JSON report to {}.", file.display());
     }
     if let Some(page) = page {
         files::write_as_sudo_user(page, &html::render_run(report))?;
-        println!("Wrote the HTML report to {}.", page.display());
+    }
+    let written = Vec::from_iter(page.iter().chain(&file).map(|path| path.display().to_string()));
+    if !written.is_empty() {
+        println!("Details: {}", written.join(" and "));
+    } else if !demo.verbose {
+        println!("For details, run again with --verbose or --report FILE.");
     }
     Ok(())
 }

@@ -126,6 +126,7 @@ async fn run_job(
         seed: job.seed,
         inject: true,
         kill_proxies: false,
+        baseline_last: false,
         prometheus: chaos.prometheus,
         replicate_after_ms: replicate_after_ms(&options.replicate_after)?,
         young: YoungLoad::for_matrix(chaos.young),
@@ -133,7 +134,7 @@ async fn run_job(
     *current_run.borrow_mut() = Some(plan.run.clone());
     let command = repro.command(&[("SEED", job.seed.to_string()), ("FAULTS", joined(&job.faults))]);
     let environment = environment::capture(&plan, chaos.commit.as_deref(), command);
-    let progress = Progress::start();
+    let progress = Progress::start(true);
     let ended = run_scenario(plan.clone(), settings, job.faults, progress, began_ms).await;
     let mut report = ended.unwrap_or_else(|error| {
         eprintln!("error: {error:#}");

@@ -27,11 +27,12 @@ pub async fn run(workload: Workload) -> Result<ExitCode> {
             seed: 0,
             inject: false,
             kill_proxies: false,
+            baseline_last: false,
             prometheus: false,
             replicate_after_ms: replicate_after_ms(&plan.replicate_after)?,
             young: YoungLoad::for_demo(0),
         };
-        let mut run = Run::begin(plan, settings, Progress::start(), now_ms()).await?;
+        let mut run = Run::begin(plan, settings, Progress::start(true), now_ms()).await?;
         run.traffic_for(workload.seconds * 1000).await
     };
     match run_interruptible(work).await? {

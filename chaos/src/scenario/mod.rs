@@ -13,6 +13,7 @@ pub mod fast_lane;
 pub mod faults;
 pub mod inject;
 pub mod loss_totals;
+pub mod overview;
 pub mod progress;
 pub mod queries;
 pub mod releases;
@@ -58,13 +59,12 @@ pub(crate) async fn run_scenario(
 ) -> Result<Report> {
     pauses::watch();
     progress.println(&format!(
-        "creating lab {}: {} directors, {} backends, {} clients",
+        "starting lab {} with {} directors (load balancers) and {} backends",
         plan.run,
         plan.directors.len(),
-        plan.backends,
-        plan.clients().count()
+        plan.backends
     ));
-    lab::create(&plan, &|text| progress.println(text)).await?;
+    lab::create(&plan, &|text| progress.detail(text)).await?;
     if settings.prometheus {
         let consoles = lab::prometheus::start(&plan).await?;
         progress.println(&format!("the consoles are at {consoles}"));
@@ -77,16 +77,9 @@ pub(crate) async fn run_scenario(
     if run.plan.proxies {
         run.begin_web().await?;
     }
-    let mut failure = run.run_baseline().await.err();
-    for step in steps {
-        if failure.is_none()
-            && let Err(error) = run.step(step).await
-        {
-            failure = Some(error.context(format!("in {}", step.name())));
-        }
-    }
-    if failure.is_none() {
-        failure = run.wind_down().await.err();
+    let failure = run_phases(&mut run, steps, settings.baseline_last).await.err();
+    if let Some(error) = &failure {
+        run.progress.println(&format!("error: {error:#}"));
     }
     run.read_final_releases().await;
     let mut report = build_report(run.end().await?);
@@ -98,6 +91,19 @@ pub(crate) async fn run_scenario(
         report.reason = format!("the run was aborted: {error:#}; {}", report.reason);
     }
     Ok(report)
+}
+
+async fn run_phases(run: &mut Run, steps: Vec<StepName>, baseline_last: bool) -> Result<()> {
+    if !baseline_last {
+        run.run_baseline().await?;
+    }
+    for step in steps {
+        run.step(step).await.with_context(|| format!("in {}", step.name()))?;
+    }
+    if baseline_last {
+        run.run_baseline().await?;
+    }
+    run.wind_down().await
 }
 
 fn build_report(ended: RunResults) -> Report {

@@ -12,13 +12,14 @@ const PLAIN_OUTPUT_INTERVAL: Duration = Duration::from_secs(5);
 /// Displays the progress of a run.
 pub struct Progress {
     bar: Option<ProgressBar>,
+    verbose: bool,
     began: Instant,
     last_printed: Cell<Instant>,
 }
 
 impl Progress {
-    /// Starts the display and its clock.
-    pub fn start() -> Progress {
+    /// Starts the display and its clock. Details are printed only if `verbose` is set.
+    pub fn start(verbose: bool) -> Progress {
         let bar = std::io::stdout().is_terminal().then(|| {
             let bar = ProgressBar::new_spinner();
             if let Ok(style) = ProgressStyle::with_template("{spinner} [{elapsed}] {wide_msg}") {
@@ -28,7 +29,7 @@ impl Progress {
             bar
         });
         let began = Instant::now();
-        Progress { bar, began, last_printed: Cell::new(began) }
+        Progress { bar, verbose, began, last_printed: Cell::new(began) }
     }
 
     /// Prints a line that later status updates do not overwrite.
@@ -41,13 +42,18 @@ impl Progress {
         self.last_printed.set(Instant::now());
     }
 
+    /// Like [`Progress::println`], but only in a verbose run.
+    pub fn detail(&self, text: &str) {
+        if self.verbose {
+            self.println(text);
+        }
+    }
+
     /// Updates the status line.
     pub fn set_status(&self, text: &str) {
         match &self.bar {
             Some(bar) => bar.set_message(text.to_owned()),
-            None if self.last_printed.get().elapsed() >= PLAIN_OUTPUT_INTERVAL => {
-                self.println(text)
-            }
+            None if self.last_printed.get().elapsed() >= PLAIN_OUTPUT_INTERVAL => self.detail(text),
             None => {}
         }
     }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use super::burst::BEFORE_MS;
 use super::facts::StepFacts;
 use super::report::{
     AliveSeries, Distribution, Fault, Phase, StallPhases, StallSeries, StepStalls, Timeline,
@@ -17,7 +18,7 @@ const MIN_INTERVAL_MS: u64 = 250;
 /// The maximum number of intervals.
 const MAX_INTERVALS: u64 = 1_200;
 
-/// The phase without faults before the first step. Times are milliseconds of the monotonic clock.
+/// The phase without faults, before or after all steps. Times are milliseconds of the monotonic clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Baseline {
     /// The time at which the first connection was opened.
@@ -176,9 +177,15 @@ pub fn stalls(
         ),
     };
     let all = |_: &Record| true;
+    let (start_ms, end_ms) = match facts.first() {
+        Some(first) if first.begin_ms < baseline.from_ms => {
+            (first.begin_ms.saturating_sub(BEFORE_MS), baseline.from_ms)
+        }
+        _ => (baseline.until_ms, params.taken_ms),
+    };
     let steps = facts.iter().enumerate().map(|(i, f)| {
-        let before = i.checked_sub(1).map_or(baseline.until_ms, |last| facts[last].evaluated_ms);
-        let after = facts.get(i + 1).map_or(params.taken_ms, |next| next.begin_ms);
+        let before = i.checked_sub(1).map_or(start_ms, |last| facts[last].evaluated_ms);
+        let after = facts.get(i + 1).map_or(end_ms, |next| next.begin_ms);
         StepStalls {
             before: phase(before, f.begin_ms, &all),
             during: phase(f.begin_ms, f.evaluated_ms, &all),
@@ -330,6 +337,20 @@ mod tests {
         assert_eq!(summarize(&step.during), [(0, 1), (200, 1), (500, 1)]);
         assert_eq!(summarize(&step.moved), [(500, 1)]);
         assert_eq!(summarize(&step.after), [(0, 2), (40, 1)]);
+    }
+
+    #[test]
+    fn final_baseline_overlaps_no_phase_of_a_step() {
+        let records = [stalls_at(
+            connection(1, Cohort::Echo),
+            &[(9_000, 9_020), (16_000, 16_030), (19_000, 19_040)],
+        )];
+        let baseline = Baseline { from_ms: 18_000, until_ms: 20_000, ..BASELINE };
+        let StallPhases { baseline, steps } = stalls(&records, &[facts()], &PARAMS, &baseline);
+        assert_eq!(
+            [&steps[0].before, &steps[0].after, &baseline].map(|phase| phase.stalls.max_ms),
+            [20, 30, 40]
+        );
     }
 
     #[test]

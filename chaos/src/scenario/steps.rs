@@ -93,6 +93,17 @@ pub enum StepName {
     LoseRack,
 }
 
+/// The default steps of the demo. They begin with a crash, unless the cluster needs another director to keep its majority.
+pub(crate) fn demo(topology: Topology, directors: usize) -> Vec<StepName> {
+    use StepName::*;
+    let first = match directors {
+        ..3 => [AddNode, KillDaemon, HangDaemon, LoseMachine],
+        _ => [KillDaemon, HangDaemon, LoseMachine, AddNode],
+    };
+    let all = first.into_iter().chain([DrainNode, UndrainNode, Partition, LoseRouter, LoseRack]);
+    all.filter(|step| step.check_topology("", topology).is_ok()).collect()
+}
+
 /// Checks that the steps can run in this order with this many directors. `option` is the flag to name in errors.
 pub fn check(option: &str, steps: &[StepName], directors: usize) -> Result<()> {
     let (mut directors, mut drained) = (directors, false);
@@ -137,16 +148,6 @@ pub fn check(option: &str, steps: &[StepName], directors: usize) -> Result<()> {
 }
 
 impl StepName {
-    /// The steps of the demo, in order.
-    pub const DEMO: [StepName; 6] = [
-        StepName::AddNode,
-        StepName::DrainNode,
-        StepName::UndrainNode,
-        StepName::KillDaemon,
-        StepName::HangDaemon,
-        StepName::LoseMachine,
-    ];
-
     /// The step's name in the report.
     pub fn name(self) -> &'static str {
         match self {
@@ -394,9 +395,17 @@ mod tests {
     use StepName::{AddNode, AddThree, DrainNode, KillDaemon, KillWithLeader, UndrainNode};
 
     #[test]
+    fn demo_begins_with_crash_if_majority_remains() {
+        for (directors, first) in [(1, AddNode), (2, AddNode), (3, KillDaemon)] {
+            let steps = demo(Topology::TwoRouters, directors);
+            assert_eq!((steps[0], steps.len()), (first, 7));
+            check("--steps", &steps, directors).unwrap();
+        }
+    }
+
+    #[test]
     fn impossible_step_sequences_are_rejected() {
         let check = |steps: &[StepName], directors| check("--steps", steps, directors);
-        assert!(check(&StepName::DEMO, 1).is_ok(), "the first step adds a second director");
         assert!(check(&[KillDaemon], 1).is_ok());
         assert!(check(&[AddThree, KillWithLeader], 2).is_ok());
         for (steps, directors, word) in [

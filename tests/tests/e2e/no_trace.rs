@@ -73,7 +73,7 @@ fn interrupted_run_removes_all_resources() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let mut command = Command::new(&chaos);
     command
-        .args(["demo", "--steps", "kill-daemon", "--bin-dir"])
+        .args(["demo", "--verbose", "--steps", "kill-daemon", "--bin-dir"])
         .arg(chaos.parent().context("the binary's path has no parent")?)
         .arg("--report")
         .arg(dir.path().join("report.json"));
@@ -110,7 +110,7 @@ fn failed_run_removes_all_resources() -> Result<()> {
     std::fs::write(&path, "an old report")?;
     let finished = run(
         Command::new(binary("holdfast-chaos"))
-            .args(["demo", "--steps", "kill-daemon", "--bin-dir"])
+            .args(["demo", "--verbose", "--steps", "kill-daemon", "--bin-dir"])
             .arg(broken.path())
             .arg("--report")
             .arg(&path),

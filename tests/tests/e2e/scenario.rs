@@ -18,8 +18,9 @@ pub fn expect(verdict: Verdict, command: &str, arguments: &[&str]) -> Result<Rep
     let dir = tempfile::tempdir()?;
     let path = dir.path().join("report.json");
     let mut chaos = Command::new(binary("holdfast-chaos"));
-    let output =
-        run(chaos.args(command.split(' ')).args(arguments).arg("--report").arg(&path), DEADLINE)?;
+    chaos.args(command.split(' ')).args(arguments);
+    chaos.args(command.starts_with("demo").then_some("--verbose"));
+    let output = run(chaos.arg("--report").arg(&path), DEADLINE)?;
     println!("{}{}", output.stdout, output.stderr);
     let text = std::fs::read_to_string(path).context("the run wrote no report")?;
     let report: Report = match command.starts_with("chaos") {

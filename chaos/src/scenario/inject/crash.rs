@@ -174,7 +174,7 @@ pub async fn lose_rack(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
 pub async fn replace_machines(run: &Run, step: StepName, targets: &[Machine]) -> Result<()> {
     let plan = &run.plan;
     for &target in targets {
-        run.progress.println(&format!("{} is restarted with the same disk", target.name()));
+        run.progress.detail(&format!("{} is restarted with the same disk", target.name()));
         spawn::kill_all(&plan.netns(target)).await?;
         fd_store::clear(&plan.notify_socket(target));
     }

@@ -50,7 +50,7 @@ pub async fn disk_full(run: &mut Run, target: Machine) -> Result<Effect> {
     // Free the space now. If the disk stayed full, the daemon could still exit after this check, unnoticed.
     disks::free_space(&run.plan, target)?;
     run.ongoing_fault = None;
-    run.progress.println("the disk has free space again");
+    run.progress.detail("the disk has free space again");
     if logged_no_space(run, target) {
         effect.notes.push("the daemon kept running and logged the write error".into());
     } else {
@@ -90,7 +90,7 @@ pub async fn disk_stall(run: &mut Run, target: Machine) -> Result<Effect> {
 /// Restarts the daemon if it exited while the disk was full, as a service manager would.
 pub async fn restart_if_exited(run: &mut Run, target: Machine) -> Result<()> {
     if cluster::daemon_pid(&run.plan, target).await.is_err() {
-        run.progress.println(&format!("{} is being restarted", target.name()));
+        run.progress.detail(&format!("{} is being restarted", target.name()));
         cluster::start(&run.plan, target, None).await?;
         run.restarted.push(target);
     }

@@ -221,27 +221,27 @@ pub async fn end_ongoing_fault(run: &mut Run) -> Result<()> {
         Recovery::Thaw(pid) => {
             follower::record_final_roles(run).await;
             spawn::signal(pid, Signal::SIGCONT)?;
-            run.progress.println("the daemon was resumed");
+            run.progress.detail("the daemon was resumed");
         }
         Recovery::Unblock => {
             links::unblock(&run.plan).await?;
-            run.progress.println("the directors can reach each other again");
+            run.progress.detail("the directors can reach each other again");
         }
         Recovery::Rejoin(machine) => {
             lab::lan::rejoin(&run.plan, machine).await?;
-            run.progress.println("the partition has healed");
+            run.progress.detail("the partition has healed");
         }
         Recovery::BypassRelay(pid) => {
             network::bypass_relay(run, pid).await?;
-            run.progress.println("the network between the directors is restored");
+            run.progress.detail("the network between the directors is restored");
         }
         Recovery::FreeDisk(machine) => {
             disks::free_space(&run.plan, machine)?;
-            run.progress.println("the disk has free space again");
+            run.progress.detail("the disk has free space again");
         }
         Recovery::Unfreeze(machine) => {
             disks::thaw(&run.plan, machine).await?;
-            run.progress.println("the disk accepts writes again");
+            run.progress.detail("the disk accepts writes again");
         }
     }
     Ok(())
@@ -266,7 +266,7 @@ pub async fn repair(
         | StepName::KillInSynFlood
         | StepName::KillInUdpFlood
         | StepName::EndDaemon => {
-            run.progress.println(&format!("{} being restarted", names_with_verb(targets)));
+            run.progress.detail(&format!("{} being restarted", names_with_verb(targets)));
             start_all(&run.plan, targets).await?;
         }
         StepName::LoseMachine | StepName::LoseRack => {

@@ -127,7 +127,7 @@ pub async fn restart(
     change: impl FnOnce(&mut Plan),
 ) -> Result<()> {
     let (name, only) = (machine.name(), [machine]);
-    run.progress.println(&format!("{name} is drained, restarted and undrained"));
+    run.progress.detail(&format!("{name} is drained, restarted and undrained"));
     let refused = drain_with_retries(run, machine).await?;
     if refused > 0 {
         effect.notes.push(format!("the drain of {name} was refused {refused} times at first"));

@@ -299,6 +299,16 @@ impl Age {
             Age::Later => "later",
         }
     }
+
+    /// Describes the age group's connections in plain words.
+    pub fn description(self) -> &'static str {
+        match self {
+            Age::Long => "opened long before the fault",
+            Age::Young => "opened shortly before the fault",
+            Age::Newborn => "under 50 ms old at the fault",
+            Age::Later => "opened after the fault began",
+        }
+    }
 }
 
 /// The connection counts of one age group.

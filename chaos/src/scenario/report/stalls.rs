@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 /// The stalls in the phase without faults and around each step.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StallPhases {
-    /// The phase before the first step. It has no fault, but otherwise resembles a step that crashes a daemon: the load
+    /// The phase before or after all steps. It has no fault, but resembles a step that crashes a daemon: the load
     /// and the batch of new connections are the same, and the duration is about the same.
     #[serde(rename = "calm")]
     pub baseline: Phase,
@@ -17,14 +17,15 @@ pub struct StallPhases {
 /// Stalls around one step.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct StepStalls {
-    /// The phase from the evaluation of the previous step (or the end of the baseline) until this step began.
+    /// The phase from the evaluation of the previous step until this step began. For the first step, it starts at the
+    /// end of the baseline, or with the burst if the baseline comes last.
     pub before: Phase,
     /// The phase from the start of the step until its evaluation. A step is evaluated once every connection has either
     /// exchanged data or been lost.
     pub during: Phase,
     /// Like `during`, but only for connections that moved to another director.
     pub moved: Phase,
-    /// The phase from the evaluation until the next step began or the run ended.
+    /// The phase from the evaluation until the next step or the baseline began, or the run ended.
     pub after: Phase,
 }
 

@@ -21,6 +21,7 @@ use super::fast_lane::{ShareTracker, Shares};
 use super::faults::description;
 use super::inject::follower::FrozenFollower;
 use super::inject::{self, Effect, OngoingFault, Victims, names};
+use super::overview;
 use super::progress::Progress;
 use super::releases::GuardReleaseTracker;
 use super::report::{Age, CpuUsage, DirectorHistory, StepReport};
@@ -67,6 +68,8 @@ pub struct Settings {
     pub inject: bool,
     /// Whether `upgrade-proxies` kills the proxies, as a positive control.
     pub kill_proxies: bool,
+    /// Whether the phase without faults follows the steps, so that the first fault comes sooner.
+    pub baseline_last: bool,
     /// Whether to start Prometheus.
     pub prometheus: bool,
     /// The age from which a connection must survive a crash, in milliseconds.
@@ -126,7 +129,7 @@ pub struct RunResults {
     pub facts: Vec<StepFacts>,
     /// The parameters of the run.
     pub params: RunParams,
-    /// The phase without faults, before the first step.
+    /// The phase without faults.
     pub baseline: Baseline,
     /// The status history of each director.
     pub histories: Vec<DirectorHistory>,
@@ -195,8 +198,7 @@ impl Run {
         let opened_ms = now_ms();
         self.baseline = Baseline { opened_ms, from_ms: opened_ms, until_ms: opened_ms };
         self.progress.println(&format!(
-            "opening {total} connections, {DOWNLOADS} downloads for each step, \
-             {} young connections a second",
+            "opening {total} long-lived connections, and {} short ones a second",
             self.settings.young.per_second
         ));
         for (cohort, count) in COHORTS {
@@ -221,12 +223,14 @@ impl Run {
 
     /// Runs the baseline phase, which has the same traffic and duration as a crash step but injects no fault.
     pub async fn run_baseline(&mut self) -> Result<()> {
-        let text = format!(
-            "baseline: {} s without a fault, with the same load and a burst of young connections",
+        self.progress.println(&format!(
+            "measuring {} s without a fault, for comparison",
             BASELINE_MS / 1000
-        );
-        self.progress.println(&text);
-        self.begin_downloads().await?;
+        ));
+        // After a step, that step's downloads are still running.
+        if self.facts.is_empty() {
+            self.begin_downloads().await?;
+        }
         let burst = self.prepare_burst(self.settings.young.burst, &[]).await?;
         self.burst(burst).await?;
         self.baseline.from_ms = now_ms();
@@ -261,7 +265,10 @@ impl Run {
             _ if targets.is_empty() => "the router".into(),
             _ => names(&targets),
         };
-        self.progress.println(&format!("{name} on {target_names}: {}", description(step)));
+        self.progress.println(&format!(
+            "{name} on {target_names}: {}",
+            overview::event(step).unwrap_or(description(step))
+        ));
         if step.is_crash() && step.restarts() {
             let directors: Vec<String> = targets.iter().map(|target| target.name()).collect();
             let ms =
@@ -345,7 +352,7 @@ impl Run {
         let moved =
             effect.routes_moved_ms.map_or("did not move".into(), |ms| format!("moved in {ms} ms"));
         let changed = paths::changed(&facts.before, &facts.after).len();
-        self.progress.println(&format!("{name}: routes {moved}, {changed} paths changed"));
+        self.progress.detail(&format!("{name}: routes {moved}, {changed} paths changed"));
 
         // Do not wait for connections that are too young to be guaranteed to survive a crash.
         let eligible_age_ms = if step.is_planned() { 0 } else { self.eligible_age_ms() };
@@ -427,7 +434,7 @@ impl Run {
 
     fn show_counts(&self, counts: &ConnectionCounts) {
         self.progress.set_status(&format!(
-            "{} connections open, {} lost, longest stall {} ms, {} young lost",
+            "{} long-lived connections open, {} lost, longest pause {} ms; {} short ones lost",
             counts.open, counts.lost, counts.overdue_ms, counts.young_lost
         ));
     }
@@ -456,7 +463,7 @@ impl Run {
 
     /// Waits until downloads and young connections have ended and all other connections have exchanged data again.
     pub async fn wind_down(&mut self) -> Result<()> {
-        self.progress.println("finishing: waiting for the last downloads to end");
+        self.progress.println("waiting for the last downloads to end");
         self.clients.set_young_rate(0).await?;
         let now = now_ms();
         self.wait_for_exchanges(now, now, true).await?;
@@ -534,18 +541,19 @@ impl Run {
             &self.params(taken_ms),
             &silence_limits(alone),
         );
+        self.progress.println(&format!("  {}", overview::result(&report)));
         let eligible: u64 = report.cohorts.iter().map(|c| c.eligible).sum();
         let survived: u64 = report.cohorts.iter().map(|c| c.survived).sum();
-        self.progress.println(&format!(
+        self.progress.detail(&format!(
             "{}: {survived} of {eligible} eligible connections survived, {} taken over, stall p99 {} ms{}",
             facts.name.name(),
             report.eligible_taken_over,
             report.stall_ms.p99,
             report.stall_bound.map_or(String::new(), |bound| format!(" ({bound})"))
         ));
-        self.progress.println(&format!("  {}", describe_young(&report)));
+        self.progress.detail(&format!("  {}", describe_young(&report)));
         for line in report.notes.iter().chain(&report.losses) {
-            self.progress.println(&format!("  {line}"));
+            self.progress.detail(&format!("  {line}"));
         }
         Ok(())
     }

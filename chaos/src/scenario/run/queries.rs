@@ -21,7 +21,7 @@ impl Run {
     /// Adds listeners with settings typical for DNS, which forward to the backends' UDP service. Then starts sending
     /// queries to these listeners.
     pub async fn begin_queries(&mut self) -> Result<()> {
-        self.progress.println(&format!("sending {PER_SECOND} DNS-like queries a second"));
+        self.progress.detail(&format!("sending {PER_SECOND} DNS-like queries a second"));
         let [.., group] = GROUPS;
         let director = self.serving().next().context("no director serves")?;
         let vips = self.plan.vip_rotation(VIP_INDEX);

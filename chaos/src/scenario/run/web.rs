@@ -21,7 +21,7 @@ const RECONNECT_MS: u64 = 15_000;
 impl Run {
     /// Adds the HTTPS listeners and starts the web clients.
     pub async fn begin_web(&mut self) -> Result<()> {
-        self.progress.println("sending HTTPS, gRPC and WebSocket traffic through the proxies");
+        self.progress.detail("sending HTTPS, gRPC and WebSocket traffic through the proxies");
         let director = self.serving().next().context("no director serves")?;
         site::apply(&self.plan, director, 0).await?;
         self.wait_for_tables(director).await?;

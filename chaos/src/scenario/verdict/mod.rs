@@ -325,7 +325,7 @@ fn evaluate_ages(
 ) {
     let name = step.name.name();
     for cohort in &step.ages {
-        let (age, rule) = (cohort.age.name(), rule(step.name, cohort.age));
+        let (age, rule) = (cohort.age.description(), rule(step.name, cohort.age));
         // Skip the connections that were already evaluated as eligible. In a planned change, that is every connection.
         // In other steps, it is the connections that were old enough to be replicated (`Age::Long`).
         if !step.name.is_planned() && cohort.age != Age::Long && rule.excess(cohort) > 0 {
@@ -343,7 +343,7 @@ fn evaluate_ages(
                 _ => String::new(),
             };
             failures
-                .push(format!("{name} lost {lost} of {all} {age} connections{detail} ({text})"));
+                .push(format!("{name} lost {lost} of {all} connections {age}{detail} ({text})"));
         }
     }
     // New connections must succeed as long as any director serves.
@@ -397,7 +397,8 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
         let moved: u64 = step.ages.iter().map(|a| a.wrong_backend).sum();
         let corrupt: u64 = step.ages.iter().map(|a| a.corrupt).sum();
         if lost > 0 {
-            failures.push(format!("{name} lost {lost} of {eligible} eligible connections"));
+            failures
+                .push(format!("{name} lost {lost} of {eligible} connections that had to survive"));
         }
         if moved > 0 {
             failures.push(format!("{name} moved {moved} connections to another backend"));
@@ -419,7 +420,7 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
             && step.eligible_taken_over < MIN_TAKEOVERS
         {
             inconclusive.push(format!(
-                "in {name} only {} eligible connections were taken over, {MIN_TAKEOVERS} are needed",
+                "in {name} only {} connections that had to survive were taken over, {MIN_TAKEOVERS} are needed",
                 step.eligible_taken_over
             ));
         }
@@ -427,7 +428,7 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
         let young_needed = if may_move_none { 0 } else { params.young_needed };
         evaluate_ages(step, young_needed, &mut failures, &mut inconclusive);
         if eligible == 0 {
-            inconclusive.push(format!("in {name} no connection was eligible"));
+            inconclusive.push(format!("in {name} no connection had to survive"));
         }
         if step.guard_releases > 0 {
             inconclusive.push(format!(
@@ -454,7 +455,7 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
             )
         });
         let reason = format!(
-            "no connection that had to survive was lost, {taken} failovers of eligible connections{}{}",
+            "no connection that had to survive was lost, {taken} failovers of such connections{}{}",
             totals.reason_suffix(),
             few.unwrap_or_default()
         );

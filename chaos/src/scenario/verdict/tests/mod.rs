@@ -120,7 +120,7 @@ fn single_connection_error_fails_run_and_is_reported() {
     records[3].failed(10_400, "connection reset by peer", None);
     let report = evaluate(&records, &[facts(StepName::KillDaemon, 10_000)], &PARAMS);
     assert_eq!(report.verdict, Verdict::Fail);
-    assert_eq!(report.reason, "kill-daemon lost 1 of 50 eligible connections");
+    assert_eq!(report.reason, "kill-daemon lost 1 of 50 connections that had to survive");
     let step = &report.steps[0];
     assert_eq!(step.cohorts[0].survived, 49);
     assert!(step.losses[0].contains("connection reset by peer, 400 ms after"), "{:?}", step.losses);
@@ -135,7 +135,7 @@ fn silent_connection_is_lost_in_step_where_silence_began() {
     records[8] = active_connection(8, Cohort::Echo, 1_000, 36_000);
     let steps = [facts(StepName::KillDaemon, 10_000), facts(StepName::HangDaemon, 40_000)];
     let report = evaluate(&records, &steps, &PARAMS);
-    assert_eq!(report.reason, "kill-daemon lost 2 of 50 eligible connections");
+    assert_eq!(report.reason, "kill-daemon lost 2 of 50 connections that had to survive");
     assert_eq!(
         report.steps[1].cohorts[0].eligible, 48,
         "lost connections are not eligible in the next step"
@@ -202,9 +202,9 @@ fn inconclusive_run_gets_unknown_verdict() {
         assert!(report.reason.contains(part), "{}", report.reason);
     };
     unknown(|f| f.problems.push("no BFD loss".into()), "did not take effect: no BFD loss");
-    unknown(|f| f.before = paths(0..39, "d1"), "only 39 eligible connections");
-    unknown(|f| f.before = paths(100..200, "d1"), "only 0 eligible connections");
-    unknown(|f| f.failed = BTreeSet::from(["d3".into()]), "only 0 eligible connections");
+    unknown(|f| f.before = paths(0..39, "d1"), "only 39 connections that had to survive");
+    unknown(|f| f.before = paths(100..200, "d1"), "only 0 connections that had to survive");
+    unknown(|f| f.failed = BTreeSet::from(["d3".into()]), "only 0 connections that had to survive");
     unknown(|f| f.guard_releases = 2, "guards withdrew routes 2 times");
     assert_eq!(evaluate(&fifty_connections(1_000), &[], &PARAMS).verdict, Verdict::Unknown);
     let without_connections = evaluate(&[], &[facts(StepName::DrainNode, 10_000)], &PARAMS);
@@ -243,7 +243,7 @@ fn young_connections_are_counted_separately() {
         crash.reason
     );
     let planned = evaluate(&records, &[facts(StepName::DrainNode, 10_000)], &PARAMS);
-    assert_eq!(planned.reason, "drain-node lost 1 of 52 eligible connections");
+    assert_eq!(planned.reason, "drain-node lost 1 of 52 connections that had to survive");
 }
 
 const RESET: Option<i32> = Some(libc::ECONNRESET);
@@ -280,7 +280,12 @@ fn young_losses_above_one_in_thousand_fail_run() {
     assert_eq!(evaluate_with(1, &params).0, Verdict::Pass, "one loss in a thousand is permitted");
     let (verdict, reason) = evaluate_with(2, &params);
     assert_eq!(verdict, Verdict::Fail);
-    assert!(reason.contains("kill-daemon lost 2 of 1000 young connections, 2 of 1000"), "{reason}");
+    assert!(
+        reason.contains(
+            "kill-daemon lost 2 of 1000 connections opened shortly before the fault, 2 of 1000"
+        ),
+        "{reason}"
+    );
     let few = RunParams { young_needed: 100, ..PARAMS };
     assert!(
         !evaluate_with(0, &few).1.contains("fewer than"),
@@ -350,7 +355,7 @@ fn newborn_loss_is_permitted_only_on_affected_director() {
     assert_eq!(later(11_100).0, Verdict::Pass, "the connection may have used the killed director");
     let (verdict, reason) = later(11_101);
     assert_eq!(verdict, Verdict::Fail);
-    let expected = "kill-daemon lost 1 of 1 later connections, 1 of them not covered by the rule (at most 1 in";
+    let expected = "kill-daemon lost 1 of 1 connections opened after the fault began, 1 of them not covered by the rule (at most 1 in";
     assert!(reason.contains(expected), "{reason}");
 }
 
@@ -363,7 +368,7 @@ fn reset_of_live_connection_fails_run() {
         Verdict::Fail,
         "one loss in a thousand is permitted, but a reset is not"
     );
-    let expected = "kill-daemon lost 1 of 1000 young connections";
+    let expected = "kill-daemon lost 1 of 1000 connections opened shortly before the fault";
     assert!(share.reason.starts_with(expected), "{}", share.reason);
     let reset: fn(&mut Record) = |r| r.failed(10_400, "reset", RESET);
     let newborn = |name, director| evaluate_with_one_loss(name, 9_970, director, reset).0;
@@ -389,7 +394,13 @@ fn fault_without_crash_permits_no_loss() {
     let (records, facts) = young_burst(1, TIMED_OUT);
     let one_way = StepFacts { name: StepName::OneWay, failed: BTreeSet::new(), ..facts };
     let report = evaluate(&records, &[one_way], &PARAMS);
-    assert!(report.reason.contains("one-way lost 1 of 1000 young"), "{}", report.reason);
+    assert!(
+        report
+            .reason
+            .contains("one-way lost 1 of 1000 connections opened shortly before the fault"),
+        "{}",
+        report.reason
+    );
 }
 
 #[test]

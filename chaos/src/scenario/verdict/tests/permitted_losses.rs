@@ -74,7 +74,13 @@ fn kill_all_may_lose_one_percent_of_young_connections() {
     assert_eq!((step.ages[1].lost, step.ages[1].reset), (10, 10));
     assert!(step.lost.iter().all(|l| l.permitted));
     let failed = evaluate_with(11);
-    assert!(failed.reason.starts_with("kill-all lost 11 of 1000 young"), "{}", failed.reason);
+    assert!(
+        failed
+            .reason
+            .starts_with("kill-all lost 11 of 1000 connections opened shortly before the fault"),
+        "{}",
+        failed.reason
+    );
     assert!(
         failed.steps[0].lost.iter().all(|l| !l.permitted),
         "once the limit is exceeded, no loss is marked as permitted"
