@@ -19,14 +19,14 @@ pub const ANONYMOUS_LINES_PER_SECOND: u32 = 10;
 /// The admin API's counters.
 #[derive(Default)]
 pub struct Requests {
-    pub received: AtomicU64,
+    pub(crate) received: AtomicU64,
     /// Requests that were refused because too many were in progress.
-    pub busy: AtomicU64,
-    pub unauthenticated: AtomicU64,
-    pub not_allowed: AtomicU64,
+    pub(crate) busy: AtomicU64,
+    pub(crate) unauthenticated: AtomicU64,
+    pub(crate) not_allowed: AtomicU64,
     /// Connections that were closed to admit newer ones.
-    pub evicted: AtomicU64,
-    pub anonymous_lines: Mutex<LineBudget>,
+    pub(crate) evicted: AtomicU64,
+    pub(crate) anonymous_lines: Mutex<LineBudget>,
     /// The number of requests in progress, by token.
     in_progress: Mutex<HashMap<Option<String>, usize>>,
 }
