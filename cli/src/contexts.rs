@@ -6,8 +6,9 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 pub use holdfast_client::parse_token;
+use holdfast_config::DEFAULT_ADMIN_SOCKET;
 use holdfast_schema::access_token::AccessToken;
-use holdfast_schema::config::{DEFAULT_ADMIN_SOCKET, check_name, list_existing};
+use holdfast_schema::config::{check_name, list_existing};
 
 use crate::client::Client;
 use crate::failure::Failure;

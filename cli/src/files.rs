@@ -3,7 +3,8 @@
 use std::io::Read;
 use std::path::Path;
 
-use holdfast_schema::config::{TextError, decode, limits};
+use holdfast_config::{TextError, decode};
+use holdfast_schema::config::limits;
 
 use crate::failure::Failure;
 

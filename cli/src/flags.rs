@@ -7,10 +7,11 @@ use std::marker::PhantomData;
 use clap::builder::{PossibleValue, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use holdfast_config::decode;
 use holdfast_schema::config::keys::{Key, Kind, Presence};
 use holdfast_schema::config::{
     BackendSpec, DiscoverySpec, Fields, GroupSpec, HealthSpec, ListenerSpec, OwnerSpec, Settings,
-    Value, closest, decode, limits,
+    Value, closest, limits,
 };
 
 use crate::failure::Failure;
@@ -213,7 +214,7 @@ impl TypedValueParser for KeyParser {
             (Kind::Texts, _) if self.0.since >= 5 && text.trim_matches([' ', ',']).is_empty() => {
                 Err(format!("the list is empty; to remove it, use `--unset {}`", self.0.flag))
             }
-            _ => self.0.parse_flag(&text),
+            _ => holdfast_config::parse_flag(self.0, &text),
         };
         parsed.map_err(|cause| {
             let arg = arg.map(ToString::to_string).unwrap_or_default();
@@ -244,8 +245,8 @@ fn read_list(key: &Key, file: &str) -> Result<Value, String> {
     let mut items = Vec::new();
     for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
         let line = line.split(['#', ';']).next().unwrap_or_default();
-        if let Value::List(found) =
-            key.parse_flag(line).map_err(|cause| format!("line {number}: {cause}"))?
+        if let Value::List(found) = holdfast_config::parse_flag(key, line)
+            .map_err(|cause| format!("line {number}: {cause}"))?
         {
             items.extend(found);
         }

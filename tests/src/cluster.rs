@@ -60,7 +60,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// A running director's view of the cluster.
-    pub fn status(&self) -> Result<holdfast_schema::admin::ClusterStatus> {
+    pub fn status(&self) -> Result<holdfast_admin::ClusterStatus> {
         self.live[0].cluster()
     }
 

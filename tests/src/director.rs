@@ -7,11 +7,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use holdfast_admin::{Announcement, ClusterStatus, NodeStatus, SessionEntry, SessionList, Status};
 use holdfast_chaos::describe::DirectorDescription;
 use holdfast_chaos::{LAUNCH_PREFIX, Readiness, has_exited};
-use holdfast_schema::admin::{
-    Announcement, ClusterStatus, NodeStatus, SessionEntry, SessionList, Status,
-};
 
 use crate::prelude::*;
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use holdfast_schema::admin::ClusterStatus;
+use holdfast_admin::ClusterStatus;
 use serde_json::Value;
 
 use super::plan::{BACKENDS_PORT, DATA_INTERFACE, METRICS_PORT, Machine, PEER_PORT, Plan};
@@ -313,10 +313,10 @@ mod tests {
             ..Plan::default()
         };
         let node = node_file(&plan, crate::lab::plan::director(2));
-        let node = holdfast_schema::config::parse_node(&node, "node.toml").unwrap();
+        let node = holdfast_config::parse_node(&node, "node.toml").unwrap();
         assert_eq!((node.id.as_str(), node.guard_timeout_ms, node.fast_lane), ("d2", 150, false));
         let text = backends::cluster_file(&plan);
-        let cluster = holdfast_schema::config::parse_cluster(&text, "cluster.toml").unwrap();
+        let cluster = holdfast_config::parse_cluster(&text, "cluster.toml").unwrap();
         assert_eq!(cluster.listeners.len(), 4);
         assert!(cluster.groups.iter().all(|g| g.backends.len() == 3));
 
@@ -325,19 +325,19 @@ mod tests {
                 session_copies: Some(copies.into()),
                 ..plan.clone()
             });
-            let cluster = holdfast_schema::config::parse_cluster(&text, "cluster.toml").unwrap();
+            let cluster = holdfast_config::parse_cluster(&text, "cluster.toml").unwrap();
             assert_eq!(cluster.session_copies, expected);
         }
 
         for generation in [0, 1] {
             let text = text.clone() + &crate::lab::site::configuration(&plan, generation);
-            let cluster = holdfast_schema::config::parse_cluster(&text, "site.toml").unwrap();
+            let cluster = holdfast_config::parse_cluster(&text, "site.toml").unwrap();
             assert_eq!(cluster.listeners.len(), 5);
         }
 
         let plan = Plan { modes: true, ..plan };
         let text = backends::cluster_file(&plan);
-        let cluster = holdfast_schema::config::parse_cluster(&text, "cluster.toml").unwrap();
+        let cluster = holdfast_config::parse_cluster(&text, "cluster.toml").unwrap();
         for listener in &cluster.listeners {
             let variant = modes::MODE_VARIANTS.iter().find(|variant| variant.vip == listener.vip);
             let mode = variant.map_or(ForwardingMode::FullNat, |variant| variant.mode);

@@ -141,7 +141,7 @@ impl Plan {
         self.guard_timeout_ms.unwrap_or_else(|| {
             let file =
                 "kind = 'node'\nid = 'd1'\npeer-address = '10.71.1.2:7400'\ninterface = 'data0'";
-            let node = holdfast_schema::config::parse_node(file, "node.toml");
+            let node = holdfast_config::parse_node(file, "node.toml");
             node.expect("the file has all required keys").guard_timeout_ms
         })
     }

@@ -2,8 +2,9 @@
 
 use std::io::{IsTerminal, Write};
 
-use holdfast_schema::admin::ErrorBody;
-use holdfast_schema::config::{ConfigErrors, SpecError};
+use holdfast_admin::ErrorBody;
+use holdfast_config::ConfigErrors;
+use holdfast_schema::config::SpecError;
 use serde_json::{Value, json};
 
 /// The exit codes and their meanings, for `--help` and docs/cli.md.

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use holdfast_admin::{ErrorBody, ErrorCode};
 use holdfast_schema::access_token::{AccessToken, CLIENT_ADDRESS_HEADER, STALE_HEADER};
-use holdfast_schema::admin::{ErrorBody, ErrorCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{HeaderMap, Method, Request, StatusCode};

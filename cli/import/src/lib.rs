@@ -42,7 +42,8 @@ mod tests;
 
 use std::net::IpAddr;
 
-use holdfast_schema::config::{NumberSet, check_cluster};
+use holdfast_config::check_cluster;
+use holdfast_schema::config::NumberSet;
 use holdfast_schema::prefix::Prefix;
 
 use context::Context;

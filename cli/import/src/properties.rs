@@ -1,6 +1,6 @@
 //! The properties that hold for every input. The libFuzzer target `import` in tests/fuzz checks them too.
 
-use holdfast_schema::config::check_cluster;
+use holdfast_config::check_cluster;
 
 use crate::{BUG_HINT, Files, Options, Program, import, report};
 

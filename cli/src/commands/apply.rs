@@ -5,9 +5,10 @@ use std::io::{IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use holdfast_schema::admin::{ConfigDocument, Status};
+use holdfast_admin::{ConfigDocument, Status};
+use holdfast_config::{CheckedCluster, check_cluster};
 use holdfast_schema::cluster::name_list;
-use holdfast_schema::config::{CheckedCluster, ClusterSpec, check_cluster, format_millis};
+use holdfast_schema::config::{ClusterSpec, format_millis};
 use serde_json::json;
 
 use super::Context;

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use clap::{Args, Subcommand};
-use holdfast_schema::admin::{BackendAdjustment, Status};
+use holdfast_admin::{BackendAdjustment, Status};
 use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, Setting, parse_endpoint};
 use serde_json::{Value, json};
 

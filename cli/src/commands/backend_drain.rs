@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     ClusterStatus, NodeStatus, ProxyCondition, ProxyStatus, SessionCount, SessionQuery, Status,
 };
 use holdfast_schema::cluster::source_of;

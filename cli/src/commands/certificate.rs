@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
-use holdfast_schema::admin::{
+use holdfast_admin::{
     Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
     CertificateSource, MAX_CERTIFICATE_FILE_BYTES, Secret, StoredCertificate,
 };

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use holdfast_schema::admin::{
+use holdfast_admin::{
     BackendCertificate, CertificateRequest, ChangeResponse, HoldRequest, InitRequest,
 };
 use hyper::Method;

@@ -3,11 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use holdfast_schema::admin::Identity;
-use holdfast_schema::config::{
-    ConfigError, ConfigErrors, FileKind, check_cluster, kind_of, parse_node,
-};
-use holdfast_schema::redact::REDACTED;
+use holdfast_admin::Identity;
+use holdfast_config::{ConfigError, ConfigErrors, FileKind, check_cluster, kind_of, parse_node};
+use holdfast_schema::config::REDACTED;
 use serde_json::{Value, json};
 
 use super::{Context, history};

@@ -6,9 +6,9 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
+use holdfast_admin::Identity;
+use holdfast_config::DEFAULT_ADMIN_SOCKET;
 use holdfast_schema::access_token::{AccessToken, MAX_ADDRESSES};
-use holdfast_schema::admin::Identity;
-use holdfast_schema::config::DEFAULT_ADMIN_SOCKET;
 use serde_json::json;
 
 use super::{Context, token};

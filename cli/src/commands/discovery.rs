@@ -2,7 +2,7 @@
 //! backends.
 
 use clap::{Args, Subcommand};
-use holdfast_schema::admin::{SourceList, SourceStatus};
+use holdfast_admin::{SourceList, SourceStatus};
 use holdfast_schema::config::{ClusterSpec, DiscoverySpec, Settings};
 use serde_json::{Value, json};
 

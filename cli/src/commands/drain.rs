@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::{DrainRequest, DrainStatus, Status};
+use holdfast_admin::{DrainRequest, DrainStatus, Status};
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::config::format_millis;
 use hyper::Method;

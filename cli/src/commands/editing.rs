@@ -1,7 +1,7 @@
 //! Defines the options that all configuration-changing commands share, and prints the results of those commands.
 
 use clap::Args;
-use holdfast_schema::admin::{BackendAdjustment, ChangeResponse, Forecast};
+use holdfast_admin::{BackendAdjustment, ChangeResponse, Forecast};
 use serde_json::json;
 
 use super::Context;

@@ -1,8 +1,8 @@
 //! Implements `holdfast events`.
 
 use clap::Args;
+use holdfast_admin::EventList;
 use holdfast_import::printable;
-use holdfast_schema::admin::EventList;
 use holdfast_schema::cluster::name_list;
 
 use super::Context;

@@ -4,10 +4,10 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use clap::Args;
-use holdfast_import::printable;
-use holdfast_schema::admin::{
+use holdfast_admin::{
     ChangeResponse, ConfigDocument, ConfirmRequest, EditResponse, RevisionList, RollbackRequest,
 };
+use holdfast_import::printable;
 use holdfast_schema::cluster::Cause;
 use hyper::Method;
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! Implements `holdfast node`, which lists, adds, drains, undrains and removes directors.
 
 use clap::Subcommand;
-use holdfast_schema::admin::{
+use holdfast_admin::{
     ChangeResponse, ClusterStatus, DrainRequest, ForceRequest, NodeAddRequest, NodeAdded, Status,
 };
 use holdfast_schema::config::format_millis;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use clap::Subcommand;
-use holdfast_schema::admin::{ForceRequest, OwnerDocument, OwnerList};
+use holdfast_admin::{ForceRequest, OwnerDocument, OwnerList};
 use holdfast_schema::cluster::ServiceName;
 use holdfast_schema::config::{ClusterSpec, OwnerSpec};
 use hyper::Method;

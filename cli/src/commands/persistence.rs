@@ -1,7 +1,7 @@
 //! Implements `holdfast persistence`, which lists and clears the entries that keep clients on their backends.
 
 use clap::{Args, Subcommand};
-use holdfast_schema::persistence::{BindingFilter, BindingList, BindingsCleared};
+use holdfast_admin::{BindingFilter, BindingList, BindingsCleared};
 use holdfast_schema::prefix::Prefix;
 use hyper::Method;
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
-use holdfast_schema::admin::{
+use holdfast_admin::{
     DrainRequest, ForceRequest, NodeAddRequest, NodeAdded, ProxyCondition, ProxyList, ProxyStatus,
 };
 use holdfast_schema::config::format_millis;
@@ -83,7 +83,7 @@ pub async fn run(context: &Context, command: ProxyCommand) -> Result<(), Failure
         }
         ProxyCommand::Add { name, expires } => add(context, name, expires).await,
         ProxyCommand::Drain { name, deadline, timeout, no_wait, force } => {
-            let default = deadline.unwrap_or(holdfast_schema::admin::DEFAULT_DRAIN_DEADLINE_MS);
+            let default = deadline.unwrap_or(holdfast_admin::DEFAULT_DRAIN_DEADLINE_MS);
             let timeout_ms = timeout.unwrap_or(default.saturating_add(WAIT_MARGIN_MS));
             let request = DrainRequest { force: force.force, deadline_ms: deadline };
             drain(context, &name, &request, (timeout_ms, no_wait)).await

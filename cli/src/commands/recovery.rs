@@ -3,7 +3,7 @@
 use std::io::Read;
 use std::path::Path;
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     BackupRequest, BackupResponse, Blob, ChangeResponse, RecoverRequest, RecoveryPlan,
     RestoreRequest, RestoreResponse,
 };

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use clap::{Args, Subcommand};
-use holdfast_schema::admin::{
+use holdfast_admin::{
     Endpoint, SESSION_STATES, SessionCount, SessionEntry, SessionList, SessionQuery,
 };
 use holdfast_schema::config::format_millis;

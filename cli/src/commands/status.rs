@@ -5,12 +5,11 @@ use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use clap::Args;
-use holdfast_schema::admin::{
+use holdfast_admin::{
     BackendStatus, CertificateStatus, ClusterStatus, FastLaneStatus, FormatStatus, LanStatus,
     LeadingDrop, Outage, PlacementStatus, RaftGroupStatus, Status,
 };
-use holdfast_schema::cluster::MemberState;
-use holdfast_schema::cluster::source_of;
+use holdfast_schema::cluster::{MemberState, source_of};
 use holdfast_schema::config::endpoint_text;
 
 use super::{Context, node, proxy};

@@ -2,8 +2,8 @@
 
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use holdfast_admin::{ForceRequest, Identity, Role, TokenAdded, TokenList, TokenRequest};
 use holdfast_schema::access_token::check_address;
-use holdfast_schema::admin::{ForceRequest, Identity, Role, TokenAdded, TokenList, TokenRequest};
 use holdfast_schema::config::parse_millis;
 use hyper::Method;
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use holdfast_schema::admin::Identity;
+use holdfast_admin::Identity;
 use sha2::{Digest, Sha256};
 
 use super::changes::Plan;
@@ -244,8 +244,7 @@ mod tests {
             let logins = Logins::default();
             let [ann, bob] =
                 ["ann", "bob"].map(|token| find(&logins, &add(&logins, token)).unwrap());
-            let viewer =
-                Identity { role: holdfast_schema::admin::Role::Viewer, ..Identity::local() };
+            let viewer = Identity { role: holdfast_admin::Role::Viewer, ..Identity::local() };
             let viewer = find(&logins, &logins.add(ann.client.clone(), viewer)).unwrap();
             assert!(
                 Rc::ptr_eq(&ann.monitor, &bob.monitor)

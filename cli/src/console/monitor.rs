@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::{ConfigDocument, DirectorReports, OwnerList, Status, Traffic};
+use holdfast_admin::{ConfigDocument, DirectorReports, OwnerList, Status, Traffic};
 use holdfast_schema::cluster::MemberState;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, watch};

@@ -125,7 +125,7 @@ async fn connection(
 mod tests {
     use std::net::SocketAddr;
 
-    use holdfast_schema::admin::Identity;
+    use holdfast_admin::Identity;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpSocket;
     use tokio::task::LocalSet;

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     ClusterStatus, DirectorReports, DrainStatus, EventList, NodeStatus, Status, Traffic,
 };
 use holdfast_schema::cluster::MemberState;

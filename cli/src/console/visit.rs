@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::str::FromStr;
 use std::time::Duration;
 
-use holdfast_schema::admin::{ClusterStatus, ConfigDocument, Route};
+use holdfast_admin::{ClusterStatus, ConfigDocument, Route};
 use holdfast_schema::cluster::ServiceName;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::DeserializeOwned;

@@ -1,6 +1,6 @@
 //! Describes the predicted effect of a change.
 
-use holdfast_schema::admin::{Forecast, ListenerForecast};
+use holdfast_admin::{Forecast, ListenerForecast};
 
 /// The maximum number of lines in each of the two lists: listeners and failed checks.
 const MAX_LINES: usize = 10;

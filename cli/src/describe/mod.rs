@@ -6,7 +6,7 @@ pub mod history;
 pub mod rule;
 pub mod syn_floods;
 
-use holdfast_schema::admin::{RouterStatus, SessionEntry};
+use holdfast_admin::{RouterStatus, SessionEntry};
 use holdfast_schema::session::SessionFlags;
 
 /// The cells of a router's row.

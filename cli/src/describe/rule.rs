@@ -82,7 +82,7 @@ pub fn sentence(rule: &RuleSpec) -> String {
 mod tests {
     #[test]
     fn sentence_has_conditions_steps_and_other_keys() {
-        let rule = holdfast_schema::config::parse_rule(
+        let rule = holdfast_config::parse_rule(
             "path-prefix = '/a', basic-auth = 'staff', group = 'g', max-body = '1M'",
         );
         let expected = "If the path is under `/a`, require a password from `staff`, and forward to group `g` (with max-body `1M`).";

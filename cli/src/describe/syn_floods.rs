@@ -1,6 +1,6 @@
 //! Formats SYN floods and the counts of SYN cookies for `status`, `explain` and the console.
 
-use holdfast_schema::admin::{ListenerStatus, SynStatus};
+use holdfast_admin::{ListenerStatus, SynStatus};
 
 use crate::table::Table;
 

@@ -345,9 +345,8 @@ fn source(source: &DiscoverySpec) -> String {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::config::{
-        ReplicateAfter, parse_cluster, parse_rule, reference::EXAMPLE_CLUSTER,
-    };
+    use holdfast_config::{parse_cluster, parse_rule, reference::EXAMPLE_CLUSTER};
+    use holdfast_schema::config::ReplicateAfter;
 
     use super::*;
 

@@ -1,6 +1,6 @@
 //! Turns the reports of a running daemon into findings. This module does no I/O.
 
-use holdfast_schema::admin::{AddressState, ClusterStatus, MachineList, Status};
+use holdfast_admin::{AddressState, ClusterStatus, MachineList, Status};
 use holdfast_schema::config::AnnounceMode;
 
 use super::report::{Check, Report, Severity};

@@ -9,8 +9,9 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use holdfast_schema::admin::{MachineList, Status};
-use holdfast_schema::config::{AnnounceMode, DEFAULT_ADMIN_SOCKET, NodeSpec, parse_node};
+use holdfast_admin::{MachineList, Status};
+use holdfast_config::{DEFAULT_ADMIN_SOCKET, NodeSpec, parse_node};
+use holdfast_schema::config::AnnounceMode;
 use holdfast_schema::join_token::TokenFields;
 pub use report::{Check, Report, Severity, printable};
 use serde_json::json;
@@ -53,7 +54,7 @@ pub struct Subject {
     /// `native` or `skb`, if the daemon forwards.
     pub xdp_mode: Option<String>,
     /// The status of the XDP and tc hooks, if the daemon reports it.
-    pub hooks: Vec<holdfast_schema::admin::HookStatus>,
+    pub hooks: Vec<holdfast_admin::HookStatus>,
     /// The other directors, with their names.
     pub peers: Vec<(String, SocketAddr)>,
     /// The backends, with their names.

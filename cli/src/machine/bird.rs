@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 
-use holdfast_schema::config::{PeerSpec, PolicySpec, is_reserved_as};
+use holdfast_config::{PeerSpec, PolicySpec, is_reserved_as};
 use sha2::{Digest, Sha256};
 
 use super::list;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use holdfast_schema::admin::CertificateList;
+use holdfast_admin::CertificateList;
 use holdfast_schema::cluster::{Coverage, name_list};
 use holdfast_schema::config::{ClusterSpec, ListenerSpec};
 

@@ -2,9 +2,9 @@
 
 use std::collections::HashMap;
 
-use holdfast_schema::admin::{CompareRequest, Comparison};
-use holdfast_schema::config::{ClusterSpec, parse_endpoint};
-use holdfast_schema::redact::{self, REDACTED};
+use holdfast_admin::redact::{self};
+use holdfast_admin::{CompareRequest, Comparison};
+use holdfast_schema::config::{ClusterSpec, REDACTED, parse_endpoint};
 use hyper::Method;
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     Announcement, BackendStatus, ClusterStatus, ListenerStatus, NodeStatus, PendingStatus,
     ProxyCondition, ProxyStatus, Status,
 };

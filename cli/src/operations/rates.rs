@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use holdfast_schema::admin::{HttpCounts, HttpTraffic, Traffic, TrafficCounters};
+use holdfast_admin::{HttpCounts, HttpTraffic, Traffic, TrafficCounters};
 
 /// The headings of a row's numbers.
 pub const NUMBERS: [&str; 6] = ["SESSIONS", "NEW/S", "FAIL/S", "IN BIT/S", "OUT BIT/S", "PKT/S"];

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use holdfast_schema::admin::{MachineList, Status};
+use holdfast_admin::{MachineList, Status};
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;

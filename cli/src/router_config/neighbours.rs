@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use holdfast_schema::admin::{Machine, MachineList, NodeStatus};
-use holdfast_schema::config::PeerSpec;
+use holdfast_admin::{Machine, MachineList, NodeStatus};
+use holdfast_config::PeerSpec;
 use holdfast_schema::prefix::Prefix;
 
 use super::render::{Cluster, without_contained};

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 use std::net::IpAddr;
 
-use holdfast_schema::config::PeerSpec;
+use holdfast_config::PeerSpec;
 use holdfast_schema::prefix::Prefix;
 
 use crate::machine::bird::{self, BFD_INTERVAL_MS};

@@ -4,8 +4,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use clap::Args;
-use holdfast_schema::config::limits;
-use holdfast_schema::config::{PeerSpec, PolicySpec, parse_socket};
+use holdfast_config::{PeerSpec, PolicySpec};
+use holdfast_schema::config::{limits, parse_socket};
 
 use crate::machine::{bird, interface_name, unicast_address};
 use crate::values;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use holdfast_schema::config::{AnnounceSpec, PeerSpec};
+use holdfast_config::{AnnounceSpec, PeerSpec};
 use holdfast_schema::prefix::Prefix;
 
 use super::files::sealed;

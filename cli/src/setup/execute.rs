@@ -6,7 +6,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::{ChangeResponse, InitRequest, NodeAddRequest, NodeAdded, Status};
+use holdfast_admin::{ChangeResponse, InitRequest, NodeAddRequest, NodeAdded, Status};
 use holdfast_schema::cluster::MemberState;
 use hyper::Method;
 

@@ -6,7 +6,7 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use holdfast_schema::config::DEFAULT_ADMIN_SOCKET;
+use holdfast_config::DEFAULT_ADMIN_SOCKET;
 use holdfast_schema::config::limits::DEFAULT_SESSIONS;
 use sha2::{Digest, Sha256};
 

@@ -5,8 +5,8 @@ use std::io::{ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use holdfast_schema::admin::Status;
-use holdfast_schema::config::{DEFAULT_ADMIN_SOCKET, NodeSpec, parse_node};
+use holdfast_admin::Status;
+use holdfast_config::{DEFAULT_ADMIN_SOCKET, NodeSpec, parse_node};
 use serde::{Deserialize, Serialize};
 
 use super::args::SetupArgs;

@@ -50,11 +50,10 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
     let socket = context
         .client
         .socket()
-        .unwrap_or(std::path::Path::new(holdfast_schema::config::DEFAULT_ADMIN_SOCKET));
+        .unwrap_or(std::path::Path::new(holdfast_config::DEFAULT_ADMIN_SOCKET));
     let mut host = Host::read(&args, &root, socket).await?;
     if let Some(text) = host.file(NODE_FILE).filter(|_| !args.has_mode()) {
-        holdfast_schema::config::parse_node(text, NODE_FILE)
-            .map_err(|errors| Failure::config(&errors))?;
+        holdfast_config::parse_node(text, NODE_FILE).map_err(|errors| Failure::config(&errors))?;
     }
     if args.invite.is_some() && !host.is_member && !args.has_mode() {
         let hint = "run `holdfast setup --invite` on a director of the cluster";

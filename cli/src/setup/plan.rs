@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use holdfast_schema::config::{NodeSpec, parse_node};
+use holdfast_config::{NodeSpec, parse_node};
 use holdfast_schema::join_token::TokenFields;
 
 use super::args::SetupArgs;

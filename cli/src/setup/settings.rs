@@ -3,8 +3,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use holdfast_config::{PeerSpec, PolicySpec};
+use holdfast_schema::config::AnnounceMode;
 use holdfast_schema::config::limits::{DEFAULT_SESSIONS, LAN_SESSIONS};
-use holdfast_schema::config::{AnnounceMode, PeerSpec, PolicySpec};
 use holdfast_schema::join_token::TokenFields;
 
 use super::args::SetupArgs;

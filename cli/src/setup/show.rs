@@ -3,8 +3,8 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use holdfast_schema::admin::{NodeAdded, Status};
-use holdfast_schema::config::PeerSpec;
+use holdfast_admin::{NodeAdded, Status};
+use holdfast_config::PeerSpec;
 use serde_json::{Value, json};
 
 use super::files::{self, DAEMON_DROP_IN, ENVIRONMENT};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use holdfast_schema::config::parse_node;
+use holdfast_config::parse_node;
 use holdfast_schema::join_token::TokenFields;
 
 use super::args::SetupArgs;

@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use holdfast_schema::admin::{ClusterStatus, ProxyCondition, ProxyStatus, SessionCount};
+use holdfast_admin::{ClusterStatus, ProxyCondition, ProxyStatus, SessionCount};
 use serde_json::json;
 
 use crate::fake::{FakeDirector, command_output, done, example, healthy, ok, read_item};

@@ -1,7 +1,7 @@
 //! Tests `holdfast certificate` against a fake director.
 
+use holdfast_config::parse_cluster;
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::config::parse_cluster;
 use serde_json::json;
 
 use crate::fake::{FakeDirector, done, ok, read_item};

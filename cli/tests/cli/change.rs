@@ -1,7 +1,7 @@
 //! Tests the requests and the output of commands that change the cluster.
 
-use holdfast_schema::admin::{ErrorCode, NodeAdded};
-use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
+use holdfast_admin::{ErrorCode, NodeAdded};
+use holdfast_config::reference::EXAMPLE_CLUSTER;
 use serde_json::{Value, json};
 
 use crate::fake;

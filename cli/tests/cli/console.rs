@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use holdfast_admin::ErrorCode;
+use holdfast_config::parse_rule;
 use holdfast_schema::access_token::AccessToken;
-use holdfast_schema::admin::ErrorCode;
 use holdfast_schema::config::keys::{BACKEND, DISCOVERY, GROUP, HEALTH, KEY_LEVEL, LISTENER, RULE};
-use holdfast_schema::config::{BackendSpec, ClusterSpec, ListenerProtocol, parse_rule};
+use holdfast_schema::config::{BackendSpec, ClusterSpec, ListenerProtocol};
 use holdfast_test_support::poll;
 use serde_json::{Value, json};
 
@@ -344,7 +345,7 @@ fn long_lists_are_paged_and_searched() {
     let backends = &mut status.cluster.as_mut().unwrap().backends;
     for index in 0..120 {
         let backend = BackendSpec::new(format!("many-{index:03}"), ([10, 1, 0, index], 80).into());
-        backends.push(holdfast_schema::admin::BackendStatus {
+        backends.push(holdfast_admin::BackendStatus {
             name: backend.name.clone(),
             ..backends[0].clone()
         });

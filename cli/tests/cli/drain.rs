@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use holdfast_schema::admin::{DrainStatus, ErrorCode};
+use holdfast_admin::{DrainStatus, ErrorCode};
 use holdfast_schema::cluster::MemberState;
 use serde_json::json;
 

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixListener;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 
-use holdfast_schema::admin::{ErrorCode, SessionList};
+use holdfast_admin::{ErrorCode, SessionList};
 use serde_json::Value;
 
 use crate::fake::{FakeDirector, Reply, command, command_output, error, ok, run, session};
@@ -215,7 +215,7 @@ fn config_check_works_without_director() {
         std::fs::write(&path, text).unwrap();
         path.to_str().unwrap().to_owned()
     };
-    use holdfast_schema::config::reference::{EXAMPLE_CLUSTER, EXAMPLE_NODE};
+    use holdfast_config::reference::{EXAMPLE_CLUSTER, EXAMPLE_NODE};
     let cluster = file("cluster.toml", EXAMPLE_CLUSTER.as_bytes());
     let node = file("node.toml", EXAMPLE_NODE.as_bytes());
     assert_eq!(

@@ -1,9 +1,9 @@
 //! Tests the command-line flags that are generated from the table of configuration keys. The fake director stores the
 //! configuration that it receives.
 
-use holdfast_schema::admin::ErrorCode;
+use holdfast_admin::ErrorCode;
+use holdfast_config::parse_cluster;
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::config::parse_cluster;
 use serde_json::{Value, json};
 
 use crate::fake::{FakeDirector, error, example, ok, status, with_config};

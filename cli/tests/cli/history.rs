@@ -1,7 +1,7 @@
 //! Tests the commands that use the configuration's history, where the client makes the decisions.
 
+use holdfast_config::reference::EXAMPLE_CLUSTER;
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
 use serde_json::json;
 
 use crate::fake::{

@@ -17,7 +17,7 @@ fn import_prints_valid_file_and_notes() {
         holdfast(&["import", "-", "--vip", "10.9.0.1", "--lip-pool", "10.8.0.0/28"], HAPROXY);
     assert_eq!(result.code, 0, "{}", result.err);
     assert!(result.err.starts_with("stdin:4: left out: `shiny`: "), "{}", result.err);
-    let spec = holdfast_schema::config::parse_cluster(&result.out, "out").unwrap();
+    let spec = holdfast_config::parse_cluster(&result.out, "out").unwrap();
     assert_eq!(spec.listeners[0].front(), "10.9.0.1:5432");
 }
 
@@ -52,7 +52,7 @@ fn import_follows_include_patterns() {
     let main = dir.path().join("keepalived.conf");
     fs::write(&main, "include parts/*.conf\n").unwrap();
     let result = holdfast(&["import", main.to_str().unwrap(), "--fwmark", "1=10.9.0.1:20,21"], "");
-    let spec = holdfast_schema::config::parse_cluster(&result.out, "out").unwrap();
+    let spec = holdfast_config::parse_cluster(&result.out, "out").unwrap();
     assert_eq!(spec.listeners.iter().map(|l| l.front()).collect::<Vec<_>>(), ["10.9.0.1:20-21"; 2]);
     assert!(result.err.contains("not a regular file"), "{}", result.err);
 }

@@ -1,7 +1,7 @@
 //! Tests the commands that change one listener, group or backend. The fake director supports the API routes for single
 //! items.
 
-use holdfast_schema::admin::ErrorCode;
+use holdfast_admin::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::fake::{FakeDirector, Reply, done, error, example, ok, read_item};

@@ -1,8 +1,8 @@
 //! Tests the output that depends on the holders of addresses in LAN mode.
 
+use holdfast_config::reference::EXAMPLE_CLUSTER;
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
 use serde_json::{Value, json};
 
 use crate::fake::{FakeDirector, Reply, done, example, ok, run_with_input, status};

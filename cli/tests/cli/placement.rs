@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use holdfast_schema::admin::ErrorCode;
+use holdfast_admin::ErrorCode;
 use serde_json::json;
 
 use crate::fake::{FakeDirector, done, error, healthy, ok};

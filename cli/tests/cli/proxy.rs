@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use holdfast_schema::admin::{ProxyCondition, ProxyList, ProxyStatus};
+use holdfast_admin::{ProxyCondition, ProxyList, ProxyStatus};
 use holdfast_schema::cluster::MemberState;
 use serde_json::json;
 

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use holdfast_schema::admin::{BackupResponse, Blob, ErrorCode, RecoveryPlan, RestoreResponse};
+use holdfast_admin::{BackupResponse, Blob, ErrorCode, RecoveryPlan, RestoreResponse};
 use serde_json::json;
 
 use crate::fake::{FakeDirector, done, error, ok};

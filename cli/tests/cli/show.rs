@@ -1,10 +1,10 @@
 //! Tests the complete output of read-only commands.
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     LeadingDrop, ListenerStatus, Outage, RaftGroupStatus, SessionCount, SessionList, Status,
 };
+use holdfast_config::parse_cluster;
 use holdfast_schema::cluster::MemberState;
-use holdfast_schema::config::parse_cluster;
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 use serde_json::json;
@@ -192,7 +192,7 @@ fn service_check_requires_announced_vips_but_not_leader() {
     let out = with_status(status.clone()).run(&["status", "--check-services"]).ok();
     assert!(out.contains("warning: each director follows its own health checks"), "{out}");
     status.cluster.as_mut().unwrap().nodes[0].announcement =
-        Some(holdfast_schema::admin::Announcement::Withdrawn);
+        Some(holdfast_admin::Announcement::Withdrawn);
     let result = with_status(status).run(&["status", "--check-services"]);
     assert_eq!(result.code, 5);
     assert!(result.err.contains("no reachable director announces the VIPs"), "{}", result.err);

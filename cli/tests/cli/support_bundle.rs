@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::Path;
 use std::process::Command;
 
-use holdfast_schema::config::parse_cluster;
+use holdfast_config::parse_cluster;
 use serde_json::json;
 
 use crate::fake::{CommandOutput, FakeDirector, Reply, command, command_output, ok, status};

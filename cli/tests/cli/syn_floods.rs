@@ -1,6 +1,6 @@
 //! Tests how the commands show SYN floods and SYN cookies.
 
-use holdfast_schema::admin::SessionList;
+use holdfast_admin::SessionList;
 use holdfast_schema::session::SessionFlags;
 use serde_json::{Value, json};
 

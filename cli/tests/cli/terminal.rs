@@ -4,9 +4,9 @@
 use std::io::{Read, Write};
 use std::process::{Command, Stdio};
 
-use holdfast_schema::admin::{BackupResponse, Blob, DrainStatus};
+use holdfast_admin::{BackupResponse, Blob, DrainStatus};
+use holdfast_config::reference::EXAMPLE_CLUSTER;
 use holdfast_schema::cluster::MemberState;
-use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
 
 use crate::fake::{FakeDirector, example, ok, with_config};
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::CaptureStage;
+use holdfast_schema::inspect::CaptureStage;
 use parking_lot::Mutex;
 
 use crate::core::Verdict;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use holdfast_schema::admin::CaptureStage;
+use holdfast_schema::inspect::CaptureStage;
 
 use super::Record;
 use crate::core::{BATCH, Frame, Verdict};

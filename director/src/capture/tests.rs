@@ -1,7 +1,7 @@
 //! Tests captures with a packet core that the test thread drives.
 
-use holdfast_schema::admin::CaptureStage::{Drop as Dropped, In, Out};
 use holdfast_schema::flow::FlowKey;
+use holdfast_schema::inspect::CaptureStage::{Drop as Dropped, In, Out};
 use holdfast_schema::session::ForwardingMode;
 
 use super::*;

@@ -7,9 +7,9 @@
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering, fence};
 
 use ahash::RandomState;
-use holdfast_schema::admin::{Choice, ChoiceMethod};
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
+use holdfast_schema::inspect::{Choice, ChoiceMethod};
 
 use crate::drop_reason::DropReason;
 

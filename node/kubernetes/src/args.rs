@@ -4,8 +4,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Parser;
+use holdfast_config::DEFAULT_ADMIN_SOCKET;
 use holdfast_schema::access_token::check_address;
-use holdfast_schema::config::{DEFAULT_ADMIN_SOCKET, check_name};
+use holdfast_schema::config::check_name;
 
 use crate::core::options::Options;
 use crate::core::scope::DEFAULT_CLASS;

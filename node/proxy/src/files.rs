@@ -8,7 +8,8 @@ use std::sync::{Arc, Weak};
 
 use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
-use holdfast_schema::config::{TextError, check_name, decode};
+use holdfast_config::{TextError, decode};
+use holdfast_schema::config::check_name;
 use parking_lot::Mutex;
 
 use crate::passwords::Passwords;

@@ -6,13 +6,13 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
+use holdfast_config::{NodeSpec, TextError, decode, parse_node};
 use holdfast_manual::Section;
 use holdfast_node::daemon::{self, install};
 use holdfast_node_api::metrics;
 use holdfast_node_backends::health::program::launcher;
 use holdfast_node_os::fd_store::FdStorage;
 use holdfast_node_os::{privileges, sys};
-use holdfast_schema::config::{NodeSpec, TextError, decode, parse_node};
 use holdfast_state_store::StoreError;
 
 /// The Holdfast director daemon: forwards packets, replicates sessions and announces routes.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Context;
+use holdfast_config::NodeSpec;
 use holdfast_node_api::features::Features;
 use holdfast_node_backends::discovery::Discovery;
 use holdfast_node_backends::health::service::Health;
@@ -26,7 +27,6 @@ use holdfast_node_traffic::persistence::service::Persistence;
 use holdfast_node_traffic::ports;
 use holdfast_node_traffic::sessions::Sessions;
 use holdfast_node_traffic::syn_cookies::SynCookies;
-use holdfast_schema::config::NodeSpec;
 use holdfast_state_store::{Phase, Store, StoreConfig};
 use tokio::sync::Notify;
 

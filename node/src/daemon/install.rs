@@ -2,10 +2,10 @@
 //! exist before the daemon starts and remain after it exits.
 
 use anyhow::Context;
+use holdfast_config::NodeSpec;
 use holdfast_node_cluster::saved;
 use holdfast_node_os::netlink::Netlink;
 use holdfast_node_os::netlink::rules::{Rules, blackhole_prefixes};
-use holdfast_schema::config::NodeSpec;
 
 /// Installs the routing rule. Also installs blackhole routes for the VIPs and LIPs of the last known configuration.
 /// This function is idempotent.

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::future::LocalBoxFuture;
+use holdfast_config::NodeSpec;
 use holdfast_node_api::{admin, events, metrics};
 use holdfast_node_backends::{discovery, facts};
 use holdfast_node_cluster::{Node, Shutdown, confirmation, format, planned, saved, take_over};
@@ -26,7 +27,6 @@ use holdfast_node_routing::{announce, outages, tables};
 use holdfast_node_traffic::sessions::misses::Misses;
 use holdfast_node_traffic::sessions::{sweep, young};
 use holdfast_node_traffic::{forward, lan, ports, precautions, quarantine};
-use holdfast_schema::config::NodeSpec;
 use holdfast_state_store::Phase;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;

@@ -1,5 +1,6 @@
 //! Checks that the table in docs/reference/limits.md matches the limits in the code.
 
+use holdfast_config::parse_node;
 use holdfast_director::core::CoreConfig;
 use holdfast_director::steering::MAX_ADDRESSES;
 use holdfast_director::tables::CLASS_PORTS;
@@ -9,7 +10,7 @@ use holdfast_node_api::requests::{MAX_CONCURRENT_REQUESTS, MAX_REQUESTS_OF_TOKEN
 use holdfast_schema::access_token;
 use holdfast_schema::bucket::BUCKETS;
 use holdfast_schema::cluster::{MAX_ACCESS_TOKENS, MAX_LAN_DIRECTORS, MAX_TOKEN_GROUPS};
-use holdfast_schema::config::{limits, parse_node};
+use holdfast_schema::config::limits;
 use holdfast_state_store::control::proxies::MAX_PROXIES;
 use holdfast_state_store::control::{
     MAX_CERTIFICATE_BYTES, MAX_CERTIFICATES, MAX_MEMBERS, MAX_SLOTS, MAX_VOTERS,

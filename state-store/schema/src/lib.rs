@@ -1,8 +1,8 @@
 //! Types shared by the parts of Holdfast.
 //!
 //! This crate defines everything that more than one part has to agree on: flows ([`flow`]), the hashing that assigns
-//! flows to Raft groups ([`bucket`]), session records ([`session`]), the cluster state ([`cluster`]), configuration
-//! files ([`config`]) and the admin API ([`admin`]). The crate uses no I/O, clocks or threads.
+//! flows to Raft groups ([`bucket`]), session records ([`session`]), the cluster state ([`cluster`]) and the
+//! configuration ([`config`]). The crate uses no I/O, clocks or threads.
 //!
 //! # Terms
 //!
@@ -22,26 +22,26 @@
 #![forbid(unsafe_code)]
 
 pub mod access_token;
-pub mod admin;
 pub mod availability;
 pub mod bucket;
 pub mod cluster;
 pub mod config;
 pub mod copies;
+pub mod endpoint;
 mod envelope;
 pub mod facts;
 pub mod flow;
 pub mod format;
+pub mod inspect;
 pub mod join_token;
+#[cfg(feature = "json-schema")]
+mod json_schema;
 mod labels;
 mod layout;
-#[cfg(test)]
-mod openapi;
 pub mod pattern;
 pub mod persistence;
 pub mod prefix;
 pub mod proxy;
-pub mod redact;
 pub mod session;
 pub mod shared;
 pub mod witness;

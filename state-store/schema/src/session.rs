@@ -35,7 +35,7 @@ pub const HALF_OPEN_LINGER_MS: u32 = 30_000;
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Encode, Decode, Serialize, Deserialize,
 )]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct Incarnation {
     /// The Unix time in milliseconds at which the session was created, on its creator's clock. If the session replaces
     /// a record with an equal or greater stamp, this field is that record's stamp plus one. The stamp only orders the
@@ -60,7 +60,7 @@ impl Incarnation {
 
 /// The events seen in a session. Flags from two directors are merged by OR.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema), schemars(inline))]
 pub struct SessionFlags(pub u16);
 
 impl SessionFlags {
@@ -207,7 +207,7 @@ impl SessionFlags {
 // When two records are merged, all three fields come from the more recent observation according to `age_ms`. Taking the
 // maximum of each field would be wrong, because sequence numbers wrap.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct DirectionState {
     /// Milliseconds since the last packet of this direction.
     pub age_ms: u32,
@@ -234,7 +234,7 @@ impl DirectionState {
 /// How packets reach the backend.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub enum ForwardingMode {
     /// The source becomes a LIP and a local port, and the destination becomes the backend's address and port.
     FullNat,
@@ -256,15 +256,15 @@ impl ForwardingMode {
 
 /// Everything that another director needs to take over a session.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct SessionRecord {
     /// The flow key of the client's packets to the VIP.
     #[serde(with = "flow_text")]
-    #[cfg_attr(test, schemars(with = "FlowKey"))]
+    #[cfg_attr(feature = "json-schema", schemars(with = "FlowKey"))]
     pub key: FlowKey,
     /// The flow key of the backend's replies, which are addressed to a LIP with full NAT.
     #[serde(with = "flow_text")]
-    #[cfg_attr(test, schemars(with = "FlowKey"))]
+    #[cfg_attr(feature = "json-schema", schemars(with = "FlowKey"))]
     pub reply: FlowKey,
     /// Distinguishes this session from other sessions that have used the same `key`.
     pub incarnation: Incarnation,

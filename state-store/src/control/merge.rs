@@ -6,11 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_schema::admin::ServiceChange;
 use holdfast_schema::cluster::{
     AccessCommand, Certificate, CertificateChange, CertificateContent, Certificates, ClusterState,
     ControlCommand, Extensions, Grant, JoinSlot, Proxies, Proxy, ProxyCommand, ProxyDrain, Sealed,
-    ServiceCommand, ServiceName,
+    ServiceChange, ServiceCommand, ServiceName,
 };
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::format::Format;

@@ -41,7 +41,7 @@ struct Network<'a> {
     bird: String,
 }
 
-fn outages(director: &Director) -> Result<Vec<holdfast_schema::admin::Outage>> {
+fn outages(director: &Director) -> Result<Vec<holdfast_admin::Outage>> {
     director.cluster()?.outages.context("the status has no outages")
 }
 

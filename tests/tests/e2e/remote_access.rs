@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use holdfast_schema::admin::{Role, Route};
+use holdfast_admin::{Role, Route};
 use holdfast_tests::manual::{Page, repository};
 use holdfast_tests::prelude::*;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_schema::admin::BackendAdjustment;
+use holdfast_admin::BackendAdjustment;
 use holdfast_schema::cluster::{
     Author, ControlCommand, DirectorId, Edit, Member, MemberState, NewEdit, RevisionCommand,
 };

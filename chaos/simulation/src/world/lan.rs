@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use holdfast_admin::AddressKind;
 use holdfast_node_traffic::lan::frames::{Mac, Message};
 use holdfast_node_traffic::lan::heartbeat::Heartbeat;
 use holdfast_node_traffic::lan::linked::Linked;
 use holdfast_node_traffic::lan::machine::{Arrival, Config, Machine, Output};
 use holdfast_node_traffic::lan::view::View;
-use holdfast_schema::admin::AddressKind;
 use holdfast_schema::cluster::DirectorId;
 
 use super::coverage::CoveragePoint;

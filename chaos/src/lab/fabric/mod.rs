@@ -7,7 +7,7 @@ pub mod speakers;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use anyhow::Result;
-use holdfast_schema::config::PeerSpec;
+use holdfast_config::PeerSpec;
 
 use super::bridge::{self, BRIDGE};
 use super::plan::{DATA_INTERFACE, DIRECTOR_AS, Machine, Plan, ROUTER_AS};

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_schema::config::PeerSpec;
+use holdfast_config::PeerSpec;
 use serde_json::Value;
 
 use super::{as_number, uplinks};

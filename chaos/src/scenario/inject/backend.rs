@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_schema::admin::{SessionCount, Status};
+use holdfast_admin::{SessionCount, Status};
 
 use super::{Effect, other_director};
 use crate::admin;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use holdfast_schema::admin::ClusterStatus;
+use holdfast_admin::ClusterStatus;
 
 use super::{Effect, cluster_status, crash};
 use crate::admin;

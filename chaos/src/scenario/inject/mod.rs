@@ -362,10 +362,7 @@ fn other_director(run: &Run, targets: &[Machine]) -> Machine {
 }
 
 /// The cluster status as reported by a director other than `targets`.
-async fn cluster_status(
-    run: &Run,
-    targets: &[Machine],
-) -> Result<holdfast_schema::admin::ClusterStatus> {
+async fn cluster_status(run: &Run, targets: &[Machine]) -> Result<holdfast_admin::ClusterStatus> {
     let status = admin::status(&run.plan.admin_socket(other_director(run, targets))).await?;
     status.cluster.context("the director is not in a cluster")
 }

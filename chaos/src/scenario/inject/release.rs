@@ -1,7 +1,7 @@
 //! Performs a rolling upgrade from an older software release to this one, and the corresponding downgrade.
 
 use anyhow::{Context, Result};
-use holdfast_schema::admin::ConfigDocument;
+use holdfast_admin::ConfigDocument;
 
 use super::planned::{JOIN_TIMEOUT, restart};
 use super::{Effect, other_director, wait_for_router};

@@ -1,7 +1,8 @@
 //! Tests settings whose omission could do harm. The importer must either translate each of them, or produce a
 //! configuration that refuses the affected traffic.
 
-use holdfast_schema::config::{BackendSpec, parse_cluster};
+use holdfast_config::parse_cluster;
+use holdfast_schema::config::BackendSpec;
 
 use super::Class::{Approximated, LeftOut, NotNeeded, Placeholder};
 use super::{Options, Outcome, attempt, imported};

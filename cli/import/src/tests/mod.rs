@@ -13,9 +13,8 @@ mod requests;
 mod saved_files;
 mod vrrp;
 
-use holdfast_schema::config::{
-    ClusterSpec, FieldCondition, FieldTest, ListenerSpec, parse_cluster,
-};
+use holdfast_config::parse_cluster;
+use holdfast_schema::config::{ClusterSpec, FieldCondition, FieldTest, ListenerSpec};
 use holdfast_schema::pattern::compile;
 
 use super::{Class, Error, Files, Note, Options, import};

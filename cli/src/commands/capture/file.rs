@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use holdfast_schema::admin::{CaptureSpec, CaptureStage, CapturedPacket};
+use holdfast_admin::{CaptureSpec, CaptureStage, CapturedPacket};
 use pcap_file::DataLink;
 use pcap_file::pcapng::PcapNgWriter;
 use pcap_file::pcapng::blocks::enhanced_packet::{EnhancedPacketBlock, EnhancedPacketOption};

@@ -1,6 +1,6 @@
 //! Merges the packets of several directors into the order of their timestamps.
 
-use holdfast_schema::admin::{CaptureBatch, CapturedPacket};
+use holdfast_admin::{CaptureBatch, CapturedPacket};
 
 /// The time that a worker may need to hand over a packet after it has taken the packet's timestamp.
 const HANDOVER_NS: u64 = 20_000_000;
@@ -50,7 +50,7 @@ impl Merger {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::admin::{Blob, CaptureStage};
+    use holdfast_admin::{Blob, CaptureStage};
 
     use super::*;
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use holdfast_schema::admin::{
+use holdfast_admin::{
     CaptureBatch, CaptureRead, CaptureRequest, CaptureSpec, CaptureStarted, CaptureStep,
     MAX_CAPTURE_MS, MissingDirector, SNAP_LENGTHS,
 };

@@ -5,7 +5,7 @@ pub mod request;
 use std::net::IpAddr;
 
 use clap::Args;
-use holdfast_schema::admin::{Endpoint, ExplainQuery, Explanation, LanAddress, Status};
+use holdfast_admin::{Endpoint, ExplainQuery, Explanation, LanAddress, Status};
 use holdfast_schema::flow::Protocol;
 
 use super::Context;

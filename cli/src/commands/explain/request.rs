@@ -1,7 +1,7 @@
 //! Implements `holdfast explain URL`, which shows a request's rule, its rewritten form and its backend.
 
 use clap::Args;
-use holdfast_schema::admin::Endpoint;
+use holdfast_admin::Endpoint;
 use holdfast_schema::config::split_header;
 use holdfast_schema::proxy::RequestQuery;
 use hyper::Method;

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
-use holdfast_schema::admin::{ConfigDocument, DirectorReports, RevisionList};
-use holdfast_schema::config::{NodeSpec, check_name};
+use holdfast_admin::{ConfigDocument, DirectorReports, RevisionList};
+use holdfast_config::NodeSpec;
+use holdfast_schema::config::check_name;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 

@@ -4,7 +4,8 @@ use std::io::Read;
 use std::path::Path;
 use std::process::Stdio;
 
-use holdfast_schema::config::{NodeSpec, decode, limits, parse_node};
+use holdfast_config::{NodeSpec, decode, parse_node};
+use holdfast_schema::config::limits;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 

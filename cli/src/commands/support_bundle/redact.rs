@@ -1,9 +1,10 @@
-//! Removes secrets from the files of a support bundle, by the rules of [`holdfast_schema::redact`]. This module does no
+//! Removes secrets from the files of a support bundle, by the rules of [`holdfast_admin::redact`]. This module does no
 //! I/O.
 
-use holdfast_schema::config::keys::{ANNOUNCE, NODE, PEER, POLICY};
-pub use holdfast_schema::redact::text;
-use holdfast_schema::redact::{self, REDACTED, value};
+pub use holdfast_admin::redact::text;
+use holdfast_admin::redact::{self, value};
+use holdfast_config::{ANNOUNCE, NODE, PEER, POLICY};
+use holdfast_schema::config::REDACTED;
 use serde_json::Value;
 
 /// Redacts every string in a response, and formats the response.

@@ -13,7 +13,7 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use clap::Args;
-use holdfast_schema::admin::{DirectorReports, Status, Traffic};
+use holdfast_admin::{DirectorReports, Status, Traffic};
 use holdfast_schema::config::parse_millis;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyEvent, KeyEventKind};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     BackendStatus, ClusterStatus, DirectorReports, ListenerStatus, NodeStatus, Status, Traffic,
 };
 use holdfast_schema::cluster::MemberState;

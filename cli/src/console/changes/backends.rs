@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_schema::admin::BackendAdjustment;
+use holdfast_admin::BackendAdjustment;
 use holdfast_schema::config::keys::BACKEND;
 use holdfast_schema::config::{BackendSpec, HealthSpec, endpoint_text, parse_endpoint};
 use hyper::Method;

@@ -2,7 +2,7 @@
 //! dialog shows.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use holdfast_schema::admin::{
+use holdfast_admin::{
     Blob, CertificateChanged, CertificateList, CertificateSource, Secret, StoredCertificate,
 };
 use holdfast_schema::cluster::AccountBinding;

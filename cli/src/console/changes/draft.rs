@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-use holdfast_schema::admin::{ConfigDocument, EditResponse, ItemDocument};
+use holdfast_admin::{ConfigDocument, EditResponse, ItemDocument};
 use holdfast_schema::config::keys::{KEY_LEVEL, UNREPORTED_KEY_LEVEL};
 use holdfast_schema::config::{ClusterSpec, warnings};
 use hyper::Method;

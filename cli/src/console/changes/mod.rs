@@ -13,7 +13,7 @@ mod site;
 
 use std::rc::Rc;
 
-use holdfast_schema::admin::{CertificateAddRequest, Forecast};
+use holdfast_admin::{CertificateAddRequest, Forecast};
 use holdfast_schema::config::Keys;
 use hyper::Method;
 use maud::{Markup, html};

@@ -1,7 +1,7 @@
 //! Plans drains and confirmations. The admin API has no dry run for them, so the director validates them only when they
 //! are applied.
 
-use holdfast_schema::admin::{DEFAULT_DRAIN_DEADLINE_MS, ProxyStatus};
+use holdfast_admin::{DEFAULT_DRAIN_DEADLINE_MS, ProxyStatus};
 use holdfast_schema::config::{ReplicateAfter, format_millis};
 use hyper::Method;
 use serde_json::json;

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use holdfast_schema::admin::Forecast;
+use holdfast_admin::Forecast;
 use holdfast_schema::cluster::MAX_MESSAGE_CHARS;
 use maud::{Markup, html};
 

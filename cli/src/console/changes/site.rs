@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use holdfast_schema::admin::{CertificateAddRequest, CertificateSource};
+use holdfast_admin::{CertificateAddRequest, CertificateSource};
 use holdfast_schema::config::{CheckType, GroupSpec, ListenerProtocol};
 use serde_json::json;
 

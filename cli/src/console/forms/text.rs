@@ -3,8 +3,9 @@
 //! A list has one item on each line. A text is written as a quoted TOML string if it contains control characters,
 //! begins with a quote, or has leading or trailing whitespace.
 
+use holdfast_config::parse_rule;
 use holdfast_schema::config::keys::{Key, Kind};
-use holdfast_schema::config::{Keys, Value, parse_rule};
+use holdfast_schema::config::{Keys, Value};
 
 /// Whether the field has several lines.
 pub fn is_list(key: &Key) -> bool {
@@ -64,7 +65,7 @@ pub fn parse(key: &Key, input: &str) -> Result<(Value, String), String> {
         true => parse_rule(&format!("{} = [{argument}]", key.name))?
             .get(key.name)
             .ok_or("the list is empty")?,
-        false => key.parse_flag(&argument)?,
+        false => holdfast_config::parse_flag(key, &argument)?,
     };
     // Reject a list without items, because an empty `allow` list would admit every client.
     if value == Value::List(Vec::new()) {

@@ -1,6 +1,6 @@
 //! Renders the document, the login page, and the frame around every other page.
 
-use holdfast_schema::admin::Route;
+use holdfast_admin::Route;
 use maud::{DOCTYPE, Markup, html};
 
 use super::{Tone, badge, count, prose, review_button, sentence, span};

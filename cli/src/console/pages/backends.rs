@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use holdfast_schema::admin::{BackendStatus, ClusterStatus, Route};
+use holdfast_admin::{BackendStatus, ClusterStatus, Route};
 use holdfast_schema::cluster::{is_owned, source_of};
 use holdfast_schema::config::{ClusterSpec, GroupSpec, endpoint_text, limits};
 use maud::{Markup, html};

@@ -1,6 +1,6 @@
 //! Renders the stored certificates, and the form that uploads one.
 
-use holdfast_schema::admin::{CertificateList, Route, StoredCertificate};
+use holdfast_admin::{CertificateList, Route, StoredCertificate};
 use maud::{Markup, html};
 
 use crate::console::forms::plain::{ALWAYS, When};

@@ -1,8 +1,6 @@
 //! Renders the directors and the proxies, with the progress of their drains.
 
-use holdfast_schema::admin::{
-    ClusterStatus, DrainStatus, NodeStatus, ProxyCondition, ProxyStatus, Route,
-};
+use holdfast_admin::{ClusterStatus, DrainStatus, NodeStatus, ProxyCondition, ProxyStatus, Route};
 use holdfast_schema::cluster::MemberState;
 use maud::{Markup, html};
 

@@ -1,6 +1,6 @@
 //! Renders the forms that create or change a listener, rule, group, backend or discovery source.
 
-use holdfast_schema::admin::Route;
+use holdfast_admin::Route;
 use holdfast_schema::cluster::is_owned;
 use holdfast_schema::config::HealthSpec;
 use maud::{Markup, html};

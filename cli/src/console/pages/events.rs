@@ -1,6 +1,6 @@
 //! Renders the events that the directors have recorded.
 
-use holdfast_schema::admin::{Event, EventList};
+use holdfast_admin::{Event, EventList};
 use holdfast_schema::cluster::name_list;
 use maud::{Markup, html};
 

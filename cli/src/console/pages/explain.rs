@@ -1,6 +1,6 @@
 //! Renders the explanation of a client's connections or of an HTTP request.
 
-use holdfast_schema::admin::{ExplainQuery, Explanation, Route};
+use holdfast_admin::{ExplainQuery, Explanation, Route};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::proxy::RequestQuery;
 use hyper::Method;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use holdfast_schema::admin::{Route, SourceList};
+use holdfast_admin::{Route, SourceList};
 use holdfast_schema::config::{ClusterSpec, GroupSpec};
 use maud::{Markup, html};
 

@@ -1,6 +1,6 @@
 //! Renders the configuration's history, and the diff of a single revision.
 
-use holdfast_schema::admin::{ConfigDocument, RevisionList, Route};
+use holdfast_admin::{ConfigDocument, RevisionList, Route};
 use holdfast_schema::cluster::RevisionInfo;
 use maud::{Markup, html};
 

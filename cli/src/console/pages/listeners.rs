@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use holdfast_schema::admin::{ListenerStatus, Route, SynStatus};
+use holdfast_admin::{ListenerStatus, Route, SynStatus};
 use holdfast_schema::cluster::ServiceName;
 use holdfast_schema::config::{ListenerSpec, bypassed_rules, shadowed_rules};
 use maud::{Markup, html};

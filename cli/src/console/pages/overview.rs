@@ -1,6 +1,6 @@
 //! Renders the overview: totals, directors, graphs, problems and recent events.
 
-use holdfast_schema::admin::ClusterStatus;
+use holdfast_admin::ClusterStatus;
 use maud::{Markup, html};
 
 use super::{directors, events, requests, traffic_path};

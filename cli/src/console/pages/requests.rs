@@ -1,6 +1,6 @@
 //! Renders the recent HTTP requests of listeners, rules and backends.
 
-use holdfast_schema::admin::HttpTraffic;
+use holdfast_admin::HttpTraffic;
 use maud::{Markup, html};
 
 use crate::console::html::listing::Pager;

@@ -1,6 +1,6 @@
 //! Renders the sessions that match a filter.
 
-use holdfast_schema::admin::{Route, SESSION_STATES, SessionEntry, SessionList, SessionQuery};
+use holdfast_admin::{Route, SESSION_STATES, SessionEntry, SessionList, SessionQuery};
 use maud::{Markup, html};
 
 use crate::console::html::layout::{Page, Refresh};

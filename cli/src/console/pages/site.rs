@@ -1,6 +1,6 @@
 //! Renders the form for a new site, and the form that adds servers to a group.
 
-use holdfast_schema::admin::{CertificateList, Route};
+use holdfast_admin::{CertificateList, Route};
 use maud::html;
 
 use crate::console::forms::plain::{self, ALWAYS, When};

@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
 
-use holdfast_schema::admin::{ClusterStatus, Route};
+use holdfast_admin::{ClusterStatus, Route};
 use holdfast_schema::config::{ClusterSpec, ListenerSpec};
 use maud::{Markup, html};
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     AccessDecision, ClientPersistence, Exclusion, ExplainedListener, Explanation, LimitUse,
     Prediction,
 };

@@ -1,6 +1,6 @@
 //! States in sentences where a client's last connection went, where a new one would go, and why.
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     AddressState, Choice, ChoiceMethod, ExplainedConnection, ExplainedListener, Explanation,
     LanAddress, Prediction, SynDefence,
 };

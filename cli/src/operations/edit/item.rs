@@ -6,7 +6,7 @@
 
 use std::fmt::Write;
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     BackendAdjustment, BackendAdjustments, ChangeResponse, EditOptions, EditResponse, ItemChange,
     ItemDocument,
 };

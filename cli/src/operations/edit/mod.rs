@@ -6,7 +6,7 @@ mod item;
 use std::collections::HashSet;
 use std::time::Duration;
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     ChangeNote, ChangeResponse, ConfigChange, ConfigDocument, EditResponse, Status,
 };
 use holdfast_schema::cluster::check_message;

@@ -12,13 +12,14 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     BackendStatus, CertificateStatus, ClusterStatus, ErrorBody, ErrorCode, NodeStatus,
     PlannedStatus, RaftGroupStatus, SessionEntry, Status,
 };
+use holdfast_config::{parse_cluster, reference::EXAMPLE_CLUSTER};
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId, MemberState, PlannedKind};
+use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::config::{ClusterSpec, parse_cluster, reference::EXAMPLE_CLUSTER};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{
     DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord,
@@ -295,7 +296,7 @@ pub fn status() -> Status {
         state,
         up,
         ready: up.then_some(true),
-        announcement: up.then_some(holdfast_schema::admin::Announcement::Announced),
+        announcement: up.then_some(holdfast_admin::Announcement::Announced),
         revision: None,
         incarnation: 1,
         lips: vec![format!("198.51.100.{id}")],

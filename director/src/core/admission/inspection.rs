@@ -3,10 +3,10 @@
 
 use std::sync::Arc;
 
-use holdfast_schema::admin::{Choice, ChoiceMethod};
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::Scheduler;
 use holdfast_schema::flow::FlowKey;
+use holdfast_schema::inspect::{Choice, ChoiceMethod};
 
 use super::choice::Method;
 use super::open_session::Request;

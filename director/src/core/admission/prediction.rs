@@ -1,9 +1,9 @@
 //! Predicts what the packet core would do with a client's new connection. The prediction runs the schedulers' own code,
 //! but opens no session, advances no rotation and spends no budget.
 
-use holdfast_schema::admin::{AccessDecision, Choice, ChoiceMethod, Exclusion, LimitUse};
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::FlowKey;
+use holdfast_schema::inspect::{AccessDecision, Choice, ChoiceMethod, Exclusion, LimitUse};
 use holdfast_schema::persistence::Binding;
 use holdfast_schema::prefix::PrefixList;
 use holdfast_schema::session::ForwardingMode;

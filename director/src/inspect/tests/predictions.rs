@@ -1,8 +1,8 @@
 //! Compares predictions with the packet core's decisions.
 
-use holdfast_schema::admin::{ChoiceMethod, Exclusion};
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::Scheduler;
+use holdfast_schema::inspect::{ChoiceMethod, Exclusion};
 
 use super::*;
 use crate::core::{DropReason, Forecast, Inquiry};

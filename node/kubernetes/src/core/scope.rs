@@ -1,6 +1,6 @@
 //! Decides which Kubernetes Services and Holdfast services belong to this controller, and derives their names.
 
-use holdfast_schema::admin::ServiceDocument;
+use holdfast_admin::ServiceDocument;
 use holdfast_schema::config::limits::NAME_CHARS;
 use sha2::{Digest, Sha256};
 

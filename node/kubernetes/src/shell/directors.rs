@@ -5,10 +5,10 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use holdfast_admin::{ErrorCode, Identity, OwnerDocument, Route, ServiceRemoval};
 use holdfast_client::failure::Failure;
 use holdfast_client::{Client, parse_token};
-use holdfast_schema::admin::{ErrorCode, Identity, OwnerDocument, Route, ServiceRemoval};
-use holdfast_schema::config::{TextError, decode};
+use holdfast_config::{TextError, decode};
 use http::Method;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, watch};

@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use holdfast_schema::admin::Event;
+use holdfast_admin::Event;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

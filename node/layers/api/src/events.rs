@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_admin as admin;
 use holdfast_node_backends::health::aggregate::HealthVersion;
 use holdfast_node_cluster::Shutdown;
 use holdfast_node_os::clock::unix_ms;
-use holdfast_schema::admin;
 use holdfast_schema::cluster::{ClusterState, PROXY_GROUP, name_list};
 
 use super::features::Api;

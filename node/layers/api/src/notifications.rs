@@ -163,7 +163,7 @@ impl Receivers {
 }
 
 /// Warns of a `notify-program` that does not exist.
-pub fn warning(spec: &holdfast_schema::config::NodeSpec) -> Option<String> {
+pub fn warning(spec: &holdfast_config::NodeSpec) -> Option<String> {
     let path = spec.check_programs.as_ref()?.join(spec.notify_program.as_ref()?);
     (!path.is_file())
         .then(|| format!("`notify-program` cannot run, because {} is not a file", path.display()))

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_admin::HttpTraffic;
 use holdfast_node_cluster::text::printable;
-use holdfast_schema::admin::HttpTraffic;
 use holdfast_schema::cluster::{BackendId, ClusterState, PROXY_GROUP};
 use holdfast_schema::proxy::{MAX_UNUSABLE_BACKENDS, ProxyReport, ProxyState};
 use parking_lot::Mutex;

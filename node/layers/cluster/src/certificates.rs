@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use holdfast_admin::CertificateStatus;
 use holdfast_node_os::clock::unix_ms;
-use holdfast_schema::admin::CertificateStatus;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_state_store::authority_expiry_s;
 

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use holdfast_admin::FormatStatus;
 use holdfast_node_os::clock::{TICK, mono_ms};
-use holdfast_schema::admin::FormatStatus;
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::config::keys::KEY_LEVEL;

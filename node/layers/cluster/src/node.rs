@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
+use holdfast_config::NodeSpec;
 use holdfast_node_os::clock::mono_ms;
 use holdfast_node_os::netlink::network::Network;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::config::NodeSpec;
 use holdfast_state_store::{Store, StoreError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

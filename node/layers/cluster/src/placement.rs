@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use holdfast_schema::admin::{DirectorPlacement, DrainStatus, PlacementStatus};
+use holdfast_admin::{DirectorPlacement, DrainStatus, PlacementStatus};
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, DirectorId, Member, MemberState};
 use holdfast_state_store::GroupStatus;

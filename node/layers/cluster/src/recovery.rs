@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_schema::admin::RecoveryPlan;
+use holdfast_admin::RecoveryPlan;
 use holdfast_schema::cluster::{ClusterState, DirectorId, Refusal, RefusalCode};
 use holdfast_state_store::StoreError;
 use holdfast_state_store::control::recovery::{RecoveryReport, Survey};

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use holdfast_admin::Announcement;
 use holdfast_node_os::clock::mono_ms;
-use holdfast_schema::admin::Announcement;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;

@@ -6,8 +6,8 @@
 
 use std::net::IpAddr;
 
+use holdfast_config::NodeSpec;
 use holdfast_schema::cluster::ClusterState;
-use holdfast_schema::config::NodeSpec;
 
 /// Returns the first unused IPv4 address and the first unused IPv6 address in the LIP pool. Empty unless the cluster
 /// has several directors and uses BGP.

@@ -8,6 +8,8 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use holdfast_admin::{FastLaneStatus, HookStatus};
+use holdfast_config::NodeSpec;
 use holdfast_director::core::{Count, Counters, QueryLimits};
 use holdfast_director::director::{CounterSnapshot, Director, DirectorConfig, DirectorError};
 use holdfast_director::session::SessionTable;
@@ -15,9 +17,8 @@ use holdfast_director::steering::AttachedMode;
 use holdfast_director::tables::ForwardingTables;
 use holdfast_director::worker::InterfaceState;
 use holdfast_node_os::netlink::network::{Network, link_problem};
-use holdfast_schema::admin::{FastLaneStatus, HookStatus};
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::config::{NodeSpec, XdpMode};
+use holdfast_schema::config::XdpMode;
 use tokio::sync::watch;
 
 /// The nice value of the workers, which lets them run before ordinary processes.

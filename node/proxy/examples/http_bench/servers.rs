@@ -8,8 +8,9 @@ use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use holdfast_config::parse_rule;
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::config::{ListenerProtocol, ListenerSpec, RuleSpec, parse_rule};
+use holdfast_schema::config::{ListenerProtocol, ListenerSpec, RuleSpec};
 use holdfast_schema::proxy::{ProxyBackend, ProxyCertificate, ProxyConfig, ProxyGroup, Secret};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};

@@ -6,7 +6,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::{HttpCounts, HttpTraffic};
+use holdfast_schema::proxy::{HttpCounts, HttpTraffic};
 
 use super::counters::{Counters, Histogram};
 use super::{Metrics, NO_RULE};

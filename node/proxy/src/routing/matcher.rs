@@ -190,7 +190,7 @@ impl Matcher {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::config::parse_rule;
+    use holdfast_config::parse_rule;
     use rand::prelude::*;
 
     use super::*;

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use holdfast_schema::admin::Endpoint;
 use holdfast_schema::config::HttpOptions;
+use holdfast_schema::endpoint::Endpoint;
 use http::header::FORWARDED;
 use http::{HeaderMap, HeaderName, HeaderValue};
 

@@ -14,7 +14,7 @@ pub struct Handle(pub(super) Arc<Shared>);
 
 impl Handle {
     /// Returns the request statistics for the last few seconds.
-    pub fn traffic(&self) -> Arc<holdfast_schema::admin::HttpTraffic> {
+    pub fn traffic(&self) -> Arc<holdfast_schema::proxy::HttpTraffic> {
         self.0.metrics.recent(std::time::Instant::now())
     }
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::path::Path;
 
+use holdfast_admin::{Announcement, DrainStatus, SessionQuery};
 use holdfast_node_api::admin::peers;
 use holdfast_node_backends::health::aggregate::{HealthReport, HealthVersion};
 use holdfast_node_backends::health::reach;
@@ -25,7 +26,6 @@ use holdfast_node_traffic::sessions::messages::{
     HeldCount, HeldSessions, Request, ResourceSet, Response,
 };
 use holdfast_node_traffic::{inspect, syn_cookies};
-use holdfast_schema::admin::{Announcement, DrainStatus, SessionQuery};
 use holdfast_schema::cluster::{BackendId, ListenerId, MemberState};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::flow::Protocol::Tcp;

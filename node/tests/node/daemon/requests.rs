@@ -1,6 +1,6 @@
 //! Tests every route of the admin API with `dry_run`, and with unknown fields at every depth.
 
-use holdfast_schema::admin::{DryRun, Route};
+use holdfast_admin::{DryRun, Route};
 
 use super::*;
 

@@ -14,10 +14,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use holdfast_config::parse_cluster;
 use holdfast_node_backends::health::check::{Checker, LocalSettings};
 use holdfast_node_backends::health::failure::Failure;
 use holdfast_node_backends::health::target::Target;
-use holdfast_schema::config::parse_cluster;
 use holdfast_test_support::netns::Namespace;
 use holdfast_test_support::poll::retry;
 use holdfast_test_support::{installed, privileged};

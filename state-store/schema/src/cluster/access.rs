@@ -8,8 +8,6 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use crate::admin::{Identity, Role};
-
 /// The maximum number of tokens in a cluster.
 pub const MAX_ACCESS_TOKENS: usize = 1_000;
 
@@ -48,19 +46,6 @@ impl<Context> Decode<Context> for Grant {
 
 bincode::impl_borrow_decode!(Grant);
 
-impl Grant {
-    /// Describes the rights of the token with this name.
-    pub fn identity(&self, name: &str, now_s: u64) -> Identity {
-        Identity {
-            token: Some(name.to_owned()),
-            role: self.role,
-            groups: self.groups.clone(),
-            owner: self.owner.clone(),
-            expires_in_s: self.expires_at_s.map(|at_s| at_s.saturating_sub(now_s)),
-        }
-    }
-}
-
 /// A command that changes the tokens.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub enum AccessCommand {
@@ -76,4 +61,59 @@ pub enum AccessCommand {
         /// The token's name.
         name: String,
     },
+}
+
+/// The operations that a client may perform. Each role except `owner` includes the roles before it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
+pub enum Role {
+    /// Reads status, traffic and the configuration without its secrets.
+    Viewer,
+    /// Also drains and undrains backends and changes their weights, in named groups.
+    Deployer,
+    /// Also reads and changes the whole configuration, and inspects clients' sessions.
+    Editor,
+    /// Also manages tokens, directors, proxies, certificates, captures, backups and recovery.
+    Admin,
+    /// Reads and changes the services of one owner, and nothing else.
+    Owner,
+}
+
+// Compare roles by their position in `Role::ALL`. A derived order would be wrong, because the variants are ordered by
+// their encoding and not by their rights.
+impl PartialOrd for Role {
+    fn partial_cmp(&self, other: &Role) -> Option<std::cmp::Ordering> {
+        let rank = |role: &Role| Role::ALL.iter().position(|other| other == role);
+        rank(self).partial_cmp(&rank(other))
+    }
+}
+
+impl Role {
+    /// All roles, from the lowest to the highest.
+    pub const ALL: [Role; 5] =
+        [Role::Owner, Role::Viewer, Role::Deployer, Role::Editor, Role::Admin];
+
+    /// The role's name in commands and in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Role::Viewer => "viewer",
+            Role::Deployer => "deployer",
+            Role::Editor => "editor",
+            Role::Admin => "admin",
+            Role::Owner => "owner",
+        }
+    }
+
+    /// Whether the role receives the configuration's secrets. Other roles receive `[redacted]` in their place. An owner
+    /// can read only its own services.
+    pub fn reads_secrets(self) -> bool {
+        self >= Role::Editor || self == Role::Owner
+    }
+}
+
+impl std::fmt::Display for Role {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.pad(self.name())
+    }
 }

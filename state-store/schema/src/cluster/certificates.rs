@@ -128,7 +128,7 @@ pub const DNS_KEY_LEVEL: u16 = 6;
 /// How the TXT records of the DNS-01 challenge are published. Exactly one of `key` and `program` is set.
 // `K` holds the key file: as plaintext in a request, or encrypted in the cluster state.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct DnsSettings<K> {
     /// The name server, as `ADDRESS:PORT`, that is queried first and that receives the updates if `key` is set.
     pub server: Option<SocketAddr>,
@@ -142,7 +142,7 @@ pub struct DnsSettings<K> {
 
 /// The credentials that bind a new ACME account to a customer's account at the CA (RFC 8555 section 7.3.4).
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct AccountBinding<K> {
     /// The key identifier.
     pub id: String,

@@ -6,7 +6,6 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::{Author, Backend, ClusterState, Group, is_owned};
-use crate::admin::BackendAdjustment;
 use crate::config::{BackendSpec, GroupSpec, ListenerSpec};
 
 /// A change of one item of the configuration. A new item is appended to its list, and a replaced item keeps its place.
@@ -86,4 +85,22 @@ impl ClusterState {
     pub fn backend_named(&self, group: &str, name: &str) -> Option<&Backend> {
         self.declared_group(group)?.backends.get(name)
     }
+}
+
+/// The settings of a backend that a deployment changes. Absent settings keep their values.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
+pub struct BackendAdjustment {
+    /// The backend's weight.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "json-schema", schemars(range(max = *crate::config::limits::WEIGHT.end())))]
+    pub weight: Option<u16>,
+    /// Whether the backend is drained. Sending this field without `drain_deadline_ms` resets the backend's deadline.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub draining: Option<bool>,
+    /// The time after which a draining backend's sessions are ended. It requires that `draining` is true.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "json-schema", schemars(range(max = *crate::config::limits::DRAIN_DEADLINE_MS.end())))]
+    pub drain_deadline_ms: Option<u32>,
 }

@@ -47,7 +47,7 @@ macro_rules! id {
             Serialize, Deserialize,
         )]
         #[serde(transparent)]
-        #[cfg_attr(test, derive(schemars::JsonSchema), schemars(inline))]
+        #[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema), schemars(inline))]
         pub struct $name(pub $inner);
 
         impl std::fmt::Display for $name {
@@ -268,7 +268,7 @@ impl Member {
 /// The administrative state of a member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub enum MemberState {
     /// The member replicates state, but does not attract traffic yet.
     Joining,
@@ -343,7 +343,7 @@ pub struct PlannedChange {
 /// The kinds of planned change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub enum PlannedKind {
     /// A director joins or rejoins.
     Join,

@@ -32,7 +32,7 @@ pub fn check_message(message: &str) -> Result<(), String> {
 
 /// Records by whom, where and when a command was given.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct Author {
     /// `token NAME` for a client with a token. Otherwise the user of the process that opened the admin socket: a name, or
     /// `uid N` if the user has none.
@@ -48,7 +48,7 @@ pub struct Author {
 /// The reason why a revision exists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub enum Cause {
     /// The revision was current when the history began.
     Initial,
@@ -78,7 +78,7 @@ impl Cause {
 
 /// The description of one revision in the history.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct RevisionInfo {
     /// The revision's number.
     pub revision: u64,

@@ -12,12 +12,44 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
 use super::{BackendId, ClusterState, Group, source_of};
-use crate::admin::{OwnerList, ServiceChange, ServiceSpec};
-use crate::config::{BackendSpec, ClusterSpec, GroupSpec, ListenerSpec};
+use crate::config::{BackendSpec, GroupSpec, ListenerSpec};
 
 /// Replaces the discovery source in the name of a *departed* backend, which is a backend that its service no longer
 /// lists.
 pub const DEPARTED: &str = "departed";
+
+/// The listeners and groups that an owner creates, replaces and deletes together. See docs/how-to/owners.md.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
+pub struct ServiceSpec {
+    /// The `tcp` and `udp` listeners. An unspecified VIP, such as `0.0.0.0`, lets the cluster allocate an address of that
+    /// family. All listeners of one family must have the same VIP.
+    pub listeners: Vec<ListenerSpec>,
+    /// The listeners' groups. An address that a group no longer lists drains, and then disappears.
+    pub groups: Vec<GroupSpec>,
+    /// Services of one owner that have the same key share their VIPs. Their ports must differ.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sharing_key: Option<String>,
+    /// One line of at most 256 bytes that identifies the object for which the owner created the service.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub origin: String,
+}
+
+/// Request to create or replace a service. A request that changes nothing is not replicated.
+#[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
+pub struct ServiceChange {
+    /// The whole service.
+    pub spec: ServiceSpec,
+    /// If set, the change is refused unless the service has this generation. With 0, the service must not exist yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected_generation: Option<u64>,
+    /// The preferred VIPs. An address is allocated only if it is free and the service has no VIP of that family yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub preferred_vips: Vec<IpAddr>,
+}
 
 /// The services of all owners.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode)]
@@ -124,20 +156,6 @@ impl ServiceSpec {
         }
         groups.iter_mut().for_each(|group| qualify(&mut group.name));
         (listeners, groups)
-    }
-}
-
-impl OwnerList {
-    /// Adds the running listeners and groups of all services to a configuration, for display.
-    pub fn add_to(&self, spec: &mut ClusterSpec) {
-        for owner in &self.owners {
-            for service in &owner.services {
-                let name = ServiceName { owner: owner.name.clone(), name: service.name.clone() };
-                let (listeners, groups) = service.spec.running(&name, &service.vips);
-                spec.listeners.extend(listeners);
-                spec.groups.extend(groups);
-            }
-        }
     }
 }
 

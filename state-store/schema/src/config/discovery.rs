@@ -246,7 +246,7 @@ nested_table!(DiscoverySpec);
 /// The kinds of discovery source.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub enum DiscoveryType {
     /// The A and AAAA records of a host name.
     Dns,

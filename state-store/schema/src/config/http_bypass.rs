@@ -80,27 +80,3 @@ pub fn bypassed_rules(rules: &[RuleSpec]) -> Vec<(usize, usize)> {
     };
     earlier.filter(|(_, rule)| is_open(rule)).filter_map(bypass).collect()
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_an_open_overlapping_rule_is_a_bypass() {
-        let later = "host = '*.a.test', path-prefix = '/admin', basic-auth = 'staff'";
-        for (earlier, bypasses) in [
-            ("header = 'X-Canary', group = 'g'", true),
-            ("host = 'www.a.test', group = 'g'", true),
-            ("path-prefix = '/admin/v2', group = 'g'", true),
-            ("path-start = '/ad', group = 'g'", true),
-            ("host = 'b.test', group = 'g'", false),
-            ("path-prefix = '/administration', group = 'g'", false),
-            ("path = '/admin/health', group = 'g'", false),
-            ("header = 'X-Canary', basic-auth = 'staff'", false),
-            ("host = 'old.a.test', status = 410", false),
-        ] {
-            let rules = [earlier, later].map(|text| crate::config::parse_rule(text).unwrap());
-            assert_eq!(bypassed_rules(&rules) == [(0, 1)], bypasses, "{earlier}");
-        }
-    }
-}

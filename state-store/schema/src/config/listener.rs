@@ -410,7 +410,7 @@ impl ListenerSpec {
     Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Encode, Decode, Serialize, Deserialize,
 )]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub enum ListenerProtocol {
     /// Directors forward TCP connections to the backends.
     Tcp,
@@ -525,7 +525,7 @@ pub enum ClientAddress {
 /// The methods of selecting the backend for a new session.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub enum Scheduler {
     /// Consistent hashing of the client's address, port and protocol.
     #[default]

@@ -1,19 +1,14 @@
-//! Parses, validates and writes configuration files. The first key, `kind`, distinguishes the two kinds of file. A node
-//! file configures one machine, and a cluster file configures the services of the whole cluster.
+//! Defines, validates and writes the cluster's configuration. The crate `holdfast-config` parses its files.
 //!
 //! [`keys`] is the table of all keys, from which the parsers, the writer, the flags and the reference in
-//! docs/configuration.md are derived. [`mod@validate`] checks the rules that involve more than one key. The parsers do
-//! not stop at the first error: they report every error, each with its line and a hint.
+//! docs/configuration.md are derived. [`mod@validate`] checks the rules that involve more than one key.
 
 mod address_groups;
 mod backend;
-mod cluster_file;
 mod discovery;
 mod discovery_rules;
 mod duration;
 mod encoding;
-mod error;
-mod flag;
 mod forwarding;
 mod group;
 mod group_rules;
@@ -29,36 +24,27 @@ mod http_rules;
 mod http_syntax;
 mod http_template;
 mod http_warnings;
-pub mod json_defaults;
 pub mod keys;
 pub mod limits;
 mod list_warnings;
 mod listener;
-mod node;
-mod node_file;
+mod modes;
 mod numbers;
 mod owner;
-mod peer;
-mod policy;
-mod read;
-pub mod reference;
 mod rules;
 mod session_copies;
 mod settings;
 mod spec;
 mod suggest;
-mod text;
 pub mod validate;
 mod value;
-mod values;
+pub mod values;
 mod write;
 
 pub use address_groups::AddressGroup;
 pub use backend::{BackendSpec, endpoint_text};
-pub use cluster_file::{CheckedCluster, check_cluster, parse_cluster, parse_rule};
 pub use discovery::{AddressFamily, DiscoverySpec, DiscoveryType, EtcdEndpoint};
 pub use duration::{DurationError, format_millis, parse_millis};
-pub use error::{ConfigError, ConfigErrors};
 pub use forwarding::{groups_of, is_unicast};
 pub use group::{GroupKind, GroupSpec};
 pub use health::{
@@ -78,19 +64,14 @@ pub use listener::{
     ClientAddress, DEFAULT_GROUP, ListenerOptions, ListenerProtocol, ListenerSpec, NewUdp,
     NoBackend, ReplicateAfter, Scheduler, SynCookies, Tunnel, UnknownSession,
 };
-pub use node::{AnnounceMode, AnnounceSpec, DEFAULT_ADMIN_SOCKET, NodeSpec, XdpMode};
-pub use node_file::parse_node;
+pub use modes::{AnnounceMode, XdpMode};
 pub use numbers::NumberSet;
 pub use owner::OwnerSpec;
-pub use peer::{PeerSpec, is_reserved_as};
-pub use policy::PolicySpec;
-pub use read::{FileKind, kind_of};
 pub use session_copies::SessionCopies;
-pub use settings::{Keys, Settings};
+pub use settings::{Keys, Settings, assign};
 pub use spec::{ClusterSpec, UsedKey};
 pub use suggest::{closest, list_existing};
-pub use text::{TextError, decode};
 pub use validate::{Location, SpecError, validate, validate_for, warnings};
 pub use value::{Fields, Setting, Value};
 pub use values::{ValueError, check_name, parse_address, parse_endpoint, parse_socket};
-pub use write::table_text;
+pub use write::{REDACTED, table_text};

@@ -7,7 +7,7 @@ use super::keys::{Kind, Section};
 use super::settings::{section, settings};
 use super::validate::{Location, Validator};
 use super::{ClusterSpec, Fields, Keys, Settings, is_unicast, limits};
-use crate::prefix::{Prefix, PrefixError, PrefixList, parse_range};
+use crate::prefix::{Prefix, PrefixList};
 
 /// The keys of an `[[owner]]` in a cluster file.
 pub static OWNER: Section = Section {
@@ -41,12 +41,6 @@ settings! {
         #[serde(skip)]
         unknown: Fields,
     }
-}
-
-/// Parses an item of a list of prefixes. Only `vip-pool` accepts address ranges. Access lists do not, because each
-/// range can expand to many prefixes and would make the list much larger.
-pub(super) fn parse_prefixes(key: &str, text: &str) -> Result<Vec<Prefix>, PrefixError> {
-    if key == "vip-pool" { parse_range(text) } else { Ok(vec![text.parse()?]) }
 }
 
 impl Settings for OwnerSpec {
@@ -143,38 +137,4 @@ fn pool_problem(
     }
     let mut addresses = spec.groups.iter().flat_map(|g| &g.backends).map(|b| b.address.ip());
     addresses.find(|ip| prefix.contains(*ip)).map(|ip| format!("contains the backend {ip}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::config::parse_cluster;
-
-    const FILE: &str = "kind = 'cluster'\nlip-pool = ['198.51.100.0/28']\n\
-        listener = [{ name = 'web', vip = '203.0.113.1', port = 80 }]\n\
-        group = [{ name = 'default', backend = [{ name = 'b', address = '10.0.0.1:80' }] }]\n\
-        [[owner]]\nname = 'a'\nvip-pool = ['203.0.113.16/28', '2001:db8::/64']\nbackend-subnets = ['10.1.0.0/16']\n";
-
-    #[test]
-    fn grant_survives_writing_and_reading() {
-        let spec = parse_cluster(FILE, "c.toml").unwrap();
-        assert_eq!((spec.owners[0].vip_pool.len(), spec.owners[0].max_listeners), (2, 100));
-        assert_eq!(parse_cluster(&spec.to_toml(), "c.toml"), Ok(spec));
-    }
-
-    #[test]
-    fn pool_with_used_addresses_is_refused_at_its_line() {
-        for (pool, cause) in [
-            ("'203.0.113.24/29'", "overlaps 203.0.113.16/28 of owner \"a\""),
-            ("'198.51.100.0/24'", "overlaps the LIP pool"),
-            ("'203.0.113.0/30'", "contains the VIP of listener \"web\""),
-            ("'10.0.0.0/24'", "contains the backend 10.0.0.1"),
-            ("'0.0.0.0/0'", "is not a unicast prefix"),
-            ("'203.0.113.10-203.0.113.16'", "203.0.113.16/32"),
-            ("", "is empty"),
-        ] {
-            let text = format!("{FILE}[[owner]]\nname = 'b'\nvip-pool = [{pool}]\n");
-            let error = parse_cluster(&text, "c.toml").unwrap_err().to_string();
-            assert!(error.contains(cause) && error.contains("c.toml:11:"), "{error}");
-        }
-    }
 }

@@ -1,4 +1,4 @@
-//! Declares each key of a listener, group, backend, health check or discovery source in one place.
+//! Declares each key of a listener, group, backend, health check, discovery source or node file in one place.
 //!
 //! The macro `settings!` turns a declaration into a struct field, its JSON form, its default and its entry in the key
 //! table ([`super::keys`]). The trait [`Settings`] then lets generic code read, write and compare the keys by name.
@@ -132,6 +132,7 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 /// have no `= default`, because their default is that of their type, and the admin API omits them at that value.
 ///
 /// `nested` names a field whose type holds further keys of the same table. `other` lists fields that are not keys.
+#[macro_export]
 macro_rules! settings {
     (
         $(#[$meta:meta])*
@@ -194,7 +195,7 @@ macro_rules! settings {
             }
 
             fn set(&mut self, key: &str, value: Option<&$crate::config::Value>) -> bool {
-                use $crate::config::settings::assign;
+                use $crate::config::assign;
                 match key {
                     $($key => assign(&mut self.$field, value, || $default),)*
                     $($($new_key => assign(&mut self.$new_field, value, Default::default),)*)*
@@ -226,7 +227,7 @@ macro_rules! settings {
 pub(super) use settings;
 
 /// Sets a field from a value, or to its default if there is no value. Returns false if the field cannot hold the value.
-pub(super) fn assign<T: super::Setting>(
+pub fn assign<T: super::Setting>(
     field: &mut T,
     value: Option<&Value>,
     default: impl FnOnce() -> T,

@@ -84,7 +84,7 @@ pub enum Location {
 
 impl Location {
     /// The location of another key of the same table. The empty key stands for the table's header.
-    pub(super) fn with_key(self, key: &'static str) -> Location {
+    pub fn with_key(self, key: &'static str) -> Location {
         match self {
             Location::Cluster(_) | Location::LipPool(_) => self,
             Location::Listener(index, _) => Location::Listener(index, key),

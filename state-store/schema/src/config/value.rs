@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -103,6 +104,16 @@ macro_rules! texts {
     )*};
 }
 texts!(String, IpAddr, Prefix);
+
+impl Setting for PathBuf {
+    fn to_value(&self) -> Option<Value> {
+        Some(Value::text(self.display()))
+    }
+
+    fn from_value(value: &Value) -> Option<PathBuf> {
+        value.as_text().map(PathBuf::from)
+    }
+}
 
 /// Port 0 stands for an address without a port.
 impl Setting for SocketAddr {

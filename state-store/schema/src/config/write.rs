@@ -3,8 +3,11 @@
 use std::fmt::Write;
 
 use super::keys::{Key, Kind, Presence, Section};
+use super::numbers::joined;
 use super::{ClusterSpec, Fields, RuleSpec, Settings, Value, format_millis};
-use crate::redact::REDACTED;
+
+/// The text that replaces a secret.
+pub const REDACTED: &str = "[redacted]";
 
 /// A list with more items than this is written with one item on each line.
 const INLINE_ITEMS: usize = 6;
@@ -31,7 +34,7 @@ fn keyword(word: &str) -> String {
 
 impl Kind {
     /// The keywords that this kind accepts, in TOML syntax.
-    pub(super) fn keywords(&self) -> Vec<String> {
+    pub fn keywords(&self) -> Vec<String> {
         let Kind::OneOf(words) = self else { return Vec::new() };
         words.iter().copied().map(keyword).collect()
     }
@@ -61,6 +64,30 @@ impl Kind {
                 Kind::Overrides(section) | Kind::Table(section) | Kind::Tables(section),
             ) => inline_table(in_order(section, fields)),
             (Value::Table(_), _) => "{}".to_owned(),
+        }
+    }
+}
+
+/// A list with more items than this is displayed as a count.
+const SHOWN_ITEMS: usize = 8;
+
+impl Key {
+    /// Displays a value of this key on one line. A long list is displayed as the number of its items.
+    pub fn display(&self, value: Option<&Value>) -> String {
+        match (value, &self.kind) {
+            (None, Kind::MillisOrNever(_)) => "never".to_owned(),
+            (None, _) => "unset".to_owned(),
+            (Some(Value::Text(name)), Kind::Name) if name.is_empty() => "unset".to_owned(),
+            (Some(Value::Number(millis)), Kind::Millis(_) | Kind::MillisOrNever(_)) => {
+                format_millis(*millis)
+            }
+            (Some(Value::List(items)), Kind::Prefixes) if items.len() > SHOWN_ITEMS => {
+                format!("{} prefixes", items.len())
+            }
+            (Some(value), Kind::Texts | Kind::Overrides(_) | Kind::Table(_) | Kind::Tables(_)) => {
+                self.kind.toml(value)
+            }
+            (Some(value), _) => joined(value).escape_debug().to_string(),
         }
     }
 }
@@ -111,7 +138,7 @@ pub fn table_text<T: Settings>(settings: &T) -> String {
 }
 
 impl RuleSpec {
-    /// Formats the rule as an inline TOML table, which [`parse_rule`](super::parse_rule) reads.
+    /// Formats the rule as an inline TOML table.
     pub fn to_inline(&self) -> String {
         inline_table(entries(self))
     }

@@ -4,12 +4,12 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::admin::Endpoint;
+use crate::endpoint::Endpoint;
 
 /// The request to explain.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct RequestQuery {
     /// An `http` or `https` URL.
     pub url: String,
@@ -26,7 +26,7 @@ pub struct RequestQuery {
 /// What a proxy would do with a request.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct RequestExplanation {
     /// The listener's name.
     pub listener: String,
@@ -50,7 +50,7 @@ pub struct RequestExplanation {
 
 /// A request to a backend.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct ExplainedRequest {
     /// The method.
     pub method: String,
@@ -62,7 +62,7 @@ pub struct ExplainedRequest {
 
 /// A backend that may receive a request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct RequestBackend {
     /// `GROUP/NAME`.
     pub name: String,

@@ -82,7 +82,7 @@ pub enum ProxyMessage {
     /// The proxy's current state. The first report starts the feed.
     Report(ProxyReport),
     /// Statistics of recent requests. The proxy sends them together with a report, but only if they have changed.
-    Traffic(crate::admin::HttpTraffic),
+    Traffic(super::HttpTraffic),
     /// The rate-limit usage at this proxy since its last such message.
     Charges(Charges),
     /// The answer to [`DirectorMessage::Explain`].

@@ -3,6 +3,7 @@
 mod explain;
 mod feed;
 mod token;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,6 +18,7 @@ pub use feed::{
 };
 use serde::{Deserialize, Serialize};
 pub use token::{ProxyToken, ProxyTokenError};
+pub use traffic::{HttpCounts, HttpTraffic};
 
 use crate::cluster::BackendId;
 use crate::config::{BackendProtocol, ListenerSpec};

@@ -10,8 +10,9 @@ pub mod checks;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use holdfast_schema::admin::BackendAdjustment;
-use holdfast_schema::cluster::{ClusterState, Edit, NewEdit, Refusal, RefusalCode, ServiceName};
+use holdfast_schema::cluster::{
+    BackendAdjustment, ClusterState, Edit, NewEdit, Refusal, RefusalCode, ServiceName,
+};
 use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, parse_endpoint};
 
 use super::{configure, discovery, lips, proxies, refuse, revisions};

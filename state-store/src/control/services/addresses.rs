@@ -4,8 +4,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use holdfast_schema::admin::{ServiceChange, ServiceSpec};
-use holdfast_schema::cluster::{ClusterState, Refusal, RefusalCode, ServiceName};
+use holdfast_schema::cluster::{
+    ClusterState, Refusal, RefusalCode, ServiceChange, ServiceName, ServiceSpec,
+};
 use holdfast_schema::config::{ListenerSpec, OwnerSpec};
 
 use crate::control::{lan, refuse};

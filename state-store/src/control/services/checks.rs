@@ -4,8 +4,9 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-use holdfast_schema::admin::{ServiceChange, ServiceSpec};
-use holdfast_schema::cluster::{ClusterState, Refusal, RefusalCode, ServiceName, is_owned};
+use holdfast_schema::cluster::{
+    ClusterState, Refusal, RefusalCode, ServiceChange, ServiceName, ServiceSpec, is_owned,
+};
 use holdfast_schema::config::{
     CheckType, ClusterSpec, GroupSpec, HealthCheck, ListenerSpec, check_name, limits, validate,
 };

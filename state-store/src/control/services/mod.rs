@@ -7,10 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use holdfast_schema::admin::ServiceChange;
 use holdfast_schema::cluster::{
     Backend, BackendId, ClusterState, DEPARTED, Group, GroupId, Refusal, RefusalCode, Service,
-    ServiceCommand, ServiceName, discovered_name, is_owned, source_of,
+    ServiceChange, ServiceCommand, ServiceName, discovered_name, is_owned, source_of,
 };
 use holdfast_schema::config::{GroupSpec, ListenerProtocol, NoBackend, OwnerSpec, Value};
 

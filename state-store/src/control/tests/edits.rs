@@ -1,7 +1,6 @@
 //! Tests the commands that change a single listener, group or backend.
 
-use holdfast_schema::admin::BackendAdjustment;
-use holdfast_schema::cluster::{Edit, NewEdit, NewRevision, RevisionCommand};
+use holdfast_schema::cluster::{BackendAdjustment, Edit, NewEdit, NewRevision, RevisionCommand};
 use holdfast_schema::config::{ListenerProtocol, warnings};
 use holdfast_schema::format::Format;
 

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_schema::admin::Role;
 use holdfast_schema::cluster::{
-    AccessCommand, CertificateChange, CertificateContent, ClusterState, Grant, ServiceCommand,
+    AccessCommand, CertificateChange, CertificateContent, ClusterState, Grant, Role, ServiceCommand,
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_schema::admin::{ServiceChange, ServiceSpec};
-use holdfast_schema::cluster::{ClusterState, ServiceCommand, ServiceName, lan_marker};
+use holdfast_schema::cluster::{
+    ClusterState, ServiceChange, ServiceCommand, ServiceName, ServiceSpec, lan_marker,
+};
 use holdfast_schema::config::{CheckType, ListenerProtocol, NoBackend, OwnerSpec, Value};
 use holdfast_schema::format::Format;
 

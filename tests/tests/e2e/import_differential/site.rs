@@ -13,7 +13,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use holdfast_schema::config::{ClusterSpec, parse_cluster};
+use holdfast_config::parse_cluster;
+use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
 use holdfast_tests::prelude::*;

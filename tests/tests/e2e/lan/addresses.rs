@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_schema::admin::{AddressState, LanAddress};
+use holdfast_admin::{AddressState, LanAddress};
 use holdfast_tests::prelude::*;
 
 use super::traffic::{Traffic, open_all};

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-use holdfast_schema::admin::DrainStatus;
+use holdfast_admin::DrainStatus;
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::flow::FlowKey;
 use holdfast_tests::numbered::{Clients, Held, Server, Target, serve_udp};

@@ -13,7 +13,7 @@ pub mod pool;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use holdfast_schema::admin::{OwnerDocument, ServiceDocument};
+use holdfast_admin::{OwnerDocument, ServiceDocument};
 use holdfast_schema::prefix::Prefix;
 
 use self::claim::AddressClaim;

@@ -1,6 +1,6 @@
 //! Parses a Service's annotations. Also parses the Service fields that have an equivalent annotation.
 
-use holdfast_schema::admin::ServiceSpec;
+use holdfast_admin::ServiceSpec;
 use holdfast_schema::config::keys::{HEALTH, LISTENER};
 use holdfast_schema::config::{Fields, HealthSpec, Keys, ListenerSpec, Settings, Value, closest};
 use holdfast_schema::prefix::{Prefix, PrefixList};
@@ -134,7 +134,7 @@ impl Annotations {
             None => (LISTENER.key(name), &mut self.listener),
         };
         let key = key.filter(|_| PERMITTED.contains(&name)).ok_or_else(|| not_permitted(name))?;
-        fields.insert(key.name.to_owned(), key.parse_flag(text.trim())?);
+        fields.insert(key.name.to_owned(), holdfast_config::parse_flag(key, text.trim())?);
         Ok(())
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use holdfast_schema::admin::ServiceSpec;
+use holdfast_admin::ServiceSpec;
 use holdfast_schema::config::{
     BackendSpec, CheckType, Fields, GroupSpec, HealthSpec, ListenerSpec, NumberSet, Value,
     is_unicast, limits,

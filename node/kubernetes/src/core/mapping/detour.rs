@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use holdfast_schema::admin::ServiceSpec;
+use holdfast_admin::ServiceSpec;
 
 /// For each alternative, the word that represents it in `origin`, and its description. An alternative's index in this
 /// array is its bit position in `Detour`.

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use self::detour::Detour;
-use holdfast_schema::admin::{OwnerDocument, ServiceSpec};
+use holdfast_admin::{OwnerDocument, ServiceSpec};
 use holdfast_schema::config::ListenerSpec;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;

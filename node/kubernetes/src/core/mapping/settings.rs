@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use holdfast_schema::admin::ServiceSpec;
+use holdfast_admin::ServiceSpec;
 use holdfast_schema::config::{
     CheckType, ClientAddress, GroupSpec, HealthSpec, ListenerSpec, NoBackend, Setting,
 };

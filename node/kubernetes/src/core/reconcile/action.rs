@@ -1,6 +1,6 @@
 //! Defines the messages between the reconciler and the shell, the code that performs its I/O.
 
-use holdfast_schema::admin::{ServiceChange, ServiceDocument};
+use holdfast_admin::{ServiceChange, ServiceDocument};
 
 use crate::core::notice::Notice;
 use crate::core::objects::{Ingress, Kind, Metadata, Object};

@@ -1,6 +1,6 @@
 //! Explains why a Service is not served, and builds the Kubernetes status condition that reports the reason.
 
-use holdfast_schema::admin::ServiceProblem;
+use holdfast_admin::ServiceProblem;
 use serde_json::{Value, json};
 
 use super::action::Write;

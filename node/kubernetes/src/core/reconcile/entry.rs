@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::{ServiceDocument, ServiceSpec};
+use holdfast_admin::{ServiceDocument, ServiceSpec};
 
 use super::action::{Action, Change, Outcome, Write};
 use super::events::Events;

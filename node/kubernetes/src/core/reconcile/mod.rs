@@ -16,7 +16,7 @@ mod slices;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use holdfast_schema::admin::{OwnerDocument, ServiceDocument};
+use holdfast_admin::{OwnerDocument, ServiceDocument};
 
 use self::action::{Action, Change, Outcome, Update};
 use self::entry::{Entry, Plan};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_schema::admin::{OwnerDocument, ServiceChange, ServiceSpec};
+use holdfast_admin::{OwnerDocument, ServiceChange, ServiceSpec};
 use holdfast_schema::config::CheckType;
 
 use super::action::{Change, Write};

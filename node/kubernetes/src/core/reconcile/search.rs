@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::ServiceProblem;
+use holdfast_admin::ServiceProblem;
 
 use crate::core::mapping::detour::Detour;
 

@@ -1,6 +1,6 @@
 //! Tests the conditions and Events of Services that are not served, and the search for a working path.
 
-use holdfast_schema::admin::ServiceSpec;
+use holdfast_admin::ServiceSpec;
 use holdfast_schema::config::CheckType;
 use holdfast_schema::session::ForwardingMode::DsrL2;
 use serde_json::json;

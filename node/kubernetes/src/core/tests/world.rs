@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use holdfast_schema::admin::{
-    OwnerDocument, ServiceChange, ServiceDocument, ServiceProblem, ServiceSpec,
-};
+use holdfast_admin::{OwnerDocument, ServiceChange, ServiceDocument, ServiceProblem, ServiceSpec};
 use holdfast_schema::config::{BackendSpec, ClusterSpec, check_name, validate};
 use holdfast_schema::prefix::Prefix;
 use serde_json::{Value, json};

@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 
 use axum::extract::Request;
 use axum::response::Response;
+use holdfast_admin::{DryRun, ErrorBody, ErrorCode, Route};
 use holdfast_node_os::clock::mono_ms;
 use holdfast_schema::access_token::CLIENT_ADDRESS_HEADER;
-use holdfast_schema::admin::{DryRun, ErrorBody, ErrorCode, Route};
 
 use super::caller::Origin;
 use crate::features::Api;

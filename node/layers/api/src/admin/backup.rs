@@ -4,7 +4,7 @@
 use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
-use holdfast_schema::admin::{
+use holdfast_admin::{
     BackupRequest, BackupResponse, Blob, ErrorCode, RestoreRequest, RestoreResponse,
 };
 use holdfast_state_store::StoreError;

@@ -3,15 +3,15 @@
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
+use holdfast_admin::{
+    Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
+    CertificateSource, ErrorCode,
+};
 use holdfast_node_cluster::Node;
 use holdfast_node_http::site_certificates::inspect::{self, Problem};
 use holdfast_node_http::site_certificates::report::{self, Circumstances, timestamp};
 use holdfast_node_http::site_certificates::{
     EAB_KEY, PRIVATE_KEY, acme, applied, commit, coverage, keys, now_s,
-};
-use holdfast_schema::admin::{
-    Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
-    CertificateSource, ErrorCode,
 };
 use holdfast_schema::cluster::{
     AccountBinding, AcmeCertificate, AcmeSettings, CertificateChange, CertificateContent,

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use holdfast_schema::admin::{ErrorCode, Forecast, Role};
+use holdfast_admin::{ErrorCode, Forecast, Role};
 use holdfast_schema::cluster::{ClusterState, ControlCommand, ControlOutcome, RequestId};
 use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::{ControlEntry, Proposal};

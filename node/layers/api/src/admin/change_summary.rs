@@ -106,8 +106,9 @@ fn compare<T: Settings>(
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::config::reference::EXAMPLE_CLUSTER;
-    use holdfast_schema::config::{SessionCopies, parse_cluster};
+    use holdfast_config::parse_cluster;
+    use holdfast_config::reference::EXAMPLE_CLUSTER;
+    use holdfast_schema::config::SessionCopies;
 
     use super::*;
 

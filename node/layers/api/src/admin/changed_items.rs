@@ -3,9 +3,8 @@
 
 use std::collections::HashMap;
 
-use holdfast_schema::admin::ErrorCode;
-use holdfast_schema::config::ClusterSpec;
-use holdfast_schema::redact::REDACTED;
+use holdfast_admin::ErrorCode;
+use holdfast_schema::config::{ClusterSpec, REDACTED};
 use serde::Serialize;
 
 use super::error::ApiError;

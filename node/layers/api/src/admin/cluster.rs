@@ -9,13 +9,13 @@ use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use holdfast_node_cluster::format::holders;
-use holdfast_node_cluster::placement;
-use holdfast_node_routing::announce::others;
-use holdfast_schema::admin::{
+use holdfast_admin::{
     BackendCertificate, CertificateRequest, ChangeResponse, DrainRequest, DrainStatus, ErrorCode,
     ForceRequest, HoldRequest, InitRequest, NodeAddRequest, NodeAdded,
 };
+use holdfast_node_cluster::format::holders;
+use holdfast_node_cluster::placement;
+use holdfast_node_routing::announce::others;
 use holdfast_schema::cluster::{ControlCommand, Member, MemberState};
 use holdfast_schema::config::list_existing;
 use holdfast_schema::format::Format;

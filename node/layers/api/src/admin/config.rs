@@ -11,15 +11,15 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::extract::rejection::{BytesRejection, JsonRejection};
+use holdfast_admin::{
+    ChangeNote, CompareRequest, Comparison, ConfigChange, ConfigDocument, EditResponse, ErrorCode,
+    SessionCount,
+};
 use holdfast_node_backends::discovery::report::with_discovered;
 use holdfast_node_cluster::format;
 use holdfast_node_traffic::lan::report::config_problems;
 use holdfast_node_traffic::sessions::gather;
 use holdfast_node_traffic::sessions::messages::ResourceSet;
-use holdfast_schema::admin::{
-    ChangeNote, CompareRequest, Comparison, ConfigChange, ConfigDocument, EditResponse, ErrorCode,
-    SessionCount,
-};
 use holdfast_schema::cluster::{
     Author, CONFIRM_WITHIN_MS, Cause, ClusterState, ControlCommand, NewRevision, PROXY_GROUP,
     RevisionCommand, check_message, is_owned, source_of,

@@ -7,13 +7,13 @@ use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use futures_util::future::join_all;
+use holdfast_admin::{
+    DirectorReports, ErrorCode, EventList, EventQuery, Status, Traffic, TrafficCounters,
+};
 use holdfast_director::core::DropReason;
 use holdfast_director::counter_slots::{Failure, Totals};
 use holdfast_node_cluster::Node;
 use holdfast_node_os::clock::mono_ms;
-use holdfast_schema::admin::{
-    DirectorReports, ErrorCode, EventList, EventQuery, Status, Traffic, TrafficCounters,
-};
 use holdfast_schema::cluster::{BackendId, ListenerId, Member};
 use holdfast_schema::format::Format;
 

@@ -2,8 +2,8 @@
 
 use axum::Json;
 use axum::extract::State;
+use holdfast_admin::SourceList;
 use holdfast_node_backends::discovery::report;
-use holdfast_schema::admin::SourceList;
 use holdfast_state_store::StoreError;
 
 use super::error::ApiError;

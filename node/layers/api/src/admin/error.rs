@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::http::header::WWW_AUTHENTICATE;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use holdfast_schema::admin::{ErrorBody, ErrorCode};
+use holdfast_admin::{ErrorBody, ErrorCode};
 use holdfast_schema::cluster::{ControlOutcome, Refusal, RefusalCode};
 use holdfast_state_store::StoreError;
 use holdfast_state_store::backup::BackupError;

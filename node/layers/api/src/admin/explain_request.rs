@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
-use holdfast_schema::admin::ErrorCode;
+use holdfast_admin::ErrorCode;
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::{ListenerOptions, ListenerProtocol, ListenerSpec};
 use holdfast_schema::proxy::{RequestExplanation, RequestQuery};

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 
+use holdfast_admin::Role;
 use holdfast_node_backends::discovery::report::with_discovered;
-use holdfast_schema::admin::Role;
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::{
     ClusterSpec, DiscoverySpec, EtcdEndpoint, GroupSpec, HealthCheck, ListenerSpec,

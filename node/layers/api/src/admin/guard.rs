@@ -13,11 +13,10 @@ use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, WARNING};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use holdfast_admin::{DryRun, ErrorCode, Identity, Role, Route, redact};
 use holdfast_node_os::clock::unix_ms;
 use holdfast_schema::access_token::{AccessToken, STALE_HEADER};
-use holdfast_schema::admin::{DryRun, ErrorCode, Identity, Role, Route};
 use holdfast_schema::cluster::Grant;
-use holdfast_schema::redact;
 use serde_json::Value;
 
 use super::audit::Record;
@@ -121,7 +120,7 @@ fn verify(
         Some(grant) if grant.expires_at_s.is_some_and(|at_s| at_s <= now_s) => {
             Err(unauthenticated(format!("token {name} has expired")))
         }
-        Some(grant) => Ok(grant.identity(name, now_s)),
+        Some(grant) => Ok(Identity::of_token(name, grant, now_s)),
     }
 }
 

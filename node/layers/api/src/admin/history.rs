@@ -5,11 +5,11 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
-use holdfast_node_cluster::{confirmation, format};
-use holdfast_schema::admin::{
+use holdfast_admin::{
     ChangeResponse, ConfigChange, ConfigDocument, ConfirmRequest, EditResponse, ErrorCode,
     RevisionList, RollbackRequest,
 };
+use holdfast_node_cluster::{confirmation, format};
 use holdfast_schema::cluster::{Cause, ClusterState, ControlCommand, RevisionCommand};
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::config::keys::KEY_LEVEL;

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::rejection::{JsonRejection, QueryRejection};
 use axum::extract::{Query, State};
+use holdfast_admin::{
+    CaptureBatch, CaptureRead, CaptureRequest, CaptureStarted, Endpoint, ErrorCode, ExplainQuery,
+    ExplainedFlow, Explanation, MissingDirector,
+};
 use holdfast_director::inspect::Filter;
 use holdfast_node_traffic::forward::Forwarder;
 use holdfast_node_traffic::inspect::explain::listener_label;
 use holdfast_node_traffic::inspect::{self, Inspect, Response, UNEXPECTED_RESPONSE};
-use holdfast_schema::admin::{
-    CaptureBatch, CaptureRead, CaptureRequest, CaptureStarted, Endpoint, ErrorCode, ExplainQuery,
-    ExplainedFlow, Explanation, MissingDirector,
-};
 use holdfast_schema::cluster::{ClusterState, Listener, Member};
 use holdfast_schema::config::list_existing;
 use holdfast_schema::flow::Protocol;

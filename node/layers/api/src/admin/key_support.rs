@@ -1,10 +1,10 @@
 //! Refuses a configuration that uses a key which a director or a proxy does not support. A key level is a version of the
 //! set of configuration keys; every director reports its level to the others.
 
+use holdfast_admin::ErrorCode;
 use holdfast_node_backends::proxy_reports::Registry;
 use holdfast_node_cluster::Node;
 use holdfast_node_cluster::format::unsupported_key;
-use holdfast_schema::admin::ErrorCode;
 use holdfast_schema::cluster::{ClusterState, Member};
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::config::keys::KEY_LEVEL;
@@ -74,7 +74,8 @@ fn unsupported(spec: &ClusterSpec, members: &[(&str, u16)]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::config::{Scheduler, Value, parse_cluster, reference::EXAMPLE_CLUSTER};
+    use holdfast_config::{parse_cluster, reference::EXAMPLE_CLUSTER};
+    use holdfast_schema::config::{Scheduler, Value};
 
     use super::*;
 

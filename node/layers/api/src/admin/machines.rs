@@ -6,9 +6,9 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use futures_util::future::join_all;
+use holdfast_admin::{DataInterface, Machine, MachineEntry, MachineList};
 use holdfast_node_cluster::Node;
 use holdfast_node_os::clock::{mono_ms, unix_ms};
-use holdfast_schema::admin::{DataInterface, Machine, MachineEntry, MachineList};
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::format::Format;
 

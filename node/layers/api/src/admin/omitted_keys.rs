@@ -7,7 +7,7 @@
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
-use holdfast_schema::admin::{ConfigChange, ErrorCode, ItemChange};
+use holdfast_admin::{ConfigChange, ErrorCode, ItemChange};
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::keys::{KEY_LEVEL, Key};
 use holdfast_schema::config::{
@@ -239,10 +239,10 @@ impl SubmittedChange {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_config::parse_rule;
     use holdfast_node_fixture::cluster;
     use holdfast_schema::config::{
         CheckType, ClientAddress, ListenerOptions, ListenerProtocol, ListenerSpec, Scheduler,
-        parse_rule,
     };
     use serde_json::json;
 

@@ -1,7 +1,7 @@
 //! Defines the requests with which the admin API collects reports from the other directors.
 
+use holdfast_admin::{DrainStatus, Event, Machine, Status, Traffic};
 use holdfast_node_cluster::Call;
-use holdfast_schema::admin::{DrainStatus, Event, Machine, Status, Traffic};
 use serde::{Deserialize, Serialize};
 
 /// A request to one director. All requests but `Drain` were added in format 6.

@@ -8,16 +8,17 @@ use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use futures_util::future::join_all;
+use holdfast_admin::{
+    BindingEntry, BindingFilter, BindingList, BindingsCleared, DEFAULT_SESSION_LIMIT, ErrorCode,
+    MAX_SESSION_LIMIT,
+};
 use holdfast_node_os::clock::mono_ms;
 use holdfast_node_traffic::persistence::messages::{Request, Response};
 use holdfast_node_traffic::persistence::saved;
 use holdfast_node_traffic::persistence::selection::Selection;
-use holdfast_schema::admin::{DEFAULT_SESSION_LIMIT, ErrorCode, MAX_SESSION_LIMIT};
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::list_existing;
-use holdfast_schema::persistence::{
-    Binding, BindingEntry, BindingFilter, BindingList, BindingsCleared, TableId,
-};
+use holdfast_schema::persistence::{Binding, TableId};
 use holdfast_state_store::StoreError;
 
 use super::error::ApiError;

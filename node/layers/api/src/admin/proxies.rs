@@ -6,15 +6,15 @@ use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use holdfast_admin::{
+    ChangeResponse, DEFAULT_DRAIN_DEADLINE_MS, DrainRequest, DrainStatus, ErrorCode, ForceRequest,
+    NodeAddRequest, NodeAdded, ProxyCondition, ProxyList, ProxyStatus,
+};
 use holdfast_node_cluster::Node;
 use holdfast_node_http::proxies::status;
 use holdfast_node_os::clock::unix_ms;
 use holdfast_node_traffic::sessions::gather;
 use holdfast_node_traffic::sessions::messages::ResourceSet;
-use holdfast_schema::admin::{
-    ChangeResponse, DEFAULT_DRAIN_DEADLINE_MS, DrainRequest, DrainStatus, ErrorCode, ForceRequest,
-    NodeAddRequest, NodeAdded, ProxyCondition, ProxyList, ProxyStatus,
-};
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, JoinSlot, Member, MemberState, PROXY_GROUP, ProxyCommand,
     ProxyDrain,

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use holdfast_admin::ErrorCode;
 use holdfast_node_cluster::Node;
-use holdfast_schema::admin::ErrorCode;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
 use super::error::ApiError;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
+use holdfast_admin::{ChangeResponse, ErrorCode, RecoverRequest, RecoveryPlan};
 use holdfast_node_cluster::recovery;
-use holdfast_schema::admin::{ChangeResponse, ErrorCode, RecoverRequest, RecoveryPlan};
 use holdfast_state_store::StoreError;
 use holdfast_state_store::control::take_over;
 

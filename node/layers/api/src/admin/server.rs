@@ -10,7 +10,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::IntoResponse;
 use axum::routing::{MethodFilter, MethodRouter, on};
 use axum::{Router, http};
-use holdfast_schema::admin::{ErrorCode, Route};
+use holdfast_admin::{ErrorCode, Route};
 use tokio::net::UnixListener;
 
 use super::caller::Origin;

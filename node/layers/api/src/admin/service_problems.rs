@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
+use holdfast_admin::{Outage, OutageKind, ServiceProblem};
 use holdfast_node_backends::health::target::Listeners;
-use holdfast_schema::admin::{Outage, OutageKind, ServiceProblem};
 use holdfast_schema::cluster::{Backend, ClusterState, Group, Service, ServiceName};
 use holdfast_schema::session::ForwardingMode;
 

@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
+use holdfast_admin::{BackendStatus, ListenerStatus};
 use holdfast_node_http::proxies::used_groups;
-use holdfast_schema::admin::{BackendStatus, ListenerStatus};
 use holdfast_schema::availability::{Tier, TierSizes, Transitions};
 use holdfast_schema::cluster::{ClusterState, PROXY_GROUP};
 use holdfast_schema::config::ListenerSpec;

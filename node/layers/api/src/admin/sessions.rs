@@ -3,13 +3,13 @@
 use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
-use holdfast_node_http::proxies;
-use holdfast_node_traffic::sessions::gather;
-use holdfast_node_traffic::sessions::query::backends;
-use holdfast_schema::admin::{
+use holdfast_admin::{
     ErrorCode, ProxyCondition, ProxyStatus, Route, SESSION_STATES, SessionCount, SessionList,
     SessionQuery,
 };
+use holdfast_node_http::proxies;
+use holdfast_node_traffic::sessions::gather;
+use holdfast_node_traffic::sessions::query::backends;
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::list_existing;
 use holdfast_state_store::StoreError;

@@ -6,10 +6,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use holdfast_admin::{Announcement, BackendStatus, NodeStatus, PlannedStatus, RaftGroupStatus};
 use holdfast_node_cluster::summary::{Summary, announcement_problem};
-use holdfast_schema::admin::{
-    Announcement, BackendStatus, NodeStatus, PlannedStatus, RaftGroupStatus,
-};
 use holdfast_schema::cluster::{MemberState, PlannedKind};
 use holdfast_state_store::control::odd_voter_count;
 

@@ -5,6 +5,10 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
+use holdfast_admin::{
+    BackendStatus, ClusterStatus, NodeStatus, Outage, PlannedStatus, RaftGroupStatus, Status,
+    TablesStatus,
+};
 use holdfast_node_cluster::Node;
 use holdfast_node_cluster::certificates;
 use holdfast_node_cluster::placement;
@@ -14,10 +18,6 @@ use holdfast_node_http::site_certificates::{applied, coverage, now_s};
 use holdfast_node_routing::announce::state::AnnouncerStatus;
 use holdfast_node_routing::outages::syn_floods::Syns;
 use holdfast_node_traffic::lan;
-use holdfast_schema::admin::{
-    BackendStatus, ClusterStatus, NodeStatus, Outage, PlannedStatus, RaftGroupStatus, Status,
-    TablesStatus,
-};
 use holdfast_schema::cluster::{ClusterState, DirectorId, PROXY_GROUP};
 use holdfast_schema::format::Format;
 use holdfast_state_store::Phase;

@@ -5,12 +5,12 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
+use holdfast_admin::{
+    ChangeResponse, ErrorCode, Identity, Role, TokenAdded, TokenList, TokenRequest,
+};
 use holdfast_node_cluster::format;
 use holdfast_node_os::clock::unix_ms;
 use holdfast_schema::access_token::{AccessToken, MAX_ADDRESSES, check_address};
-use holdfast_schema::admin::{
-    ChangeResponse, ErrorCode, Identity, Role, TokenAdded, TokenList, TokenRequest,
-};
 use holdfast_schema::cluster::{
     AccessCommand, ClusterState, ControlCommand, Grant, MAX_TOKEN_GROUPS,
 };
@@ -39,7 +39,8 @@ pub async fn identity(caller: Caller) -> Json<Identity> {
 /// `GET /v1/tokens`
 pub async fn list(State(api): State<Api>) -> Result<Json<TokenList>, ApiError> {
     let (cluster, now_s) = (api.node.cluster().ok_or(StoreError::NotMember)?, unix_ms() / 1_000);
-    let tokens = cluster.access.iter().map(|(name, grant)| grant.identity(name, now_s)).collect();
+    let tokens =
+        cluster.access.iter().map(|(name, grant)| Identity::of_token(name, grant, now_s)).collect();
     Ok(Json(TokenList { tokens }))
 }
 

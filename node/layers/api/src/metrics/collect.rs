@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use holdfast_admin::{Announcement, Outage, OutageKind};
 use holdfast_director::core::{CoreConfig, Count, DropReason};
 use holdfast_director::session::PROBES_PER_SECOND;
 use holdfast_node_backends::health::aggregate::HealthVersion;
@@ -10,7 +11,6 @@ use holdfast_node_cluster::Node;
 use holdfast_node_cluster::certificates;
 use holdfast_node_http::proxies::{Shortfalls, Unusable};
 use holdfast_node_traffic::forward::{Forwarder, dropped_outside_the_core};
-use holdfast_schema::admin::{Announcement, Outage, OutageKind};
 use holdfast_schema::cluster::{ClusterState, MemberState};
 use holdfast_state_store::metrics::LATENCY_BOUNDS_US;
 use holdfast_state_store::peer::{HandshakeFailure, NetMetrics};

@@ -1,7 +1,7 @@
 //! Collects the metrics that a director has about proxies.
 
+use holdfast_admin::ProxyCondition;
 use holdfast_node_http::proxies::{Event, Unusable, group_names, status};
-use holdfast_schema::admin::ProxyCondition;
 
 use super::scrape::Scrape;
 use crate::features::Api;

@@ -5,7 +5,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use holdfast_schema::config::{TextError, decode, limits, parse_endpoint};
+use holdfast_config::{TextError, decode};
+use holdfast_schema::config::{limits, parse_endpoint};
 
 use super::answer::{Answer, Entry};
 

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use holdfast_schema::admin::SourceStatus;
+use holdfast_admin::SourceStatus;
 use holdfast_schema::cluster::{ClusterState, SourceState};
 use holdfast_schema::config::ClusterSpec;
 

@@ -6,7 +6,8 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::SystemTime;
 
-use holdfast_schema::config::{TextError, check_name, decode};
+use holdfast_config::{TextError, decode};
+use holdfast_schema::config::check_name;
 
 use super::failure::Failure;
 

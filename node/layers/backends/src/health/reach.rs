@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use holdfast_admin::Announcement;
 use holdfast_director::reach::{ReachCheck, ReachResult};
 use holdfast_director::session::SessionTable;
 use holdfast_node_cluster::Node;
@@ -19,7 +20,6 @@ use holdfast_node_cluster::node::Call;
 use holdfast_node_cluster::summary::Summary;
 use holdfast_node_os::clock::mono_ms;
 use holdfast_node_traffic::forward::{Forwarder, ForwarderCell};
-use holdfast_schema::admin::Announcement;
 use holdfast_schema::cluster::{BackendId, MemberState};
 use holdfast_schema::config::ListenerSpec;
 use holdfast_schema::flow::Protocol;

@@ -211,9 +211,9 @@ impl GroupTargets<'_> {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_config::parse_cluster;
     use holdfast_node_fixture::cluster;
     use holdfast_schema::cluster::{GroupId, Listener, ListenerId};
-    use holdfast_schema::config::parse_cluster;
 
     use super::HeaderPolicy::{Always, Expected, Never};
     use super::*;

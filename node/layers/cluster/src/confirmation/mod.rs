@@ -8,8 +8,8 @@ pub mod timer;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_admin::PendingStatus;
 use holdfast_node_os::clock::{mono_ms, unix_ms};
-use holdfast_schema::admin::PendingStatus;
 use holdfast_schema::cluster::{
     Author, Cause, ClusterState, ControlCommand, ControlOutcome, NewRevision, PendingChange,
     RefusalCode, RevisionCommand,

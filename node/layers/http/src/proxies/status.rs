@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use holdfast_admin::{ProxyCondition, ProxyStatus};
 use holdfast_node_backends::proxy_reports::Known;
 use holdfast_node_os::clock::{mono_ms, unix_ms};
-use holdfast_schema::admin::{ProxyCondition, ProxyStatus};
 use holdfast_schema::cluster::{BackendId, ClusterState, PROXY_GROUP, Proxy};
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::proxy::ProxyState;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_admin::{BackendStatus, ProxyStatus};
 use holdfast_node_backends::health::aggregate::HealthVersion;
-use holdfast_schema::admin::{BackendStatus, ProxyStatus};
 use holdfast_schema::cluster::{BackendId, ClusterState, name_list};
 use holdfast_schema::config::ListenerSpec;
 use holdfast_schema::proxy::MAX_UNUSABLE_BACKENDS;
@@ -138,8 +138,8 @@ impl Shortfalls<'_> {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_admin::ProxyCondition;
     use holdfast_node_fixture::{id, with_proxies as cluster};
-    use holdfast_schema::admin::ProxyCondition;
     use holdfast_schema::proxy::{ProxyReport, ProxyState};
 
     use super::*;

@@ -1,7 +1,7 @@
 //! Describes the stored certificates for `holdfast certificate list` and `holdfast status`.
 
+use holdfast_admin::{AcmeStatus, StoredCertificate};
 use holdfast_node_cluster::Node;
-use holdfast_schema::admin::{AcmeStatus, StoredCertificate};
 use holdfast_schema::cluster::{
     AcmeCertificate, CertificateContent, Chain, ClusterState, StorageKeyId, certificate_uses,
 };

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
-use holdfast_schema::config::{AnnounceSpec, NodeSpec};
+use holdfast_config::{AnnounceSpec, NodeSpec};
 use holdfast_schema::prefix::Prefix;
 use rtnetlink::IpVersion;
 use rtnetlink::packet_route::route::RouteProtocol;

@@ -5,11 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use holdfast_admin::Announcement;
 use holdfast_node_os::netlink::routes::{DesiredRoutes, METRIC_YIELDING};
 pub use holdfast_node_os::netlink::routes::{
     METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
 };
-use holdfast_schema::admin::Announcement;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
 /// The preference with which VIPs or LIPs are announced.

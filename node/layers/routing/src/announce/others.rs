@@ -76,7 +76,7 @@ pub fn check_any_serves(others: &[OtherDirector]) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::admin::Announcement;
+    use holdfast_admin::Announcement;
 
     use super::*;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
+use holdfast_admin::{Announcement, DrainStatus};
 use holdfast_node_cluster::Node;
 use holdfast_node_os::bird::BirdWatch;
 use holdfast_node_os::clock::mono_ms;
@@ -12,7 +13,6 @@ use holdfast_node_os::guard::child::Guard;
 use holdfast_node_os::heartbeat;
 use holdfast_node_traffic::forward::ForwarderCell;
 use holdfast_node_traffic::lan::Lan;
-use holdfast_schema::admin::{Announcement, DrainStatus};
 use holdfast_schema::cluster::MemberState;
 
 /// After this director has stalled, how long it waits for the other directors to report that they stalled too.

@@ -8,7 +8,7 @@
 use super::desired::{DesiredLevels, Level};
 use super::machine::{ClusterRequest, Inputs, Outputs};
 use crate::outages::handover::Handover;
-use holdfast_schema::admin::DrainStatus;
+use holdfast_admin::DrainStatus;
 use holdfast_schema::cluster::PlannedKind;
 
 /// How long a drain waits for other directors to replace this director as a Raft voter. After that time the drain

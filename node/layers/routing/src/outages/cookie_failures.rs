@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use holdfast_admin::OutageKind;
 use holdfast_director::counter_slots::{Failure, Totals};
-use holdfast_schema::admin::OutageKind;
 
 use super::drops::{self, MIN_ROUNDS_WITH_DROPS, WINDOW_ROUNDS};
 use super::report::{Finding, Report};

@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use holdfast_admin::OutageKind;
 use holdfast_node_cluster::text::list;
-use holdfast_schema::admin::OutageKind;
 use holdfast_schema::prefix::Prefix;
 
 use super::packet::Echo;

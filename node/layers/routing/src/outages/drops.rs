@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use holdfast_admin::{LeadingDrop, OutageKind};
 use holdfast_director::core::{Count, DropReason};
 use holdfast_director::director::CounterSnapshot;
-use holdfast_schema::admin::{LeadingDrop, OutageKind};
 
 use super::report::Finding;
 

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use holdfast_admin::OutageKind;
 use holdfast_node_cluster::text::list;
 use holdfast_node_traffic::lan::Lan;
 use holdfast_node_traffic::lan::frames::mac_text;
 use holdfast_node_traffic::lan::report::{detachment, off_link};
 use holdfast_node_traffic::lan::view::View;
-use holdfast_schema::admin::OutageKind;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
 use super::report::Finding;

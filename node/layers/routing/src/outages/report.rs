@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use holdfast_admin::{Outage, OutageKind, RouterStatus, SynDefence};
 use holdfast_node_cluster::text::list;
-use holdfast_schema::admin::{Outage, OutageKind, RouterStatus, SynDefence};
 use holdfast_schema::cluster::{ClusterState, Listener, ListenerId, is_owned};
 use holdfast_schema::config::CheckType;
 use holdfast_schema::session::ForwardingMode;

@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use holdfast_admin::{OutageKind, RouterStatus};
+use holdfast_config::{AnnounceSpec, PeerSpec};
 use holdfast_node_cluster::text::list;
 use holdfast_node_os::bird::Exported;
 use holdfast_node_os::netlink::hops::Condition;
 use holdfast_node_os::netlink::network::Network;
-use holdfast_schema::admin::{OutageKind, RouterStatus};
-use holdfast_schema::config::{AnnounceSpec, PeerSpec};
 
 use super::delivery::{Delivery, Probe, Router, Targets, Traffic, family};
 use super::report::{Finding, Report};

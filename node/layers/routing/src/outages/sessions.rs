@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_admin::OutageKind;
 use holdfast_node_os::bird::{BirdError, Exported};
-use holdfast_schema::admin::OutageKind;
 
 use super::report::Finding;
 

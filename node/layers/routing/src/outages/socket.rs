@@ -10,10 +10,10 @@ use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
+use holdfast_config::AnnounceSpec;
 use holdfast_director::core::DELIVERY_PROBE_MAGIC;
 use holdfast_director::wire::{ethernet, icmp, ipv4};
 use holdfast_node_os::netlink::network::Network;
-use holdfast_schema::config::AnnounceSpec;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrStorage, sendto};
 use socket2::{Domain, SockFilter, Socket, Type};

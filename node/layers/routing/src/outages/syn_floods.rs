@@ -4,8 +4,8 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use holdfast_admin::{SynDefence, SynStatus};
 use holdfast_node_cluster::text::{list, printable};
-use holdfast_schema::admin::{SynDefence, SynStatus};
 use holdfast_schema::cluster::{ClusterState, ListenerId};
 use holdfast_schema::config::SynCookies;
 use holdfast_schema::format::Format;

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use holdfast_admin::{Announcement, LeadingDrop, Outage, OutageKind, SynDefence};
 use holdfast_director::counter_slots::{PairTotals, Sender, Totals};
 use holdfast_node_backends::health::service::Health;
 use holdfast_node_cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
@@ -18,7 +19,6 @@ use holdfast_node_os::netlink::hops::Condition;
 use holdfast_node_traffic::forward::{Forwarder, ForwarderCell};
 use holdfast_node_traffic::inspect;
 use holdfast_node_traffic::lan::Lan;
-use holdfast_schema::admin::{Announcement, LeadingDrop, Outage, OutageKind, SynDefence};
 use holdfast_schema::cluster::{
     BackendId, ClusterState, DirectorId, ListenerId, MemberState, is_owned,
 };

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use holdfast_config::NodeSpec;
 use holdfast_director::tables::{ForwardingTables, Leases, NextHops, TableInputs};
 use holdfast_node_backends::health::aggregate::{HealthReport, HealthVersion};
 use holdfast_node_backends::health::service::Health;
@@ -24,7 +25,6 @@ use holdfast_node_os::netlink::network::Network;
 use holdfast_node_traffic::forward::ForwarderCell;
 use holdfast_node_traffic::lan::Lan;
 use holdfast_schema::cluster::{ClusterState, DirectorId, PROXY_GROUP};
-use holdfast_schema::config::NodeSpec;
 
 /// The delay before a rebuild. Changes often come in quick succession, and the delay lets one rebuild cover several.
 const REBUILD_DELAY: Duration = Duration::from_millis(2);

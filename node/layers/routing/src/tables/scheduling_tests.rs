@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::Ipv4Addr;
 
+use holdfast_config::parse_cluster;
 use holdfast_director::core::{Core, CoreConfig, DropReason, Frame, HEADROOM, Verdict};
 use holdfast_director::session::SessionTable;
 use holdfast_director::tables::NextHop;
@@ -14,7 +15,6 @@ use holdfast_director::wire::emit::ip_header;
 use holdfast_node_backends::health::timers::Timers;
 use holdfast_node_fixture as fixture;
 use holdfast_schema::cluster::{ControlCommand, RequestId};
-use holdfast_schema::config::parse_cluster;
 use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
 use rand::rngs::StdRng;

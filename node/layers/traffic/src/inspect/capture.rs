@@ -5,15 +5,15 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use holdfast_admin::{
+    Blob, CAPTURE_LEASE_MS, CaptureBatch, CaptureSpec, CaptureStep, CapturedPacket, MAX_CAPTURE_MS,
+    SNAP_LENGTHS,
+};
 use holdfast_director::capture::{Capture, Record};
 use holdfast_director::core::Verdict;
 use holdfast_director::inspect::{Filter, SessionFacts};
 use holdfast_director::tables::ForwardingTables;
 use holdfast_node_os::clock::{mono_ms, mono_ns};
-use holdfast_schema::admin::{
-    Blob, CAPTURE_LEASE_MS, CaptureBatch, CaptureSpec, CaptureStep, CapturedPacket, MAX_CAPTURE_MS,
-    SNAP_LENGTHS,
-};
 use holdfast_schema::cluster::{BackendId, ClusterState};
 use holdfast_schema::session::ForwardingMode;
 use parking_lot::Mutex;

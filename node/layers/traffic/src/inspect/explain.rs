@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use holdfast_schema::admin::{
+use holdfast_admin::{
     DirectorView, Endpoint, ExplainedConnection, ExplainedFlow, Explanation, MissingDirector,
     SessionQuery,
 };
@@ -177,7 +177,7 @@ fn merge_connections(views: &[DirectorView]) -> (Vec<ExplainedConnection>, usize
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::admin::{Choice, ChoiceMethod, ViewedSession};
+    use holdfast_admin::{Choice, ChoiceMethod, ViewedSession};
 
     use super::*;
 

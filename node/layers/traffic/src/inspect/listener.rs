@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
+use holdfast_admin::{Candidate, ClientPersistence, Exclusion, ExplainedListener};
 use holdfast_director::core::Inquiry;
 use holdfast_director::tables::Bound;
-use holdfast_schema::admin::{Candidate, ClientPersistence, Exclusion, ExplainedListener};
 use holdfast_schema::cluster::{Backend, ClusterState, Group};
 
 use super::backend_name;

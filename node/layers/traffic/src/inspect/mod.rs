@@ -10,8 +10,8 @@ pub mod view;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_admin::{CaptureBatch, CaptureSpec, CaptureStep, DirectorView, ExplainedFlow};
 use holdfast_node_cluster::{Call, Node};
-use holdfast_schema::admin::{CaptureBatch, CaptureSpec, CaptureStep, DirectorView, ExplainedFlow};
 use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, Member};
 use holdfast_schema::format::Format;
 use holdfast_state_store::StoreError;

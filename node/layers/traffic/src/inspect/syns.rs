@@ -1,8 +1,8 @@
 //! Describes how this director handles a listener's SYNs.
 
+use holdfast_admin::{SynDefence, SynStatus};
 use holdfast_director::syn_cookie::SynCounts;
 use holdfast_director::tables::ListenerEntry;
-use holdfast_schema::admin::{SynDefence, SynStatus};
 use holdfast_schema::config::SynCookies;
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;

@@ -5,14 +5,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+use holdfast_admin::{
+    DirectorView, ExplainedConnection, ExplainedFlow, Prediction, RecentDrop, SynDefence,
+    ViewedHop, ViewedSession,
+};
 use holdfast_director::core::{DropReason, Forecast, Inquiry};
 use holdfast_director::inspect::{Dropped, Opened};
 use holdfast_director::tables::{ForwardingTables, Route};
 use holdfast_node_os::clock::{mono_ms, mono_ns};
-use holdfast_schema::admin::{
-    DirectorView, ExplainedConnection, ExplainedFlow, Prediction, RecentDrop, SynDefence,
-    ViewedHop, ViewedSession,
-};
 use holdfast_schema::cluster::{BackendId, ClusterState};
 use holdfast_schema::config::NoBackend;
 use holdfast_schema::flow::FlowKey;

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use holdfast_admin::AddressKind;
 use holdfast_node_os::netlink::routes::METRIC_BEST;
-use holdfast_schema::admin::AddressKind;
 use holdfast_schema::cluster::DirectorId;
 
 use super::heartbeat::Entry;

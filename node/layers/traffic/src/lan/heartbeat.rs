@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use holdfast_schema::admin::AddressKind;
+use holdfast_admin::AddressKind;
 use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::{DirectorId, MAX_LAN_DIRECTORS};
 use ring::hmac;

@@ -55,8 +55,8 @@ pub fn apply(
 mod tests {
     use std::net::IpAddr;
 
+    use holdfast_admin::AddressKind;
     use holdfast_node_os::netlink::routes::METRIC_BEST;
-    use holdfast_schema::admin::AddressKind;
 
     use super::*;
     use crate::lan::view::AddressView;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use holdfast_admin::{AddressKind, AddressState, LanAddress, LanStatus};
 use holdfast_node_cluster::text::list;
-use holdfast_schema::admin::{AddressKind, AddressState, LanAddress, LanStatus};
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::ClusterSpec;
 

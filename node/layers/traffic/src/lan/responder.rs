@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
+use holdfast_admin::AddressKind;
 use holdfast_director::wire::ethernet::TYPE_IPV6;
 use holdfast_node_cluster::Shutdown;
 use holdfast_node_os::clock::mono_ms;
@@ -17,7 +18,6 @@ use holdfast_node_os::interface::{Interface, packet_socket};
 use holdfast_node_os::netlink::routes::DesiredRoutes;
 use holdfast_node_os::shm::{Command, GuardState, SharedPage};
 use holdfast_node_os::sys;
-use holdfast_schema::admin::AddressKind;
 use holdfast_schema::config::limits::INTERFACES;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{LinkAddr, recvfrom, setsockopt, sockopt};

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use holdfast_admin::AddressKind;
+use holdfast_config::NodeSpec;
 use holdfast_node_cluster::Shutdown;
 use holdfast_node_os::clock::{mono_ms, next_tick};
 use holdfast_node_os::interface::Interface;
 use holdfast_node_os::netlink::Netlink;
 use holdfast_node_os::netlink::network::Network;
-use holdfast_schema::admin::AddressKind;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::config::NodeSpec;
 use holdfast_schema::prefix::Prefix;
 use nix::ifaddrs::getifaddrs;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use holdfast_schema::admin::{AddressKind, AddressState};
+use holdfast_admin::{AddressKind, AddressState};
 use holdfast_schema::cluster::DirectorId;
 
 use super::frames::Mac;

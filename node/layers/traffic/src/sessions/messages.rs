@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use holdfast_admin::SessionQuery;
 use holdfast_node_cluster::Call;
-use holdfast_schema::admin::SessionQuery;
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::session::SessionRecord;

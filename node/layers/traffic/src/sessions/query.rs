@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_admin::SessionQuery;
 use holdfast_node_os::clock::mono_ms;
-use holdfast_schema::admin::SessionQuery;
 use holdfast_schema::cluster::{Backend, BackendId, ClusterState};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;

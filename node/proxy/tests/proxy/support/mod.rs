@@ -9,10 +9,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use holdfast_config::parse_cluster;
 use holdfast_proxy::{Limits, Options, Server};
-use holdfast_schema::config::{
-    HttpOptions, ListenerProtocol, ListenerSpec, RuleSpec, parse_cluster,
-};
+use holdfast_schema::config::{HttpOptions, ListenerProtocol, ListenerSpec, RuleSpec};
 use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, ProxyGroup, Secret};
 use holdfast_test_support::poll::until_async;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};

@@ -1,16 +1,14 @@
-//! Defines the *key table*, which describes every key of the two kinds of configuration file.
+//! Defines the *key table*, which describes every key of a cluster file. `holdfast-config` adds the node file.
 //!
 //! The file parser, the file writer, the command-line flags, the comparison of configurations and the reference
 //! (docs/configuration.md) all follow this table. The keys of listeners, groups, backends, health checks and discovery
 //! sources are declared together with their types, by the macro in `settings.rs`.
 
 mod cluster;
-mod node;
 
 use std::ops::RangeInclusive;
 
 pub use cluster::CLUSTER;
-pub use node::{ANNOUNCE, NODE, PEER, POLICY};
 
 pub use super::backend::BACKEND;
 pub use super::discovery::DISCOVERY;
@@ -78,7 +76,8 @@ pub struct Key {
 }
 
 impl Key {
-    pub(super) const fn new(name: &'static str, kind: Kind, description: &'static str) -> Key {
+    /// An optional key of level 1.
+    pub const fn new(name: &'static str, kind: Kind, description: &'static str) -> Key {
         Key {
             name,
             field: name,
@@ -92,7 +91,8 @@ impl Key {
         }
     }
 
-    pub(super) const fn field(self, field: &'static str) -> Key {
+    /// Names the key's field.
+    pub const fn field(self, field: &'static str) -> Key {
         Key { field, ..self }
     }
 
@@ -100,15 +100,18 @@ impl Key {
         Key { flag, ..self }
     }
 
-    pub(super) const fn required(self) -> Key {
+    /// Makes the key mandatory.
+    pub const fn required(self) -> Key {
         Key { presence: Presence::Required, ..self }
     }
 
-    const fn default(self, toml: &'static str) -> Key {
+    /// Sets the default, in TOML syntax.
+    pub const fn default(self, toml: &'static str) -> Key {
         Key { presence: Presence::Default(toml), ..self }
     }
 
-    pub(super) const fn absent(self, behaviour: &'static str) -> Key {
+    /// Describes the behaviour without the key.
+    pub const fn absent(self, behaviour: &'static str) -> Key {
         Key { presence: Presence::Absent(behaviour), ..self }
     }
 
@@ -122,6 +125,17 @@ impl Key {
 
     pub(super) const fn or_single(self) -> Key {
         Key { accepts_single: true, ..self }
+    }
+
+    /// The key's name in JSON. This is the name of its Rust field, except for `type`, which is a Rust keyword.
+    pub fn json_name(&self) -> &'static str {
+        if self.name == "type" { self.name } else { self.field }
+    }
+
+    /// Whether the admin API fills in a default if a request omits the key. The fields of later keys are already
+    /// optional. `backends` has no default, because an empty list would remove all of the group's backends.
+    pub fn has_json_default(&self) -> bool {
+        self.since == 1 && self.name != "backend" && !matches!(self.presence, Presence::Required)
     }
 
     /// The first sentence of the description.

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_schema::admin::Role;
-use holdfast_schema::cluster::{AccessCommand, Grant};
+use holdfast_schema::cluster::{AccessCommand, Grant, Role};
 
 use super::{Samples, name};
 

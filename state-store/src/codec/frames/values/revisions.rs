@@ -1,6 +1,6 @@
 //! Builds the sample values for the configuration's history.
 
-use holdfast_schema::admin::BackendAdjustment;
+use holdfast_schema::cluster::BackendAdjustment;
 use holdfast_schema::cluster::*;
 
 use super::{Samples, name};

@@ -1,7 +1,8 @@
 //! Builds the sample values for owners and their services.
 
-use holdfast_schema::admin::{ServiceChange, ServiceSpec};
-use holdfast_schema::cluster::{BackendId, Service, ServiceCommand, ServiceName, Services};
+use holdfast_schema::cluster::{
+    BackendId, Service, ServiceChange, ServiceCommand, ServiceName, ServiceSpec, Services,
+};
 use holdfast_schema::config::{GroupSpec, ListenerSpec, OwnerSpec};
 
 use super::{Samples, name, socket};

@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use std::sync::atomic::AtomicU32;
 use std::time::{Duration, Instant};
 
-use holdfast_schema::admin::OwnerDocument;
+use holdfast_admin::OwnerDocument;
 use holdfast_tests::prelude::*;
 
 pub use client::{Client, Flow, Protocol, Reply};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use holdfast_schema::admin::ServiceDocument;
+use holdfast_admin::ServiceDocument;
 use holdfast_tests::prelude::*;
 
 use super::{Client, Pod, Protocol, Reply, Testbed};

@@ -12,8 +12,8 @@ mod unique;
 use std::collections::HashSet;
 
 use axum::body::Bytes;
-use holdfast_schema::admin::{DryRun, ErrorCode, Route};
-use holdfast_schema::config::{closest, json_defaults};
+use holdfast_admin::{DryRun, ErrorCode, Route, json_defaults};
+use holdfast_schema::config::closest;
 use serde_json::{Map, Value};
 
 use super::error::ApiError;

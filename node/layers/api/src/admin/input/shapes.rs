@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-use holdfast_schema::admin::Route;
+use holdfast_admin::Route;
 use holdfast_schema::config::closest;
 use serde_json::{Map, Value};
 

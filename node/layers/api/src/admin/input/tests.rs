@@ -1,4 +1,4 @@
-use holdfast_schema::config::{parse_cluster, reference::EXAMPLE_CLUSTER};
+use holdfast_config::{parse_cluster, reference::EXAMPLE_CLUSTER};
 use serde_json::json;
 
 use super::*;

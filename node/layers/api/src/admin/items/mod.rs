@@ -6,7 +6,7 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::extract::{Path, State};
-use holdfast_schema::admin::{
+use holdfast_admin::{
     BackendAdjustment, BackendAdjustments, EditOptions, EditResponse, ErrorCode, ItemDocument,
     ItemList,
 };

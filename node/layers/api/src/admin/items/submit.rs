@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use axum::Json;
-use holdfast_schema::admin::{EditOptions, EditResponse, ErrorCode, SessionCount};
+use holdfast_admin::{EditOptions, EditResponse, ErrorCode, SessionCount};
 use holdfast_schema::cluster::{
     Cause, ClusterState, ControlCommand, Edit, NewEdit, NewRevision, RevisionCommand,
 };

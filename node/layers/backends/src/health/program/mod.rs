@@ -12,8 +12,9 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 
+use holdfast_config::NodeSpec;
 use holdfast_node_os::sys;
-use holdfast_schema::config::{NodeSpec, check_name};
+use holdfast_schema::config::check_name;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 use tokio::io::AsyncReadExt;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use holdfast_schema::admin::CheckResult;
+use holdfast_admin::CheckResult;
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::CheckType;
 use tokio::time::timeout;

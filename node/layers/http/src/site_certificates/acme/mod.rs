@@ -11,10 +11,10 @@ pub(super) mod schedule;
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_admin::Announcement;
 use holdfast_node_cluster::Node;
 use holdfast_node_cluster::summary::Summary;
 use holdfast_node_os::clock::TICK;
-use holdfast_schema::admin::Announcement;
 use holdfast_schema::cluster::{AcmeStep, ClusterState, RefusalCode};
 use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
 use holdfast_state_store::StoreError;

@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use holdfast_admin::Blob;
+use holdfast_config::{TextError, decode};
 use holdfast_node_cluster::text::printable;
-use holdfast_schema::admin::Blob;
 use holdfast_schema::cluster::{AcmeSettings, DnsSettings};
-use holdfast_schema::config::{TextError, check_name, decode};
+use holdfast_schema::config::check_name;
 use http::Uri;
 use instant_acme::ExternalAccountKey;
 

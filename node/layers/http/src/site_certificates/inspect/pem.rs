@@ -2,8 +2,8 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use holdfast_admin::MAX_CERTIFICATE_FILE_BYTES;
 use holdfast_node_cluster::text::printable;
-use holdfast_schema::admin::MAX_CERTIFICATE_FILE_BYTES;
 
 use super::Problem;
 

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 
+use holdfast_admin::AddressKind;
 use holdfast_node_os::netlink::routes::DesiredRoutes;
-use holdfast_schema::admin::AddressKind;
 use holdfast_schema::cluster::DirectorId;
 
 use super::address::{Address, PeerUse};

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_schema::admin::{SessionCount, SessionEntry, SessionList, SessionQuery};
+use holdfast_admin::{SessionCount, SessionEntry, SessionList, SessionQuery};
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::flow::FlowKey;

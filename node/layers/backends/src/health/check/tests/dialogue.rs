@@ -1,6 +1,6 @@
 //! Tests steps, negation and regular expressions.
 
-use holdfast_schema::config::parse_cluster;
+use holdfast_config::parse_cluster;
 
 use super::*;
 

@@ -1,0 +1,95 @@
+//! Defines the admin API's types for owners and their services.
+
+use std::net::IpAddr;
+
+use holdfast_schema::cluster::{ServiceName, ServiceSpec};
+use holdfast_schema::config::ClusterSpec;
+use holdfast_schema::prefix::Prefix;
+use serde::{Deserialize, Serialize};
+
+/// Request to delete a service.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ServiceRemoval {
+    /// If set, the request is refused unless the service has this generation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected_generation: Option<u64>,
+}
+
+/// A service of an owner.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ServiceDocument {
+    /// The service's name.
+    pub name: String,
+    /// A number that increases with each change of the service.
+    pub generation: u64,
+    /// The service's VIPs, at most one of each family.
+    pub vips: Vec<IpAddr>,
+    /// The service as its owner sent it.
+    pub spec: ServiceSpec,
+    /// Why new connections fail. This field is set only when a single owner is requested, and in a dry run. A dry run
+    /// checks up to three backends of each group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<ServiceProblem>,
+}
+
+/// The reason why a service's clients fail.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct ServiceProblem {
+    /// The listener that has no healthy backend. It is absent for an outage of the network.
+    pub listener: Option<String>,
+    /// The result of a health check, or the outage.
+    pub message: String,
+}
+
+/// An owner's grant and services.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct OwnerDocument {
+    /// The owner's name.
+    pub name: String,
+    /// The prefixes from which the owner's VIPs are allocated. The list is empty if the owner has lost its grant.
+    pub vip_pool: Vec<Prefix>,
+    /// The number of listeners that the owner may have.
+    pub max_listeners: u32,
+    /// The prefixes from which directors connect to backends with `full-nat`.
+    pub lip_pool: Vec<Prefix>,
+    /// The subnets to which every director is connected. `dsr-l2` needs backends in these subnets.
+    pub subnets: Vec<Prefix>,
+    /// The prefixes in which the owner's backends must lie. An empty list permits all addresses.
+    #[serde(default)]
+    pub backend_subnets: Vec<Prefix>,
+    /// The number of backends that the cluster's limit leaves for this owner's services.
+    #[serde(default)]
+    pub max_backends: Option<u32>,
+    /// The VIPs of deleted services that still drain.
+    #[serde(default)]
+    pub draining_vips: Vec<IpAddr>,
+    /// The services, ordered by name. Deleted services are not listed, even while they drain.
+    pub services: Vec<ServiceDocument>,
+}
+
+/// All owners.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct OwnerList {
+    /// The owners, ordered by name.
+    pub owners: Vec<OwnerDocument>,
+}
+
+impl OwnerList {
+    /// Adds the running listeners and groups of all services to a configuration, for display.
+    pub fn add_to(&self, spec: &mut ClusterSpec) {
+        for owner in &self.owners {
+            for service in &owner.services {
+                let name = ServiceName { owner: owner.name.clone(), name: service.name.clone() };
+                let (listeners, groups) = service.spec.running(&name, &service.vips);
+                spec.listeners.extend(listeners);
+                spec.groups.extend(groups);
+            }
+        }
+    }
+}
