@@ -3,9 +3,9 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
-use holdfast_schema::config::validate::{Location, SpecError, validate, warnings};
 use holdfast_schema::config::{
-    ClusterSpec, GroupSpec, ListenerSpec, RuleSpec, SessionCopies, Settings, keys,
+    ClusterSpec, GroupSpec, ListenerSpec, Location, RuleSpec, SessionCopies, Settings, SpecError,
+    keys, validate, warnings,
 };
 
 use super::error::{ConfigError, ConfigErrors};

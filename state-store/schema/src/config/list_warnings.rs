@@ -57,7 +57,7 @@ impl Validator<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::validate::warnings;
+    use crate::config::warnings;
     use crate::config::{ClusterSpec, ListenerSpec, NumberSet};
     use crate::flow::Protocol;
     use crate::session::ForwardingMode::{Dnat, FullNat};

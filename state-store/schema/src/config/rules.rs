@@ -1,5 +1,5 @@
 //! Validates the keys of key level 4 and later. Each value is checked against the key table, and then against the rules
-//! that involve several items. `validate.rs` checks the older keys, because their messages are replicated state.
+//! that involve several items. `format_1.rs` checks the older keys, because their messages are replicated state.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
