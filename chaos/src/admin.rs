@@ -21,7 +21,7 @@ pub async fn status(socket: &Path) -> Result<Status> {
         Ok(body) => body?,
         Err(_) => bail!("{} did not respond within {REQUEST_TIMEOUT:?}", socket.display()),
     };
-    serde_json::from_slice(&body).context("the response is not a valid status")
+    Status::from_json(&body).context("the response is not a valid status")
 }
 
 async fn get(socket: &Path, path: &str) -> Result<Bytes> {

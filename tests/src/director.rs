@@ -83,7 +83,8 @@ impl Director {
 
     /// The director's status.
     pub fn status(&self) -> Result<Status> {
-        Ok(serde_json::from_value(self.request("GET /v1/status", None, Value::Null)?)?)
+        let status = self.request("GET /v1/status", None, Value::Null)?;
+        Ok(Status::from_json(status.to_string().as_bytes())?)
     }
 
     /// The director's view of its cluster.

@@ -19,6 +19,7 @@ mod edits;
 mod events;
 mod explain;
 mod history;
+mod json;
 pub mod json_defaults;
 mod lan;
 mod machines;

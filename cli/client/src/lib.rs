@@ -186,7 +186,8 @@ impl Client {
         let body = self.request(method, path, body).await?;
         let malformed = |e| malformed_response(&request_line, &e);
         let json: Value = serde_json::from_slice(&body).map_err(malformed)?;
-        let value = T::deserialize(&json).map_err(malformed)?;
+        // Converting `json` instead would compile a second deserialiser for every type.
+        let value = serde_json::from_slice(&body).map_err(malformed)?;
         Ok(Response { json, value })
     }
 

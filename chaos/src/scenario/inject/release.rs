@@ -64,5 +64,6 @@ async fn finish(
 async fn configuration(run: &Run) -> Result<ConfigDocument> {
     let output =
         cluster::holdfast(&run.plan, other_director(run, &[]), &["config", "show"]).await?;
-    serde_json::from_str(&output).context("parsing the output of `holdfast config show`")
+    ConfigDocument::from_json(output.as_bytes())
+        .context("parsing the output of `holdfast config show`")
 }

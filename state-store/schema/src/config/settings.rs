@@ -152,7 +152,7 @@ macro_rules! settings {
         $(nested { $(#[$nested_meta:meta])* $nested:ident: $nested_type:ty })?
         $(other { $($(#[$other_meta:meta])* $other:ident: $other_type:ty,)* })?
     ) => {
-        #[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+        #[derive(PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
         $(#[$meta])*
         pub struct $name {
             $($(#[doc = $doc])+ $(#[serde($($serde)*)])? pub $field: $type,)*
@@ -163,6 +163,18 @@ macro_rules! settings {
             )*)*
             $($(#[$nested_meta])* pub $nested: $nested_type,)?
             $($($(#[$other_meta])* pub $other: $other_type,)*)?
+        }
+
+        // A derived `clone` is `#[inline]`, so every caller's codegen unit would compile it again.
+        impl Clone for $name {
+            fn clone(&self) -> $name {
+                $name {
+                    $($field: Clone::clone(&self.$field),)*
+                    $($($new_field: Clone::clone(&self.$new_field),)*)*
+                    $($nested: self.$nested.clone(),)?
+                    $($($other: Clone::clone(&self.$other),)*)?
+                }
+            }
         }
 
         impl Default for $name {
