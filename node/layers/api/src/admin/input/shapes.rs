@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use holdfast_admin::Route;
-use holdfast_schema::config::closest;
+use holdfast_schema::config::{closest, keys};
 use serde_json::{Map, Value};
 
-/// A test of the crate `holdfast-schema` generates this file from the API's types, and fails if it is outdated.
+/// A test of the crate `holdfast-admin` generates this file from the API's types, and fails if it is outdated.
 pub const DESCRIPTION: &str = include_str!("../../../../../../docs/openapi.json");
 
 /// The names that a JSON value may contain.
@@ -38,10 +38,35 @@ pub struct Shapes {
 
 pub fn of(route: Route) -> &'static Shapes {
     static ALL: LazyLock<Vec<Shapes>> = LazyLock::new(|| {
-        let description = serde_json::from_str(DESCRIPTION).expect("the description is JSON");
+        let mut description = serde_json::from_str(DESCRIPTION).expect("the description is JSON");
+        add_declared_keys(&mut description);
         Route::ALL.iter().map(|route| Shapes::new(*route, &description)).collect()
     });
     &ALL[route as usize]
+}
+
+/// Adds the keys of the key table, so that a new key is known before the description is regenerated.
+fn add_declared_keys(description: &mut Value) {
+    let schemas = &mut description["components"]["schemas"];
+    for (object, parts) in [
+        ("Listener", keys::LISTENER.parts),
+        ("Rule", keys::RULE.parts),
+        ("Split", keys::SPLIT.parts),
+        ("Group", keys::GROUP.parts),
+        ("Backend", keys::BACKEND.parts),
+        ("DiscoverySource", keys::DISCOVERY.parts),
+        ("Owner", keys::OWNER.parts),
+        ("CheckStep", keys::STEP.parts),
+        ("HealthCheck", &keys::HEALTH.parts[..1]),
+        ("Health", &keys::HEALTH.parts[1..]),
+        ("HealthOverrides", keys::HEALTH.parts),
+    ] {
+        let Value::Object(fields) = &mut schemas[object]["properties"] else { continue };
+        for key in parts.iter().copied().flatten() {
+            let name = if object == "HealthOverrides" { key.name } else { key.json_name() };
+            fields.entry(name).or_insert(Value::Null);
+        }
+    }
 }
 
 /// Normalizes a name for comparison: converts it to lower case, and removes separators and the suffix `_ms` or `_s`.
@@ -128,5 +153,22 @@ impl Shape {
     pub fn similar(&self, word: &str) -> Option<&String> {
         let near = || self.spellings.get(closest(word, self.spellings.keys().map(String::as_str))?);
         self.spellings.get(word).or(self.nested.get(word)).or_else(near)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn declared_key_is_known_without_its_description() {
+        let current: Value = serde_json::from_str(DESCRIPTION).unwrap();
+        let mut description = current.clone();
+        add_declared_keys(&mut description);
+        assert!(description == current, "the description and the key table disagree");
+        description["components"]["schemas"]["Backend"]["properties"] = Map::new().into();
+        add_declared_keys(&mut description);
+        let body = Shapes::new(Route::PutBackend, &description).body;
+        assert!(body.fields["spec"].fields.contains_key("weight"));
     }
 }
