@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs a cargo command in the profile `lab`, with a quickly compiled RocksDB. All selections of packages share their
-# compiled dependencies. Without -p, it selects the default members. The programs are written to target/lab.
+# compiled dependencies. Without -p, it selects all but the controller. The programs are written to target/lab.
 #
 # Usage: tests/cargo.sh build|test|clippy|doc [CARGO_OPTION...]
 set -euo pipefail
@@ -23,10 +23,8 @@ if [ ! -e "$ROCKSDB_LIB_DIR/librocksdb.a" ]; then
     trap 'kill -- -$! 2>/dev/null || true' EXIT
 fi
 
-select=(--workspace --exclude=holdfast-{simulation,kubernetes})
+select=(--workspace --exclude=holdfast-kubernetes)
 [[ " $* " != *" -p"* ]] || select=(-p holdfast-test-features)
-# The simulation's features need a second variant of this crate, of which it runs very little.
-[[ " $* " != *" holdfast-simulation "* ]] || select+=(--config=profile.lab.package.holdfast-node.opt-level=0)
 export HOLDFAST_RUSTC_WRAPPER=${RUSTC_WRAPPER:-} RUSTC_WRAPPER=$PWD/tests/rustc.sh
 "${CARGO:-cargo}" "$1" --profile lab --locked "${select[@]}" "${@:2}"
 wait

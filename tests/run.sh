@@ -16,22 +16,23 @@ export HOLDFAST_SUDO=$SUDO
 export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER=$PWD/tests/runner.sh
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$PWD/tests/runner.sh
 
-# A missing privilege or program fails a test, instead of skipping it.
-export HOLDFAST_REQUIRE_ALL=1
 # A fixed commit keeps cargo from replacing the programs while labs run them.
-HOLDFAST_COMMIT=${HOLDFAST_COMMIT:-$(git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null || echo unknown)}
+HOLDFAST_COMMIT=${HOLDFAST_COMMIT:-$(grep -soE '^[0-9a-f]{12}' cli/version/archive-commit ||
+    git --git-dir=.git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null || echo unknown)}
 export CARGO HOLDFAST_COMMIT HOLDFAST_BIN_DIR=${HOLDFAST_BIN_DIR:-$TARGET_DIR/lab}
 export HOLDFAST_KUBERNETES_BIN=$TARGET_DIR/debug/holdfast-kubernetes
 
 . tests/stages.sh
 # Tests append a line for each check that this machine cannot perform.
 export HOLDFAST_SKIPPED=$reports/skipped
-: >"$HOLDFAST_SKIPPED"
+has_lab() { SUDO=$SUDO tests/requirements.sh lab 2>/dev/null; }
+needs_lab() { has_lab || skip "the privileges and the kernel for a lab"; }
+needs() { for program; do command -v "$program" >/dev/null || skip "$program"; done; }
 clean_up() {
     stop_background
     rm -rf "$reports"
     local chaos=$HOLDFAST_BIN_DIR/holdfast-chaos
-    if [ -x "$chaos" ]; then
+    if [ -x "$chaos" ] && has_lab; then
         $SUDO "$chaos" lab down --stale >/dev/null || echo "error: a stale lab could not be removed" >&2
     fi
 }
@@ -47,26 +48,28 @@ controller() {
         --config=profile.dev.{opt-level=0,debug=false,strip=false,incremental=false} "${@:2}"
 }
 
+TIMED=(-Zunstable-options --report-time)
+
 # Runs end-to-end tests with the given arguments. A test whose failure overlapped a pause of a processor is
 # run a second time, and is listed in the summary.
 run_e2e() {
-    local failed
+    local failed tests=(tests/awake.sh tests/runner.sh "${e2e_environment[@]}" "$e2e" "${TIMED[@]}")
     export HOLDFAST_PAUSED=$reports/paused
     : >"$HOLDFAST_PAUSED"
-    tests/runner.sh "${e2e_environment[@]}" "$e2e" "$@" | tee "$reports/output" && return
+    "${tests[@]}" "$@" | record_times | tee "$reports/output" && return
     mapfile -t failed < <(tac "$reports/output" | sed -n '/^failures:$/q; s/^    //p')
     [ ${#failed[@]} -gt 0 ] && ! printf '%s\n' "${failed[@]}" | grep -vxFf "$HOLDFAST_PAUSED" >/dev/null || return 1
     printf 'repeated: %s, which failed during a pause of the machine\n' "${failed[@]}" >>"$HOLDFAST_SKIPPED"
-    tests/runner.sh "${e2e_environment[@]}" "$e2e" --test-threads 1 --exact "${failed[@]}"
+    "${tests[@]}" --test-threads 1 --exact "${failed[@]}"
 }
 
 stage_runner() { tests/stages-test.sh; }
 
 stage_fmt() { $CARGO fmt --all --check; }
 
-stage_javascript() { tests/console/lint.sh "$TARGET_DIR"; }
+stage_javascript() { needs npm && tests/console/lint.sh "$TARGET_DIR"; }
 
-stage_python() { tests/openapi/lint.sh "$TARGET_DIR"; }
+stage_python() { python3 -c 'import ensurepip' || skip python3-venv && tests/openapi/lint.sh "$TARGET_DIR"; }
 
 stage_workflows() { tests/workflows.sh "$TARGET_DIR"; }
 
@@ -77,20 +80,25 @@ stage_build() {
     share e2e
 }
 
-# The previous release, which is the second heading of the changelog. The argument is for older-release.sh.
-stage_older() {
-    local previous
-    previous=$(sed -n 's/^## //p' CHANGELOG.md | sed -n 2p)
-    HOLDFAST_PREVIOUS_BIN=${HOLDFAST_PREVIOUS_BIN:-$(tests/older-release.sh "$TARGET_DIR" "$previous" "$@")}
-    share HOLDFAST_PREVIOUS_BIN
+prepare_labs() {
+    needs_lab
+    [ -n "${e2e:-}" ] || stage_build
 }
 
-# The programs as users get them, for the stages that follow.
+# The previous release is the second heading of the changelog.
+find_previous_release() {
+    local version
+    version=$(sed -n 's/^## //p' CHANGELOG.md | sed -n 2p)
+    HOLDFAST_PREVIOUS_BIN=$(realpath -e "${HOLDFAST_PREVIOUS_BIN:-$(tests/older-release.sh "$TARGET_DIR" "$version" ${exact:+--exact})}")
+    export HOLDFAST_PREVIOUS_BIN
+}
+
+# Makes the later stages use the programs as users get them.
 stage_release() {
-    $CARGO build --release --locked
-    HOLDFAST_BIN_DIR=$TARGET_DIR/release
+    make build
+    HOLDFAST_BIN_DIR=$TARGET_DIR/release exact=1
     share HOLDFAST_BIN_DIR
-    stage_older --exact
+    share exact
 }
 
 build_controller() { controller build --quiet --all-targets; }
@@ -102,6 +110,7 @@ stage_controller() {
 }
 
 stage_deb() {
+    needs lintian rpmbuild
     build_controller
     tests/deb.sh "$HOLDFAST_BIN_DIR"
 }
@@ -111,13 +120,9 @@ lint() { tests/cargo.sh clippy --quiet "$@" --all-targets -- -D warnings; }
 stage_clippy() {
     lint --features holdfast-tests/lab
     lint -p holdfast-fuzz --features holdfast-fuzz/libfuzzer-sys
-    lint -p holdfast-simulation
 }
 
-stage_docs() {
-    RUSTDOCFLAGS="-D warnings" tests/cargo.sh doc --no-deps --quiet
-    RUSTDOCFLAGS="-D warnings" tests/cargo.sh doc --no-deps --quiet -p holdfast-simulation
-}
+stage_docs() { RUSTDOCFLAGS="-D warnings" tests/cargo.sh doc --no-deps --quiet; }
 
 stage_deny() { tests/deny.sh "$TARGET_DIR"; }
 
@@ -130,7 +135,7 @@ stage_features() {
         echo "error: \`cargo build' enables these features, which are only for tests" >&2
         return 1
     fi
-    if features -p holdfast-test-features | grep -vxFf <(features --workspace --exclude=holdfast-{simulation,kubernetes}); then
+    if features -p holdfast-test-features | grep -vxFf <(features --workspace --exclude=holdfast-kubernetes); then
         echo "error: tests/features/Cargo.toml lacks features of these crates, so they are compiled twice" >&2
         return 1
     fi
@@ -140,31 +145,32 @@ stage_compile() { tests/cargo.sh test --tests --no-run --quiet; }
 
 # The tests that need no lab. The arguments select packages. These tests wait for about half of their time.
 stage_unit() {
-    tests/cargo.sh test "$@" --tests --no-fail-fast -- --quiet --skip lab_command:: --test-threads $((2 * $(nproc))) || fail_later
+    tests/awake.sh tests/cargo.sh test "${@:---exclude=holdfast-simulation}" --tests --no-fail-fast -- "${TIMED[@]}" \
+        --skip lab_command:: --test-threads $((2 * $(nproc))) | record_times | hide_passed || fail_later
 }
 
 # The tests of the lab itself.
-stage_lab() { tests/cargo.sh test --test chaos -- lab_command::; }
+stage_lab() { needs_lab && tests/cargo.sh test --test chaos -- lab_command::; }
 
 # Runs nginx and haproxy through the table of HTTP exchanges. The stage `ignored` includes this.
 stage_peers() { tests/cargo.sh test --test proxy -- --ignored comparison::; }
 
 # The wide tables, the upgrade from the first release and all other ignored tests.
 stage_ignored() {
-    [ -n "${e2e:-}" ] || stage_build
-    stage_older
+    prepare_labs
+    find_previous_release
     HOLDFAST_OLD_BIN=${HOLDFAST_OLD_BIN:-$(tests/older-release.sh "$TARGET_DIR")}
     HOLDFAST_BASELINE_BIN=${HOLDFAST_BASELINE_BIN:-$(tests/older-release.sh "$TARGET_DIR" 0.3.0 --exact)}
     export HOLDFAST_OLD_BIN HOLDFAST_BASELINE_BIN
     run_e2e --ignored --test-threads 1 --skip={openapi,kubernetes}:: || fail_later
-    tests/cargo.sh test --tests --no-fail-fast -- --ignored --test-threads 1 || fail_later
+    tests/cargo.sh test --exclude=holdfast-simulation --tests --no-fail-fast -- --ignored --test-threads 1 || fail_later
 }
 
 stage_fuzz() { tests/fuzz.sh 60; }
 
 # Checks the admin API with schemathesis.
 stage_openapi() {
-    [ -n "${e2e:-}" ] || stage_build
+    prepare_labs
     HOLDFAST_SCHEMATHESIS=$(tests/openapi/install.sh "$TARGET_DIR")
     export HOLDFAST_SCHEMATHESIS
     tests/runner.sh "$e2e" --ignored openapi::
@@ -172,7 +178,7 @@ stage_openapi() {
 
 # Checks the chart, and runs lab tests with Kubernetes' programs from the folder in $programs.
 test_kubernetes() {
-    [ -n "${e2e:-}" ] || stage_build
+    prepare_labs
     build_controller
     PATH=$programs:$PATH tests/chart.sh
     local e2e_environment=(env PATH="$programs:$PATH")
@@ -204,7 +210,8 @@ simulate() {
 }
 
 stage_simulation() {
-    HOLDFAST_SUDO='' tests/cargo.sh test -p holdfast-simulation --tests --quiet
+    HOLDFAST_SUDO='' tests/cargo.sh test -p holdfast-simulation --tests --no-fail-fast -- "${TIMED[@]}" |
+        record_times | hide_passed || fail_later
     simulate 100 --marks
 }
 
@@ -245,7 +252,10 @@ stage_quick() {
         tests/cargo.sh test "${select[@]}" --tests --no-run --quiet
     fi
     [ -z "${LAB_TEST:-}" ] || stage_build
-    start_in_background fmt ten_seeds
+    start_in_background fmt
+    if features -p holdfast-simulation | cut -d' ' -f1 | grep -xF "$packages" >/dev/null; then
+        start_in_background ten_seeds
+    fi
     [ ${#select[@]} = 0 ] || stage_unit "${select[@]}"
     if [ -n "${LAB_TEST:-}" ]; then
         "$e2e" --list "$LAB_TEST" | grep ': test$' || { echo "error: no lab test matches $LAB_TEST" >&2 && return 1; }
@@ -257,16 +267,24 @@ stage_quick() {
 # These modules measure stalls under load, depend on a burst of load, or time a browser, so no other lab
 # may run.
 EXCLUSIVE=(flood:: matrix:: console::)
-EXCLUSIVE_UPGRADE=upgrade::previous_release_with_all_modes
 
-stage_e2e() {
-    [ -n "${e2e:-}" ] || stage_build
-    # These tests need no older release, so they run while the previous release compiles.
-    run_e2e --test-threads 1 "${EXCLUSIVE[@]}" || fail_later
-    stage_older
-    run_e2e "$EXCLUSIVE_UPGRADE" || fail_later
+stage_exclusive() {
+    prepare_labs
+    run_e2e --test-threads 1 "${EXCLUSIVE[@]}"
+}
+
+stage_parallel() {
+    prepare_labs
     build_controller
-    run_e2e --test-threads "${LABS:-4}" "${EXCLUSIVE[@]/#/--skip=}" --skip={"$EXCLUSIVE_UPGRADE",kubernetes::} || fail_later
+    run_e2e --test-threads "${LABS:-4}" "${EXCLUSIVE[@]/#/--skip=}" --skip={upgrade,kubernetes}::
+}
+
+stage_e2e() { run exclusive parallel; }
+
+stage_upgrade() {
+    find_previous_release
+    prepare_labs
+    run_e2e --test-threads 1 upgrade::
 }
 
 if [ -n "${STAGES:-}" ]; then
@@ -276,9 +294,11 @@ else
     run fmt runner
     start_in_background controller deny features javascript python workflows
     run build
-    # The simulation ends last, and uses the processors that the other stages leave idle.
-    start_in_background older compile simulation
-    run e2e deb unit lab clippy docs
+    # The compiler's page faults pause a virtual machine, so the large builds wait for the tests that measure stalls.
+    start_in_background simulation
+    run exclusive
+    start_in_background compile clippy docs
+    run parallel deb unit lab
     finish_background
 fi
-summarise "$HOLDFAST_SKIPPED"
+summarise

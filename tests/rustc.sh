@@ -12,8 +12,4 @@ case "${CARGO_CRATE_NAME:-} $* " in
     holdfast_state_store*" --test "* | holdfast_simulation*" --test "*) set -- "$@" -C opt-level=0 -C debug-assertions=off ;;
     *" --test "*) set -- "$@" -C opt-level=0 -C debug-assertions=on ;;
 esac
-# Except in `make quick`, the simulation runs for longer than it compiles. One codegen unit permits more inlining.
-if [[ "${STAGES:-}" != quick && ( "${CARGO_CRATE_NAME:-}" = holdfast_simulation || "$*" = *'feature="simulation"'* ) ]]; then
-    set -- "${@/#incremental=*/lto=off}" -C codegen-units=1
-fi
 exec ${HOLDFAST_RUSTC_WRAPPER:+"$HOLDFAST_RUSTC_WRAPPER"} "$@"

@@ -5,12 +5,22 @@
 
 # The caller removes this folder.
 reports=$(mktemp -d)
-touch "$reports"/{times,variables}
+touch "$reports"/{times,variables,skipped,tests}
 # The process groups of the stages in the background.
 background=()
 
 # Marks the current stage as failed, without ending it.
 fail_later() { stage_status=1; }
+
+# Ends the current stage, because this machine lacks something. The stage fails if HOLDFAST_REQUIRE_ALL is set.
+skip() {
+    echo "skipped: the stage $name, which needs $1" | tee -a "$reports/skipped"
+    exit "$([ -n "${HOLDFAST_REQUIRE_ALL:-}" ] && echo 1 || echo 77)"
+}
+
+# Filters for the output of test programs.
+record_times() { tee -a "$reports/tests"; }
+hide_passed() { sed -uE '/^test .* \.\.\. (ok <|ignored)/d'; }
 
 # Exports a variable, also to the later stages. Other variables end with their stage.
 share() {
@@ -40,7 +50,7 @@ run() {
             "stage_$name"
             exit $stage_status
         )
-        case $? in 0) result=ok ;; *) result=FAILED ;; esac
+        case $? in 0) result=ok ;; 77) result=skipped ;; *) result=FAILED ;; esac
         set -e
         . "$reports/variables"
         cpu_seconds after
@@ -71,10 +81,11 @@ finish_background() {
 
 stop_background() { kill -- "${background[@]/#/-}" 2>/dev/null || true; }
 
-# Prints the stages' results and the distinct lines of a file. Fails if any stage has failed.
-summarise() { # NOTES
+# Prints the ten slowest tests, the stages' results and the skipped checks. Fails if any stage has failed.
+summarise() {
+    sed -nE 's/^test (.*) \.\.\. \w+ <([0-9]+)\.[0-9]+s>$/\2 s\t\1/p' "$reports/tests" | sort -rn | sed -e '1i== slowest tests' -e '11,$d'
     echo "== summary"
     cat "$reports/times"
-    sort -u "$1"
-    ! grep -q FAILED "$reports/times" && echo "== all stages: ok, $SECONDS s"
+    sort -u "$reports/skipped"
+    ! grep -q FAILED "$reports/times" && echo "== no stage failed, $SECONDS s"
 }
