@@ -178,7 +178,7 @@ image: cargo $(if $(HOLDFAST_BIN_DIR),,build-kubernetes) ## Build the Kubernetes
 demo: lab-packages $(if $(HOLDFAST_BIN_DIR),,$(if $(ARGS)$(watched),build-lab,build-demo)) ## Start the lab, inject faults under real traffic and report which connections survived
 	$(if $(watched),@deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(REPORT)))
-	$(SUDO) $(LAB_BIN)/holdfast-chaos demo --bin-dir $(LAB_BIN) --seed $(SEED) $(network) $(size) $(if $(watched),--prometheus) $(ARGS) --commit $(COMMIT) --report $(abspath $(REPORT))
+	@tests/awake.sh $(SUDO) $(LAB_BIN)/holdfast-chaos demo --bin-dir $(LAB_BIN) --seed $(SEED) $(network) $(size) $(if $(watched),--prometheus) $(ARGS) --commit $(COMMIT) --report $(abspath $(REPORT))
 
 .PHONY: demo-simulated
 demo-simulated: build-packages ## Show a director's crash in the simulation, which needs no privileges
@@ -189,7 +189,7 @@ demo-simulated: build-packages ## Show a director's crash in the simulation, whi
 chaos: lab-packages $(if $(HOLDFAST_BIN_DIR),,$(if $(enlarged),build,build-lab)) ## Run a matrix of faults in labs of up to six directors (SEEDS=5 or SEED=3, FAULTS=kill-all,cut-off, MATRIX=FILE)
 	$(if $(watched),@deploy/packages.sh watch)
 	@mkdir -p $(dir $(abspath $(MATRIX)))
-	$(SUDO) $(CHAOS_BIN)/holdfast-chaos chaos --bin-dir $(CHAOS_BIN) $(CHAOS_SEEDS) $(network) $(size) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
+	tests/awake.sh $(SUDO) $(CHAOS_BIN)/holdfast-chaos chaos --bin-dir $(CHAOS_BIN) $(CHAOS_SEEDS) $(network) $(size) $(if $(watched),--prometheus) $(if $(FAULTS),--faults $(FAULTS)) $(ARGS) --commit $(COMMIT) --report $(abspath $(MATRIX))
 
 .PHONY: lab-up
 lab-up: $(if $(HOLDFAST_BIN_DIR),,lab-packages build-lab) ## Start the lab with traffic and the web console (DIRECTORS, BACKENDS, CLIENTS, PROXIES=0, CONSOLE=0, LAB=lab.json, PROMETHEUS=1)
@@ -214,7 +214,7 @@ test: test-packages ## Run the lints, the unit tests, the labs and the simulatio
 
 .PHONY: test-upgrade
 test-upgrade: lab-requirements packages ## Test upgrades from the previous release, which is built unless HOLDFAST_PREVIOUS_BIN has its programs
-	@STAGES=upgrade tests/run.sh
+	@HOLDFAST_REQUIRE_ALL=1 STAGES=upgrade tests/run.sh
 
 .PHONY: test-release
 test-release: lab-requirements packages build ## Run the labs with the release build, all ignored tests and the fuzz targets (RELEASE_STAGES)

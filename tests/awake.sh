@@ -6,7 +6,7 @@
 read -ra times </proc/stat
 if [ "${times[8]}" -gt 0 ]; then
     # The loops need a session of their own, because the kernel divides CPU time among sessions first.
-    setsid chrt --idle 0 sh -c "echo 19 >/proc/self/autogroup
+    setsid nice chrt --idle 0 sh -c "echo 19 >/proc/self/autogroup
         for _ in \$(seq $(nproc)); do while [ -e /proc/$$ ]; do :; done & done" </dev/null &>/dev/null
 fi
 exec "$@"

@@ -27,7 +27,6 @@ export HOLDFAST_KUBERNETES_BIN=$TARGET_DIR/debug/holdfast-kubernetes
 export HOLDFAST_SKIPPED=$reports/skipped
 has_lab() { SUDO=$SUDO tests/requirements.sh lab 2>/dev/null; }
 needs_lab() { has_lab || skip "the privileges and the kernel for a lab"; }
-needs() { for program; do command -v "$program" >/dev/null || skip "$program"; done; }
 clean_up() {
     stop_background
     rm -rf "$reports"
@@ -40,6 +39,8 @@ trap clean_up EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 trap 'exit 141' PIPE
+# Keep sudo's ticket valid, because a stage in the background cannot ask for the password.
+[ -z "$SUDO" ] || while sleep 30 && [ -d "$reports" ]; do $SUDO -n true; done &>/dev/null &
 
 # Runs a cargo command for the controller, without optimisation. Clippy's driver compiles it, because `cargo clippy` would
 # process all its dependencies a second time.
@@ -63,13 +64,13 @@ run_e2e() {
     "${tests[@]}" --test-threads 1 --exact "${failed[@]}"
 }
 
-stage_runner() { tests/stages-test.sh; }
+stage_runner() { tests/stages-test.sh && tests/requirements-test.sh; }
 
 stage_fmt() { $CARGO fmt --all --check; }
 
-stage_javascript() { needs npm && tests/console/lint.sh "$TARGET_DIR"; }
+stage_javascript() { tests/console/lint.sh "$TARGET_DIR"; }
 
-stage_python() { python3 -c 'import ensurepip' || skip python3-venv && tests/openapi/lint.sh "$TARGET_DIR"; }
+stage_python() { tests/openapi/lint.sh "$TARGET_DIR"; }
 
 stage_workflows() { tests/workflows.sh "$TARGET_DIR"; }
 
@@ -86,10 +87,12 @@ prepare_labs() {
 }
 
 # The previous release is the second heading of the changelog.
-find_previous_release() {
-    local version
+stage_older() {
+    local version folder
     version=$(sed -n 's/^## //p' CHANGELOG.md | sed -n 2p)
-    HOLDFAST_PREVIOUS_BIN=$(realpath -e "${HOLDFAST_PREVIOUS_BIN:-$(tests/older-release.sh "$TARGET_DIR" "$version" ${exact:+--exact})}")
+    folder=${HOLDFAST_PREVIOUS_BIN:-$(tests/older-release.sh "$TARGET_DIR" "$version" ${exact:+--exact})} ||
+        if [ $? = 3 ]; then skip "release $version"; else return 1; fi
+    HOLDFAST_PREVIOUS_BIN=$(realpath -e "$folder")
     export HOLDFAST_PREVIOUS_BIN
 }
 
@@ -110,7 +113,6 @@ stage_controller() {
 }
 
 stage_deb() {
-    needs lintian rpmbuild
     build_controller
     tests/deb.sh "$HOLDFAST_BIN_DIR"
 }
@@ -158,7 +160,7 @@ stage_peers() { tests/cargo.sh test --test proxy -- --ignored comparison::; }
 # The wide tables, the upgrade from the first release and all other ignored tests.
 stage_ignored() {
     prepare_labs
-    find_previous_release
+    stage_older
     HOLDFAST_OLD_BIN=${HOLDFAST_OLD_BIN:-$(tests/older-release.sh "$TARGET_DIR")}
     HOLDFAST_BASELINE_BIN=${HOLDFAST_BASELINE_BIN:-$(tests/older-release.sh "$TARGET_DIR" 0.3.0 --exact)}
     export HOLDFAST_OLD_BIN HOLDFAST_BASELINE_BIN
@@ -282,7 +284,7 @@ stage_parallel() {
 stage_e2e() { run exclusive parallel; }
 
 stage_upgrade() {
-    find_previous_release
+    stage_older
     prepare_labs
     run_e2e --test-threads 1 upgrade::
 }

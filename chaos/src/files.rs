@@ -71,4 +71,7 @@ pub fn save_logs(from: &Path, to: Option<&Path>, run: &str) {
         Ok(()) => eprintln!("logs were saved in {}", to.display()),
         Err(error) => eprintln!("warning: logs could not be saved: {error:#}"),
     }
+    if let Some(folder) = saved_logs_dir() {
+        chown_to_sudo_user(&folder);
+    }
 }

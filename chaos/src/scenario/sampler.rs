@@ -191,7 +191,8 @@ fn parse_cpu_times(stat: &str) -> Option<CpuTimes> {
         return None;
     }
     let times: Vec<u64> = words.take(8).map_while(|w| w.parse().ok()).collect();
-    let idle = times.get(3)? + times.get(4)?;
+    // Time at a lowered priority is available to the lab.
+    let idle = times.get(1)? + times.get(3)? + times.get(4)?;
     Some(CpuTimes { idle, total: times.iter().sum() })
 }
 
@@ -242,7 +243,7 @@ mod tests {
 
     #[test]
     fn utilization_excludes_idle_time() {
-        let then = parse_cpu_times("cpu  10 0 10 70 10 0 0 0 5 0\ncpu0 1 2 3").unwrap();
+        let then = parse_cpu_times("cpu  10 30 10 40 10 0 0 0 5 0\ncpu0 1 2 3").unwrap();
         assert_eq!(then, CpuTimes { idle: 80, total: 100 });
         assert_eq!(percent(then, CpuTimes { idle: 90, total: 140 }), 75);
         assert_eq!(percent(then, then), 0);

@@ -90,6 +90,7 @@ impl ShardSet {
     }
 
     /// The bit that represents a shard. A `u64` suffices, because there are at most as many shards as [`BUCKETS`].
+    #[inline]
     fn bit(shard: ShardId) -> u64 {
         1u64.checked_shl(shard.0.into()).unwrap_or(0)
     }
