@@ -86,7 +86,8 @@ mkdir -p "$out"
 # The linker searches this folder first, so it links the C++ library statically. That of RHEL 9 is too old.
 cp "$("$cxx" -print-file-name=libstdc++.a)" "$out"
 ar rsD "$out/libstdc++.a" O2-random.o
-objects=(*-{hot,cold,lz4}-*.o)
+# LZ4 comes first, because lld would otherwise also load cargo's copy.
+objects=(*-{lz4,hot,cold}-*.o)
 if [ "$cold_level" = O2 ]; then
     ar crsD librocksdb.a "${objects[@]}"
 else
