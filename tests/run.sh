@@ -296,7 +296,7 @@ else
     run fmt runner
     start_in_background controller deny features javascript python workflows
     run build
-    # The compiler's page faults pause a virtual machine, so the large builds wait for the tests that measure stalls.
+    # The simulation alone fills the idle time of the tests that measure stalls, and does not use the disk.
     start_in_background simulation
     run exclusive
     start_in_background compile clippy docs
