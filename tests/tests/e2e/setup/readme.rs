@@ -69,10 +69,9 @@ fn readme_installs_two_equal_directors() -> Result<()> {
     d1.ok("ip link set eth1 down")?;
     wait_for(&d2, "cat /run/events", "director d1 down")?;
     wait_for(&d2, "grep address /run/events | tail -n 1", "address 192.0.2.100 held")?;
-    assert_contains(
-        &d2.expect(5, "holdfast backend set web web1 --weight 7")?,
-        "holdfast cluster take-over",
-    );
+    for change in ["holdfast backend set web web1 --weight 7", "holdfast node drain d1"] {
+        assert_contains(&d2.expect(5, change)?, "holdfast cluster take-over");
+    }
     d2.ok("holdfast cluster take-over && holdfast backend set web web1 --weight 7")?;
     d1.ok("holdfast backend set web web1 --weight 8")?;
     fetch(&host, "192.0.2.100")?;

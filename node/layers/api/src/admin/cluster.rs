@@ -262,6 +262,7 @@ pub async fn drain(
         proxies::require_others_than(&api, &member)?;
     }
     if !matches!(member.state, MemberState::Draining | MemberState::Drained) {
+        quorum::require(&api.node).await?;
         ensure_others_serve(&api, &member, force.as_deref())?;
         set_state(&api, &member, MemberState::Draining, force).await?;
     }
