@@ -59,12 +59,17 @@ fn without_flush_a_restarted_director_lacks_sessions() {
 }
 
 /// Director 2 forwards packets but cannot report that activity to the Raft leaders of the session store. The store
-/// therefore expires live sessions, and director 2 must cancel these expiries.
+/// therefore expires live sessions, and director 2 must cancel these expiries. Its data link later fails too, because
+/// its probes of overdue sessions would otherwise keep most of them from expiring.
 #[test]
 fn without_expiry_cancellation_live_connections_are_reset() {
-    control(Without::ExpiryCancellation, 50, &[Rule::NoReset], |seed| {
+    let plan = |seed| {
         let plan = Plan::scheduled(seed, 2, 300, 2_000..16_000);
         Plan { idle_timeout_ms: 4_000, ..plan.during(4_000..15_000, Fault::OneWay(2, 1)) }
+    };
+    assert_none_fails(SEEDS, plan);
+    control(Without::ExpiryCancellation, 50, &[Rule::NoReset], |seed| {
+        plan(seed).during(9_000..15_000, Fault::DataLinkDown(2))
     });
 }
 

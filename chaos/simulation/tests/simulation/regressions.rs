@@ -280,13 +280,16 @@ fn sessions_of_partitioned_director_are_not_reported_as_nonexistent() {
 /// they were idle. The backend replied first and was reset, although the client was still sending.
 #[test]
 fn expired_connection_ends_only_when_both_ends_are_idle() {
-    schedule(|seed| {
+    let plan = |seed| {
         let plan = Plan::scheduled(seed, 2, 150, 2_000..24_000)
             .during(4_000..23_000, Partition(vec![2]))
             .during(8_000..8_000, Fault::Rehash);
         Plan { idle_timeout_ms: 4_000, resets_unknown: true, ..plan }
-    })
-    .reach(&[CoveragePoint::ResumedAfterIdleProbe, CoveragePoint::BackendResetInPlace]);
+    };
+    schedule(plan).reach(&[CoveragePoint::BackendResetInPlace]);
+    // Lose the probes of overdue sessions, whose replies would keep these sessions from expiring.
+    schedule(|seed| plan(seed).during(9_000..23_000, Fault::DataLinkDown(2)))
+        .reach(&[CoveragePoint::ResumedAfterIdleProbe, CoveragePoint::BackendResetInPlace]);
 }
 
 /// A director died before it had reported a session's last packet, and the store expired the session too early.
