@@ -2,7 +2,7 @@
 
 mod copies;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -30,7 +30,8 @@ pub const TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub struct Table {
     pub sessions: Mutex<HashMap<FlowKey, SessionRecord>>,
-    pub installs: Mutex<Vec<(ShardId, usize)>>,
+    /// The shards whose sessions have been installed. The store may install a shard more than once.
+    pub installs: Mutex<HashSet<ShardId>>,
     pub copies: copies::MemoryCopies,
     cluster: OnceLock<watch::Receiver<Option<Arc<ClusterState>>>>,
 }
@@ -72,10 +73,10 @@ impl SessionSink for Table {
         self.sessions.lock().retain(|k, r| k != key || r.incarnation != *incarnation);
     }
     fn installed(&self, shard: ShardId, records: &[SessionRecord]) {
-        self.installs.lock().push((shard, records.len()));
         let mut sessions = self.sessions.lock();
         sessions.retain(|_, r| self.shard(r) != Some(shard));
         sessions.extend(records.iter().map(|r| (r.key, r.clone())));
+        self.installs.lock().insert(shard);
     }
     fn duplicate_found(&self, first: &SessionRecord) {
         let mut sessions = self.sessions.lock();
