@@ -138,7 +138,6 @@ impl SessionTable {
     }
 
     /// Like `new`, with seeded hashers, so that hash collisions are reproducible.
-    #[cfg(any(feature = "simulation", all(test, feature = "loom")))]
     pub fn seeded(
         max_sessions: u32,
         max_half_open: u32,

@@ -328,7 +328,7 @@ fn new_router_removes_only_the_entries_that_use_it() {
 fn finished_flows_yield_their_entries_and_busy_flows_do_not() {
     for (is_v6, capacity) in [(false, 8), (true, 4)] {
         let mut case = Case::new(FullNat, (is_v6, is_v6), ListenerOptions::default());
-        let table = SessionTable::new(1_000, 500, ME, 1);
+        let table = SessionTable::seeded(1_000, 500, ME, 1, 1);
         table.set_fast_lane(FastLane::without_program_for(1, [7; 4]).into());
         let config = CoreConfig::for_workers(1_000, 1);
         case.lab = Lab::with_table(table.into(), tables_of(&case.cluster), config);

@@ -35,7 +35,7 @@ impl Director {
         let mut cluster = cluster();
         cluster.lips.remove(&OWN_LIPS[1].into());
         cluster.listeners.get_mut("dns").unwrap().spec.group = "narrow".into();
-        let table = Arc::new(SessionTable::new(capacity, capacity / 4, ME, 1));
+        let table = Arc::new(SessionTable::seeded(capacity, capacity / 4, ME, 1, 1));
         let sweeper = Sweeper::new(&table);
         let mut lab =
             Lab::with_table(table, tables_of(&cluster), CoreConfig::for_workers(capacity, 1));

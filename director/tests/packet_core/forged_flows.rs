@@ -41,7 +41,7 @@ fn director(mode: ForwardingMode, replicate_after: ReplicateAfter) -> Lab {
         let spec = &mut cluster.listeners.get_mut(name).unwrap().spec;
         (spec.mode, spec.replicate_after) = (mode, replicate_after);
     }
-    let table = Arc::new(SessionTable::new(CAPACITY, CAPACITY / 4, ME, 1));
+    let table = Arc::new(SessionTable::seeded(CAPACITY, CAPACITY / 4, ME, 1, 1));
     let mut lab = Lab::with_table(table, tables_of(&cluster), CoreConfig::for_workers(CAPACITY, 1));
     lab.skip_counter_slot_checks();
     lab

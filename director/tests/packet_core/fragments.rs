@@ -495,7 +495,7 @@ fn fragments_for_foreign_addresses_are_dropped() {
 fn fragment_without_first_fragment_triggers_query() {
     let payload = payload();
     let mut first = Lab::new();
-    let table = Arc::new(SessionTable::new(10_000, 5_000, OTHER, 1));
+    let table = Arc::new(SessionTable::seeded(10_000, 5_000, OTHER, 1, 1));
     let healthy = |id| id != BackendId(6);
     let tables = ForwardingTables::build(&cluster(), OTHER, &healthy, next_hops(), None);
     let mut second = Lab::with_table(table, tables, CoreConfig::for_workers(10_000, 1));

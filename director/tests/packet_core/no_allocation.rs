@@ -112,7 +112,7 @@ struct Bench {
 
 impl Bench {
     fn new() -> Bench {
-        let table = Arc::new(SessionTable::new(4_000, 1_000, ME, 1));
+        let table = Arc::new(SessionTable::seeded(4_000, 1_000, ME, 1, 1));
         let lab = Lab::with_table(table, tables_of(&cluster()), CoreConfig::for_workers(2_000, 1));
         Bench {
             lab,

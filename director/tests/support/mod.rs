@@ -224,7 +224,7 @@ impl Lab {
     }
 
     pub fn with_config(max_sessions: u32, config: CoreConfig) -> Lab {
-        let table = Arc::new(SessionTable::new(max_sessions, max_sessions / 2, ME, 1));
+        let table = Arc::new(SessionTable::seeded(max_sessions, max_sessions / 2, ME, 1, 1));
         Lab::with_table(table, tables_of(&cluster()), config)
     }
 

@@ -64,7 +64,7 @@ impl Rig {
         let hops = NextHops::new(routes.map(|(to, hop)| (to.parse().unwrap(), hop)).into());
         let tables =
             ForwardingTables::build(cluster, DirectorId(1), &|_| true, Arc::new(hops), None);
-        let sessions = Arc::new(SessionTable::new(4_096, 4_096, DirectorId(1), 1));
+        let sessions = Arc::new(SessionTable::seeded(4_096, 4_096, DirectorId(1), 1, 1));
         sessions.configure(tables.configured());
         let fast_lane = FastLane::without_program_for(4_096, [7; 4]);
         fast_lane.prepare(&tables);

@@ -90,7 +90,7 @@ fn full_table_reuses_freed_slot_after_quiescence() {
 
 #[test]
 fn half_open_sessions_have_their_own_limit() {
-    let table = std::sync::Arc::new(SessionTable::new(100, 3, ME, 1));
+    let table = std::sync::Arc::new(SessionTable::seeded(100, 3, ME, 1, 1));
     let _handle = table.register_worker();
     let slots: Vec<_> = (0..3).map(|n| table.open(new_session(n, n, OPENED), 0).unwrap()).collect();
     assert!(table.open(new_session(8, 8, established()), 0).is_ok());

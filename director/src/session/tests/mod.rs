@@ -108,7 +108,7 @@ fn record(n: u32, local: u32, stamp: u64, flags: SessionFlags) -> SessionRecord 
 }
 
 fn table(max_sessions: u32) -> (Arc<SessionTable>, WorkerHandle) {
-    let table = Arc::new(SessionTable::new(max_sessions, max_sessions, ME, 1));
+    let table = Arc::new(SessionTable::seeded(max_sessions, max_sessions, ME, 1, 1));
     let handle = table.register_worker();
     (table, handle)
 }

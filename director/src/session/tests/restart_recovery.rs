@@ -11,7 +11,7 @@ const KEY: BucketKey = BucketKey([7; 16]);
 
 /// The table of a process that starts at `now_ms`.
 fn start_process(me: DirectorId, now_ms: u64) -> Arc<SessionTable> {
-    let table = SessionTable::new(64, 64, me, 1);
+    let table = SessionTable::seeded(64, 64, me, 1, 1);
     table.tick(now_ms);
     table.set_cluster(&KEY, &ShardTable::spread(16));
     Arc::new(table)
@@ -135,7 +135,7 @@ fn memory_of_another_director_is_rejected() {
     table.open(new_session(1, 1, OPENED), 1_000).unwrap();
     assert!(matches!(restart(&table, 1_000).1, Err(RecoveryError::Foreign)));
     // This table's header was never written.
-    let headerless = SessionTable::new(64, 64, ME, 1);
+    let headerless = SessionTable::seeded(64, 64, ME, 1, 1);
     let fd = headerless.memory().try_clone_to_owned().unwrap();
     assert!(matches!(PreviousSlab::open(fd), Err(RecoveryError::Layout)));
 }

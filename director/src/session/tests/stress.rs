@@ -139,7 +139,7 @@ fn remover(shared: &Shared, seed: u64) {
 
 #[test]
 fn slot_is_not_reused_while_a_worker_holds_it() {
-    let table = Arc::new(SessionTable::new(SLOTS, SLOTS, ME, 1));
+    let table = Arc::new(SessionTable::seeded(SLOTS, SLOTS, ME, 1, 1));
     let shared = Shared {
         table,
         stop: AtomicBool::new(false),

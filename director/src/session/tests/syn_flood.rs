@@ -40,7 +40,7 @@ fn flood(table: &SessionTable, sessions: u32, ports: impl Fn(u32) -> u32) -> (u3
 
 #[test]
 fn real_clients_survive_a_syn_flood() {
-    let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
+    let table = SessionTable::seeded(4 * HALF_OPEN, HALF_OPEN, ME, 1, 1);
     let (clients, lost) = flood(&table, 60_000, |n| n % 400_000);
     assert!(lost * 100 <= clients, "{lost} of {clients} real clients lost their session");
     let stats = table.stats();
@@ -50,7 +50,7 @@ fn real_clients_survive_a_syn_flood() {
 
 #[test]
 fn flood_leaves_the_last_slots_to_established_sessions() {
-    let table = SessionTable::new(1_024, 256, ME, 1);
+    let table = SessionTable::seeded(1_024, 256, ME, 1, 1);
     let worker = table.slab.epochs.register();
     for n in 0..1_400 {
         let flags = if n < 896 { established() } else { OPENED };
@@ -64,7 +64,7 @@ fn flood_leaves_the_last_slots_to_established_sessions() {
 
 #[test]
 fn full_port_class_evicts_half_open_sessions() {
-    let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
+    let table = SessionTable::seeded(4 * HALF_OPEN, HALF_OPEN, ME, 1, 1);
     let worker = table.slab.epochs.register();
     // All sessions use one port class, in which 252 of the 1,008 ports may be half-open.
     for n in 0..900 {
@@ -82,7 +82,7 @@ fn full_port_class_evicts_half_open_sessions() {
 /// The client may have completed the handshake of a reopened session through another director.
 #[test]
 fn evicting_reopened_session_does_not_reset_backend() {
-    let table = SessionTable::new(64, 1, ME, 1);
+    let table = SessionTable::seeded(64, 1, ME, 1, 1);
     let _worker = table.slab.epochs.register();
     let remote = record(1, 1, 5_000, established());
     table.created(&remote);
@@ -98,7 +98,7 @@ fn evicting_reopened_session_does_not_reset_backend() {
 /// With DNAT and direct server return, all clients behind one shared address fall into a few port classes.
 #[test]
 fn half_open_dnat_sessions_are_not_limited_per_port_class() {
-    let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
+    let table = SessionTable::seeded(4 * HALF_OPEN, HALF_OPEN, ME, 1, 1);
     for n in 0..900 {
         let new = NewSession { mode: ForwardingMode::Dnat, ..new_session(n, 64 * n, OPENED) };
         table.open(new, u64::from(n)).expect("the table has room for a new session");
@@ -109,7 +109,7 @@ fn half_open_dnat_sessions_are_not_limited_per_port_class() {
 /// A flush replicates all sessions at once, before a planned change to the cluster.
 #[test]
 fn flush_does_not_wait_for_half_open_sessions_during_flood() {
-    let table = SessionTable::new(4 * HALF_OPEN, HALF_OPEN, ME, 1);
+    let table = SessionTable::seeded(4 * HALF_OPEN, HALF_OPEN, ME, 1, 1);
     table.tick(1_000);
     table.open(new_session(0, 0, established()), 1_000).unwrap();
     table.open(new_session(1, 1, OPENED), 1_000).unwrap();
@@ -132,7 +132,7 @@ fn flush_does_not_wait_for_half_open_sessions_during_flood() {
 
 #[test]
 fn flush_waits_for_cookie_sessions_during_flood() {
-    let table = SessionTable::new(64, 4, ME, 1);
+    let table = SessionTable::seeded(64, 4, ME, 1, 1);
     let answered = new_session(0, 0, OPENED.with(SessionFlags::BACKEND_ANSWERED));
     let cookie = Some(crate::syn_cookie::Cookie::default());
     table.open(NewSession { cookie, ..answered }, 1_000).unwrap();
@@ -147,7 +147,7 @@ fn flush_waits_for_cookie_sessions_during_flood() {
 /// test fills the pool in three seconds.
 #[test]
 fn session_outlasts_the_retransmission_of_its_ack() {
-    let table = SessionTable::new(12_000, 3_000, ME, 1);
+    let table = SessionTable::seeded(12_000, 3_000, ME, 1, 1);
     for n in 0..20_000 {
         table.tick(u64::from(n));
         table.open(new_session(n, n, OPENED), u64::from(n)).unwrap();

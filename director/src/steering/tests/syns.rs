@@ -158,7 +158,7 @@ impl Pair {
         (privileged() && cfg!(target_arch = "x86_64")).then_some(())?;
         let steering = Steering::for_test(1_024, frame_bytes);
         assert_eq!(steering.fast_lane().closed_reason(), None);
-        let table = Arc::new(SessionTable::new(1_024, 256, DirectorId(1), 1));
+        let table = Arc::new(SessionTable::seeded(1_024, 256, DirectorId(1), 1, 1));
         table.set_fast_lane(steering.fast_lane().clone());
         // Set the worker's clock an hour ahead, so that the fast lane's lease does not expire during the test.
         let now_ns = monotonic_ns() + 3_600_000_000_000;

@@ -112,7 +112,7 @@ impl Director {
     }
 
     fn of(id: DirectorId, cluster: ClusterState, protocol: Protocol) -> Director {
-        let table = Arc::new(SessionTable::new(4_000, 2_000, id, 1));
+        let table = Arc::new(SessionTable::seeded(4_000, 2_000, id, 1, 1));
         let config = CoreConfig {
             waiting_packets: 256,
             query_burst: 400,

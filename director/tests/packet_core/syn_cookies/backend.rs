@@ -134,7 +134,7 @@ fn repeated_syn_ack_makes_the_client_repeat_its_ack() {
 #[test]
 fn syn_ack_may_reach_another_director() {
     let (mut rig, mut other) = (Rig::new(), Rig::new());
-    let (expected, table) = (rig.open(), Arc::new(SessionTable::new(100, 50, OTHER, 1)));
+    let (expected, table) = (rig.open(), Arc::new(SessionTable::seeded(100, 50, OTHER, 1, 1)));
     let config = CoreConfig::for_workers(100, 8);
     other.case.lab = Lab::with_table(table.clone(), tables_of(&rig.case.cluster), config);
     let (mut witnessed, now_ms) = (rig.case.session(Tcp).unwrap(), rig.case.lab.now_ns / MS);

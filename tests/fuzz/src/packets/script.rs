@@ -118,7 +118,7 @@ pub fn director(cluster: &ClusterState, boot_count: u64) -> Lab {
         waiting_packets_per_flow: 3,
         ..CoreConfig::for_workers(64, 1)
     };
-    let table = Arc::new(SessionTable::new(16, 8, ME, boot_count));
+    let table = Arc::new(SessionTable::seeded(16, 8, ME, boot_count, 1));
     table.cookie_keys.set(&CookieKeys { keys: [[1, 2], [3, 4]], issues_second: false });
     let mut lab = Lab::with_table(table, tables_of(cluster), config);
     lab.skip_counter_slot_checks();

@@ -171,8 +171,10 @@ mod tests {
         let hops = Arc::new(NextHops::from_routes([], None));
         let tables = ForwardingTables::build(&cluster, me, &|_| true, hops, None);
         let listener = tables.listener_by_id(cluster.listeners["sql"].id).unwrap();
-        let (table, backend) =
-            (Arc::new(SessionTable::new(60_000, 1, me, 1)), fixture::id(&cluster, "api", "b"));
+        let (table, backend) = (
+            Arc::new(SessionTable::seeded(60_000, 1, me, 1, 1)),
+            fixture::id(&cluster, "api", "b"),
+        );
         for port in 1_024..1_024 + count {
             let client = (u32::from(port).to_be_bytes(), 1).into();
             let key = FlowKey::new(Tcp, client, ([203, 0, 113, 1], 5_432).into());

@@ -73,7 +73,7 @@ struct Leader {
 impl Leader {
     fn new() -> Leader {
         let capacity = 2 * CHANGES * FLOWS * SCHEDULERS.len() as u32;
-        let sessions = Arc::new(SessionTable::new(capacity, capacity, ME, 1));
+        let sessions = Arc::new(SessionTable::seeded(capacity, capacity, ME, 1, 1));
         let config = CoreConfig { waiting_packets: 1, ..CoreConfig::for_workers(1, 1) };
         let (cluster, worker) = (fixture::with_proxies(), sessions.register_worker());
         Leader {

@@ -50,7 +50,7 @@ impl Lab {
     }
 
     fn start(&mut self, id: u32) {
-        let table = SessionTable::new(64, 64, DirectorId(id), 1);
+        let table = SessionTable::seeded(64, 64, DirectorId(id), 1, 1);
         table.set_cluster(&self.cluster.bucket_key, &self.cluster.shards);
         table.set_stored_shards(ShardSet::NONE);
         self.directors.push(Director {

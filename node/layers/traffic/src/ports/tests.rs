@@ -24,7 +24,7 @@ struct Process {
 
 impl Process {
     fn start(disk: Blocks, known: Blocks) -> Process {
-        let (table, ports) = (SessionTable::new(8, 8, ME, 1), PortCursors::new(1));
+        let (table, ports) = (SessionTable::seeded(8, 8, ME, 1, 1), PortCursors::new(1));
         let ledger = Ledger::new((ME, 1), Record { blocks: disk, is_durable: true }, known, 0);
         Process { ledger, disk, disk_works: true, table, ports, next_ms: 0 }
     }

@@ -49,7 +49,7 @@ mod tests {
 
     #[test]
     fn shard_that_moves_during_a_scan_is_lacking() {
-        let (cluster, table) = (placed(), SessionTable::new(8, 8, DirectorId(1), 1));
+        let (cluster, table) = (placed(), SessionTable::seeded(8, 8, DirectorId(1), 1, 1));
         table.set_stored_shards(ShardSet::ALL.without(ShardId(0)));
         let scan =
             |table: &SessionTable| table.set_stored_shards(ShardSet::ALL.without(ShardId(1)));

@@ -80,7 +80,7 @@ mod tests {
         let planned =
             vec![PlannedChange { id: 7, director: DirectorId(1), kind: PlannedKind::Join }];
         let (mut flushes, table) =
-            (Flushes::default(), SessionTable::new(64, 16, DirectorId(2), 1));
+            (Flushes::default(), SessionTable::seeded(64, 16, DirectorId(2), 1, 1));
         flushes.begin(&planned, 1_000);
         flushes.pass_complete(&table);
         assert!(!flushes.done(7), "the first pass may have begun before the flush");
