@@ -1,4 +1,4 @@
-//! Validates the keys of key level 4 and later. Each value is checked against the key table, and then against the rules
+//! Validates the keys of key level 3 and later. Each value is checked against the key table, and then against the rules
 //! that involve several items. `format_1.rs` checks the older keys, because their messages are replicated state.
 
 use std::collections::{HashMap, HashSet};
@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use super::keys::{HEALTH, Kind};
 use super::validate::{Location, Validator};
-use super::{BackendSpec, GroupKind, GroupSpec, ListenerSpec, Settings, limits};
+use super::{BackendSpec, GroupKind, GroupSpec, Keys, ListenerSpec, Settings, limits};
 use crate::flow::Protocol;
 
 impl Validator<'_> {
@@ -32,6 +32,23 @@ impl Validator<'_> {
                 );
             }
         });
+    }
+
+    /// Checks the values of key level 3. The control group omits this check, because replicas of earlier releases
+    /// accept any value, and all replicas must reach the same result.
+    pub(super) fn check_level_3_values(&mut self) {
+        let keys = Vec::from_iter(ListenerSpec::section().keys().filter(|key| key.since == 3));
+        for (index, listener) in self.spec.listeners.iter().enumerate() {
+            for key in &keys {
+                if let Some(Err(error)) = listener.get(key.name).map(|value| key.check(&value)) {
+                    let message = format!(
+                        "`{}` of listener \"{}\" {}",
+                        key.name, listener.name, error.message
+                    );
+                    self.add(Location::Listener(index, key.name), message, error.hint);
+                }
+            }
+        }
     }
 
     pub(super) fn check_newer_keys(&mut self) {
@@ -209,5 +226,34 @@ impl Validator<'_> {
         if super::health_rules::is_valid(&group.health.check) {
             self.check_health_values(&health.check, &item, |_| location);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{ClusterSpec, validate, validate_for};
+    use crate::format::Format;
+
+    #[test]
+    fn values_of_level_3_are_checked_only_outside_the_control_group() {
+        let errors = |mss, reset_dead_after_ms| {
+            let mut listener =
+                ListenerSpec::new("l", "192.0.2.1".parse().unwrap(), 80, Protocol::Tcp, "g");
+            listener.options.mss = mss;
+            listener.options.reset_dead_after_ms = reset_dead_after_ms;
+            let spec = ClusterSpec {
+                lip_pool: vec!["10.0.0.0/24".parse().unwrap()],
+                listeners: [listener].into(),
+                groups: vec![GroupSpec::new("g")],
+                ..ClusterSpec::default()
+            };
+            assert_eq!(validate_for(&spec, Format::NEWEST), []);
+            Vec::from_iter(validate(&spec).into_iter().map(|error| error.location))
+        };
+        assert_eq!(errors(None, None), []);
+        assert_eq!(errors(Some(536), Some(0)), []);
+        let expected = ["mss", "reset-dead-after"].map(|key| Location::Listener(0, key));
+        assert_eq!(errors(Some(535), Some(u32::MAX)), expected);
     }
 }

@@ -75,7 +75,10 @@ impl Location {
 
 /// Returns an error for every rule that the configuration breaks. The list is empty if the configuration is valid.
 pub fn validate(spec: &ClusterSpec) -> Vec<SpecError> {
-    validate_for(spec, Format::NEWEST)
+    let format = Format::NEWEST;
+    let mut validator = Validator { spec, format, errors: validate_for(spec, format) };
+    validator.check_level_3_values();
+    validator.errors
 }
 
 /// Returns an error for every rule that the configuration breaks in a cluster of this format.
