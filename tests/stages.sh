@@ -19,7 +19,7 @@ skip() {
 }
 
 # Filters for the output of test programs.
-record_times() { tee -a "$reports/tests"; }
+record_times() { tee -a "$reports/tests-$name"; }
 hide_passed() { sed -uE '/^test .* \.\.\. (ok <|ignored)/d'; }
 
 # Exports a variable, also to the later stages. Other variables end with their stage.
@@ -83,7 +83,7 @@ stop_background() { kill -- "${background[@]/#/-}" 2>/dev/null || true; }
 
 # Prints the ten slowest tests, the stages' results and the skipped checks. Fails if any stage has failed.
 summarise() {
-    sed -nE 's/^test (.*) \.\.\. \w+ <([0-9]+)\.[0-9]+s>$/\2 s\t\1/p' "$reports/tests" | sort -rn | sed -e '1i== slowest tests' -e '11,$d'
+    sed -nE 's/^test (.*) \.\.\. \w+ <([0-9]+)\.[0-9]+s>$/\2 s\t\1/p' "$reports"/tests* | sort -rn | sed -e '1i== slowest tests' -e '11,$d'
     echo "== summary"
     cat "$reports/times"
     sort -u "$reports/skipped"
