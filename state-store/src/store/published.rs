@@ -101,7 +101,7 @@ impl Published {
 
     /// Publishes a new view, unless it is older than the current view. Older views occur after a restart: the last
     /// saved membership is published first, and the log is then replayed from an earlier point. The published
-    /// membership epoch and configuration revision therefore never decrease within a generation.
+    /// membership epoch and configuration revision therefore never decrease within one history of the control log.
     pub fn publish(&self, view: View) {
         let mut current = self.view.write();
         let cluster = view.cluster.clone();
@@ -111,6 +111,15 @@ impl Published {
             // new generation.
             if cluster.control.generation != current_cluster.control.generation {
                 return cluster.control.generation < current_cluster.control.generation;
+            }
+            // The saved state can stem from a discarded log, whose numbers may exceed those of the majority's log. The
+            // director then takes a new seat, and seats only grow, so a view with a higher seat is newer.
+            let is_higher = |(id, seat): (&DirectorId, &u32)| {
+                current_cluster.control_member(*id).is_some()
+                    && current_cluster.control.seats.get(id) < Some(seat)
+            };
+            if cluster.control.seats.iter().any(is_higher) {
+                return false;
             }
             cluster.membership_epoch < current_cluster.membership_epoch
                 || cluster.revision < current_cluster.revision
@@ -175,6 +184,17 @@ mod tests {
     use super::*;
     use crate::control::tests::Cluster;
     use holdfast_schema::cluster::ControlCommand;
+
+    #[test]
+    fn fetched_log_replaces_the_saved_state_of_a_discarded_log() {
+        let (published, mut cluster) = (Published::default(), Cluster::of(3));
+        let mut discarded = cluster.record.clone();
+        discarded.cluster.revision += 40;
+        published.publish(View::of(&discarded));
+        cluster.expect_done(ControlCommand::TakeSeat { director: DirectorId(1), seat: 3 });
+        published.publish(View::of(&cluster.record));
+        assert_eq!(published.view().unwrap().cluster.revision, cluster.record.cluster.revision);
+    }
 
     #[test]
     fn log_replay_does_not_restore_removed_members() {
