@@ -16,6 +16,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use holdfast_schema::cluster::{DirectorId, ListenerId};
 use holdfast_schema::config::XdpMode;
+use holdfast_schema::protection::CommitLink;
 use parking_lot::Mutex;
 
 use crate::capture::{Capture, CaptureError};
@@ -208,14 +209,21 @@ impl Director {
             lips,
             |_queue, waker| {
                 let shared = Arc::new(Shared::new());
-                for hook in [&shared.tap.wake, &sessions.hooks.reset] {
+                let (outgoing, receiver) = rings(consumer.clone());
+                incoming.push(receiver);
+                let forwarder = Forwarder::new(
+                    &sessions,
+                    tables.clone(),
+                    core.clone(),
+                    shared.clone(),
+                    outgoing,
+                );
+                for hook in [&shared.tap.wake, &sessions.hooks.reset, forwarder.on_verdicts()] {
                     let waker = waker.clone();
                     hook.set(move || waker.wake());
                 }
-                workers.push((shared.clone(), waker));
-                let (outgoing, receiver) = rings(consumer.clone());
-                incoming.push(receiver);
-                Forwarder::new(&sessions, tables.clone(), core.clone(), shared, outgoing)
+                workers.push((shared, waker));
+                forwarder
             },
         )?;
         pool.set_sources(initial_tables.dnat_sources())?;
@@ -283,6 +291,11 @@ impl Director {
     /// enabling this, poll once more before a long wait, because a worker may just have queued a session.
     pub fn set_dormant(&self, dormant: bool) {
         self.consumer.dormant.store(dormant, Ordering::Relaxed);
+    }
+
+    /// Sets the link through which the workers send their commits, unless it is set already.
+    pub fn set_commit_link(&self, link: Arc<dyn CommitLink>) {
+        let _ = self.consumer.commit_link.set(link);
     }
 
     /// Takes up to `max` queries from the workers, and returns whether there may be more. If a query did not fit in a

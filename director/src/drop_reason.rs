@@ -70,6 +70,8 @@ holdfast_schema::labels! {
         SessionTableFull "session_table_full" "The session table is full.";
         HalfOpenFull "half_open_full" "The limit on half-open sessions was reached.";
         Overload "overload" "An overloaded worker dropped the first datagram or SYN-ACK of a flooded listener's flow.";
+        CommitQueueFull "commit_queue_full" "Too many packets of new sessions wait for a second copy.";
+        CommitTimeout "commit_timeout" "No director acknowledged the packet's new session, and the traffic has probably moved to other directors.";
         SynToLip "syn_to_lip" "The packet tried to open a connection to a LIP.";
         UnsupportedMode "unsupported_mode" "The session has a forwarding mode that this version does not support.";
         TtlExpired "ttl_expired" "The time to live has expired, and no ICMP error may be sent about the packet.";

@@ -15,6 +15,8 @@ pub struct CoreConfig {
     /// The maximum size of a waiting packet, in bytes. The director may overwrite the packet with a reset or an ICMP
     /// error, so this size must also suffice for those.
     pub waiting_bytes: u32,
+    /// The maximum number of packets that wait for commits.
+    pub held_packets: u32,
     /// The maximum number of remembered SYN cookies that have no session yet.
     pub pending_cookies: u32,
     /// The maximum average number of queries per second.
@@ -56,6 +58,7 @@ impl CoreConfig {
             // Enough for two merged packets of 64 KiB, each of which has about 45 segments.
             waiting_packets_per_flow: 96,
             waiting_bytes: 2048,
+            held_packets: share((max_sessions / 4).min(32_768), 256),
             pending_cookies: share(max_sessions.min(49_152), 1024),
             queries_per_second: share(20_000, 1_000),
             query_burst: share(2_000, 200),

@@ -77,6 +77,10 @@ holdfast_schema::labels! {
              backend's MSS after a SYN cookie. Each split produces one more packet than was received.";
         SessionsOpenedTcp "sessions_opened_tcp" "TCP sessions opened on this director.";
         SessionsOpenedUdp "sessions_opened_udp" "UDP sessions opened on this director.";
+        Committed "committed" "New sessions that another director acknowledged before their first packet was forwarded.";
+        CommitsRepeated "commits_repeated" "New sessions that were sent to their witnesses again, for lack of an acknowledgement.";
+        OpenedUnprotected "opened_unprotected" "New sessions that were forwarded without a second copy, because there was no director to wait for.";
+        OpenedInFlood "opened_in_flood" "New sessions that were forwarded without a second copy, because they may belong to a flood.";
         SessionsReplaced "sessions_replaced"
             "Sessions that replaced a closing session with the same addresses and ports.";
         OpenedNextLip "opened_next_lip" "Sessions opened on another LIP because the first choice had no free port.";

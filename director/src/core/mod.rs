@@ -10,7 +10,8 @@
 //! 3. All keys are looked up together in the worker's own flow cache (L1), and those not found there in the session
 //!    index that all workers share (L2).
 //! 4. Packets of known sessions are admitted, rewritten (`crate::rewrite`) and tracked (`forwarding`). The first packet of a
-//!    flow opens a session (`admission`). Any other packet waits while the other directors are queried for its session
+//!    flow opens a session (`admission`), and waits for its copy (`commit`).
+//!    Any other packet waits while the other directors are queried for its session
 //!    (`recovery`).
 //!
 //! Later fragments use the session of their first fragment. Packets that exceed the next hop's MTU are fragmented if
@@ -22,6 +23,7 @@
 
 mod access;
 mod admission;
+mod commit;
 mod config;
 mod cookies;
 pub mod counters;
@@ -41,6 +43,7 @@ use holdfast_schema::session::SessionFlags;
 pub use crate::drop_reason::DropReason;
 pub use crate::rewrite::tunnel::overhead as tunnel_bytes;
 pub use admission::prediction::{Forecast, Inquiry};
+pub use commit::SendCommits;
 pub use config::{CoreConfig, QueryLimits};
 pub use counters::{Count, Counters, SharedCounters};
 pub use packet::frame::{Frame, HEADROOM, Verdict};
@@ -53,6 +56,7 @@ use crate::counter_slots::traffic::Traffic;
 use crate::rate_limit::{PrefixBudget, Rate, TokenBucket};
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
 use crate::tables::{ForwardingTables, SynCopy};
+use commit::Committer;
 use cookies::{CookieOutcome, PendingCookies};
 use hop_cache::HopCache;
 use packet::packet_meta::{Class, Meta};
@@ -108,6 +112,7 @@ pub struct Core {
     backlog_since_ns: Option<u64>,
     batch: Batch,
     room: WaitingRoom,
+    commits: Committer,
     pending: PendingCookies,
     young: Vec<Slot>,
     /// The SYNs that wait for [`Core::repeat_syns`].
@@ -163,6 +168,7 @@ impl Core {
                 found: vec![None; BATCH],
             },
             room: WaitingRoom::new(&config, hasher(1)),
+            commits: Committer::new(&table, &config),
             pending: PendingCookies::new(config.pending_cookies as usize, hasher(9)),
             young: Vec::with_capacity(MAX_PENDING_YOUNG),
             repeats: Vec::with_capacity(admission::time_wait::MAX_REPEATS),
@@ -208,6 +214,7 @@ impl Core {
         self.hops.invalidate();
         let now_ms = now_ns / 1_000_000;
         self.table.tick(now_ms);
+        self.commits.follow_plan(&self.table, now_ns);
         let version = tables.settings_version;
         if self.settings_version.replace(version).is_some_and(|last| last != version) {
             self.reconfigured_until_ms =
@@ -284,7 +291,7 @@ impl Core {
 
     fn end_batch(&mut self) {
         self.worker.quiescent();
-        self.counters.set_parked(self.room.len() as u64);
+        self.counters.set_parked((self.parked() + self.held()).into());
         self.shared.publish(&self.counters);
     }
 

@@ -43,6 +43,7 @@
 #![deny(unsafe_code)]
 
 mod backend_counters;
+mod commits;
 mod copies;
 mod fast_lane;
 mod flow_cache;
@@ -63,6 +64,7 @@ mod tests;
 mod transition;
 mod udp_replies;
 
+pub(crate) use commits::Inbox;
 pub use flow_cache::{CacheStats, FlowCache};
 pub use handle::Session;
 #[cfg(feature = "simulation")]

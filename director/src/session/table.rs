@@ -12,6 +12,7 @@ use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{ForwardingMode, SessionRecord, TIME_WAIT_LINGER_MS};
 use parking_lot::{Mutex, RwLock};
 
+use super::commits::Commits;
 use super::copies::Copies;
 use super::fragment_table::FragmentTable;
 use super::handle::Session;
@@ -86,6 +87,7 @@ pub struct SessionTable {
     pub(super) load: Load,
     pub(super) refused: RefusedRecords,
     pub(super) closes: CloseInbox,
+    pub(crate) commits: Commits,
     pub(super) copies: Copies,
     pub(super) duplicates: Duplicates,
     pub(super) registrations: RegistrationTimes,
@@ -173,6 +175,7 @@ impl SessionTable {
             load: Load::new(),
             refused: RefusedRecords::new(max_sessions),
             closes: CloseInbox::new(max_sessions),
+            commits: Commits::new(),
             copies: Copies::new(max_sessions / 4),
             duplicates: Duplicates::new(),
             acknowledged: Fingerprints::new(max_half_open, second_hasher.clone()),

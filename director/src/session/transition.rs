@@ -21,6 +21,8 @@ pub(super) enum Transition {
     QueryAnswered(SessionFlags),
     /// The store has applied its record of the session. This cancels any local expiry.
     Stored(SessionFlags),
+    /// Sets whether a witness has acknowledged the session.
+    Committed(bool),
     /// The session was proposed to the store.
     Proposed,
     /// The session's changes were sent to the store.
@@ -96,8 +98,12 @@ impl Transition {
             Transition::FlagsSet(flags) => bits | u64::from(flags.0),
             Transition::QueryAnswered(flags) => bits | u64::from(flags.0) | state::QUERIED,
             Transition::Stored(flags) => {
+                let bits = Transition::Committed(true).apply(bits);
                 bits & !(state::EXPIRY_BITS | state::INHERITED) | u64::from(flags.0) | state::ACKED
             }
+            Transition::Committed(_) if bits & state::DEAD != 0 => bits,
+            Transition::Committed(true) => bits & !state::UNCOMMITTED,
+            Transition::Committed(false) => bits | state::UNCOMMITTED,
             Transition::Proposed => bits & !(state::ADOPTED | state::SEQ_DRIFTED) | state::PROPOSED,
             Transition::Updated => bits & !(state::ADOPTED | state::SEQ_DRIFTED),
             Transition::NotStored => bits & !(state::ACKED | state::PROPOSED | state::EXPIRY_BITS),
@@ -147,7 +153,7 @@ impl Transition {
             Transition::Ended => bits | u64::from(SessionFlags::RESET.0),
 
             Transition::Superseded => bits | state::DETACHED,
-            Transition::Freed => bits | state::DEAD,
+            Transition::Freed => bits & !state::UNCOMMITTED | state::DEAD,
             Transition::StillLinked => bits | state::LINKED,
         }
     }
@@ -247,6 +253,7 @@ impl SessionTable {
             self.slab.mark_maybe_young(record);
         }
         self.copies.quota.update(record, old, new);
+        self.commits.update(old, new);
         self.save_close(record, old, new);
         self.count_unreplicated(old, new);
         self.forgeable.update(record, old, new);
@@ -315,10 +322,9 @@ impl Record<'_> {
     /// Claims the removal of a freed session's remaining index entries. Returns false if there are none, or if another
     /// thread has claimed their removal.
     pub(super) fn take_linked(&self) -> bool {
-        let cell = &self.0[word::STATE];
-        let is_linked = |bits: u64| bits & state::LINKED != 0;
-        is_linked(cell.load(Ordering::Relaxed))
-            && is_linked(cell.fetch_and(!state::LINKED, Ordering::AcqRel))
+        const BOTH: u64 = state::DEAD | state::LINKED;
+        let take = |bits: u64| (bits & BOTH == BOTH).then_some(bits & !state::LINKED);
+        self.0[word::STATE].fetch_update(Ordering::AcqRel, Ordering::Relaxed, take).is_ok()
     }
 }
 

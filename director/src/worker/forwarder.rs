@@ -3,12 +3,13 @@
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use arc_swap::{ArcSwap, Cache};
 use crossbeam_queue::ArrayQueue;
+use holdfast_schema::protection::CommitLink;
 
 use super::observer::Observer;
 use super::{PacketCore, SendPacket};
@@ -52,6 +53,8 @@ pub(crate) struct RingConsumer {
     pub(crate) wake: Hook,
     /// Whether the thread polls so rarely that a young session must wake it.
     pub(crate) dormant: AtomicBool,
+    /// Commits bypass this thread, because packets wait for them.
+    pub(crate) commit_link: OnceLock<Arc<dyn CommitLink>>,
 }
 
 /// The node's end of a worker's rings.
@@ -145,6 +148,11 @@ impl Forwarder {
         }
     }
 
+    /// See [`Core::on_verdicts`].
+    pub(crate) fn on_verdicts(&self) -> &Hook {
+        self.core.on_verdicts()
+    }
+
     fn count_unsent(&mut self, unsent: &[u32; DropReason::COUNT]) {
         for (reason, count) in DropReason::ALL.iter().zip(unsent) {
             for _ in 0..*count {
@@ -171,7 +179,7 @@ impl PacketCore for Forwarder {
         self.observer.follow_capture(&mut self.core);
         let (tables, observer) = (&**self.tables.load(), &mut self.observer);
         let mut unsent = [0; DropReason::COUNT];
-        let parked = self.core.parked();
+        let parked = self.core.parked() + self.core.held();
         let release = &mut |frame: &mut Frame<'_>, verdict: Verdict| {
             observer.released(tables, now_ns, frame.packet(), verdict);
             if verdict == Verdict::Transmit
@@ -191,6 +199,10 @@ impl PacketCore for Forwarder {
         if self.core.parked() > 0 || received == 0 {
             self.core.poll(tables, now_ns, release);
         }
+        let link = &self.outgoing.consumer.commit_link;
+        self.core.advance_commits(tables, now_ns, release, &mut |to, origin, commits| {
+            link.get().inspect(|link| link.send(to, origin, commits));
+        });
         let probes = self.shared.probes.len().min(BATCH);
         for _ in 0..probes {
             let Some(probe) = self.shared.probes.pop() else { break };
@@ -242,6 +254,10 @@ impl PacketCore for Forwarder {
 
     fn has_waiting_packets(&self) -> bool {
         self.core.parked() > 0
+    }
+
+    fn awaits_commits(&self) -> bool {
+        self.core.held() > 0
     }
 
     fn suspend(&mut self) -> bool {

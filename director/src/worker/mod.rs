@@ -51,6 +51,11 @@ pub trait PacketCore: Send {
     /// Whether packets are waiting in the core for the answer to a query. If so, the core must be called more often.
     fn has_waiting_packets(&self) -> bool;
 
+    /// Whether packets are waiting for commits. They too need frequent calls, but cannot be overtaken in the fast lane.
+    fn awaits_commits(&self) -> bool {
+        false
+    }
+
     /// Prepares for a long sleep, which lasts until a frame arrives or the worker's [`Waker`] is called. Returns false
     /// if work is pending.
     fn suspend(&mut self) -> bool {

@@ -161,14 +161,15 @@ impl<C: PacketCore> Worker<C> {
             // More packets may be waiting. Skip `poll()`, because an empty iteration is cheaper than a system call.
             return Ok(());
         }
-        let timeout_ms = if tx_pending || self.core.has_waiting_packets() {
-            BUSY_WAIT_MS
-        } else if self.suspend(now_ns) {
-            self.control.asleep.store(true, Ordering::Release);
-            LONG_WAIT_MS
-        } else {
-            SHORT_WAIT_MS
-        };
+        let timeout_ms =
+            if tx_pending || self.core.has_waiting_packets() || self.core.awaits_commits() {
+                BUSY_WAIT_MS
+            } else if self.suspend(now_ns) {
+                self.control.asleep.store(true, Ordering::Release);
+                LONG_WAIT_MS
+            } else {
+                SHORT_WAIT_MS
+            };
         add(&self.control.counters.waits, 1);
         let sockets = self.channels.iter().map(|channel| channel.endpoint.socket.as_fd());
         let ready =

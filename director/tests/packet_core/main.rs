@@ -8,6 +8,7 @@ mod admission;
 mod arbitrary_input;
 mod backend_counters;
 mod client_address;
+mod commits;
 mod dead_backends;
 mod delivery_probes;
 mod direct_server_return;

@@ -362,7 +362,7 @@ impl Lab {
     pub fn check_counters(&self) {
         let counters = self.core.counters();
         assert_eq!(counters.unaccounted(), 0, "{counters:?}");
-        assert_eq!(counters.parked(), u64::from(self.core.parked()));
+        assert_eq!(counters.parked(), u64::from(self.core.parked() + self.core.held()));
         assert_eq!(self.shared.read(), *counters);
         if !self.check_counter_slots {
             return;

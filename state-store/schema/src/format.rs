@@ -41,8 +41,10 @@ impl Format {
     pub const NINTH: Format = Format(9);
     /// Adds state and commands that are encoded by name, such as the active backends and the time left for drains.
     pub const TENTH: Format = Format(10);
+    /// Adds commits, which new sessions wait for, and authenticated PROXY headers.
+    pub const ELEVENTH: Format = Format(11);
     /// The newest format that this release reads and writes.
-    pub const NEWEST: Format = Format::TENTH;
+    pub const NEWEST: Format = Format::ELEVENTH;
 }
 
 impl Default for Format {

@@ -41,6 +41,7 @@ mod layout;
 pub mod pattern;
 pub mod persistence;
 pub mod prefix;
+pub mod protection;
 pub mod proxy;
 pub mod session;
 pub mod shared;

@@ -16,6 +16,7 @@ use crate::bucket::{Bucket, BucketKey, ShardId};
 use crate::cluster::{BackendId, DirectorId, ListenerId};
 use crate::copies::CopyTable;
 use crate::flow::{FlowKey, Protocol};
+use crate::protection::CommitTable;
 
 /// The time for which a closing session is kept if the client closed first or a reset was seen.
 pub const CLOSE_LINGER_MS: u32 = 5_000;
@@ -498,6 +499,10 @@ pub trait SessionSink: Send + Sync {
     fn registered(&self, _records: &[SessionRecord]) {}
     /// The copies that this director keeps as a witness. A sink without them cannot be a witness.
     fn copies(&self) -> Option<&dyn CopyTable> {
+        None
+    }
+    /// The sink's part in commits. A sink without it refuses them.
+    fn commits(&self) -> Option<&dyn CommitTable> {
         None
     }
     /// Finds the session for a packet with this key, in either direction. `NotFound` is a guarantee: any session with

@@ -23,16 +23,19 @@ pub struct WitnessTable {
 }
 
 impl WitnessTable {
-    /// Ranks the members that are not down. The replicas of the bucket's shard come first.
+    /// Selects the candidates from the members that are not down.
     pub fn from_cluster(cluster: &ClusterState) -> WitnessTable {
-        let candidates = |bucket| {
-            let live = cluster.members.values().filter(|m| !m.down).map(|m| m.id);
-            let (replicas, others): (Vec<_>, Vec<_>) =
-                live.partition(|id| cluster.is_placed_on(cluster.shards.shard(bucket), *id));
-            let ranked = [replicas, others].map(|ids| Self::ranking(bucket, ids.into_iter()));
-            ranked.into_iter().flatten().take(CANDIDATES).collect()
-        };
+        let candidates =
+            |bucket| Self::preferences(cluster, bucket).into_iter().take(CANDIDATES).collect();
         WitnessTable { order: Bucket::all().map(candidates).collect() }
+    }
+
+    /// Ranks all members that are not down. The replicas of the bucket's shard come first.
+    pub fn preferences(cluster: &ClusterState, bucket: Bucket) -> Vec<DirectorId> {
+        let mut live = Vec::from_iter(cluster.members.values().filter(|m| !m.down).map(|m| m.id));
+        let is_replica = |id| cluster.is_placed_on(cluster.shards.shard(bucket), id);
+        live.sort_by_key(|id| std::cmp::Reverse((is_replica(*id), score(bucket, *id))));
+        live
     }
 
     /// Ranks the directors in `live`.

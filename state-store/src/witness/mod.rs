@@ -5,7 +5,7 @@
 //! - [`Registrar`] runs on the owner. It decides which sessions go to which witness, in which batches.
 //! - [`Witness`] receives those batches, and puts the copies into its director's session table. [`SyncTracker`] tracks
 //!   whether the witness has received all young sessions of every owner.
-//! - [`Roles`] combines both sides for one director.
+//! - [`Roles`] combines both sides for one director, and decides which witnesses its new sessions wait for.
 //! - [`Recipients`] selects the directors for the lookup of a session, and [`Answer`] is the reply of one of them.
 //!
 //! [`holdfast_schema::witness`] assigns witnesses to buckets.
@@ -23,10 +23,12 @@ pub struct DisabledMechanisms {
 }
 
 mod answer;
+mod commits;
 mod duplicates;
 #[cfg(test)]
 mod fixture;
 mod precedence;
+mod protection;
 mod receiver;
 mod recipients;
 mod registrar;
@@ -35,6 +37,7 @@ mod sync;
 
 pub use answer::{Answer, prefer_acknowledged};
 pub use duplicates::{AckTag, awaited_ack};
+pub use protection::Surroundings;
 pub use receiver::{RegisterActions, Witness, WitnessLookup, WitnessStats};
 pub use recipients::{Recipients, bucket_of};
 pub use registrar::{HEARTBEAT_MS, INTERVAL_MS, Registrar, RegistrarStats, WitnessAssignment};

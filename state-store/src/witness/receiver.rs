@@ -32,7 +32,7 @@ pub enum WitnessLookup {
 
 /// The state of a witness, apart from its copies. Times are milliseconds of any monotonic clock.
 pub struct Witness {
-    me: DirectorId,
+    pub(super) me: DirectorId,
     owners: Mutex<Owners>,
     duplicates: Mutex<Duplicates>,
     received: AtomicU64,
@@ -99,6 +99,12 @@ impl Witness {
     pub fn resyncs(&self) -> Vec<BatchId> {
         let owners = self.owners.lock();
         owners.live.iter().map(|(id, boot)| owners.sync.last_resync(*id, *boot)).collect()
+    }
+
+    /// Counts commits, and returns the batch that their copies belong to. Only a later resync can end them.
+    pub(super) fn on_commits(&self, director: DirectorId, boot: u64, count: usize) -> BatchId {
+        self.received.fetch_add(count as u64, Ordering::Relaxed);
+        BatchId { director, boot, number: self.owners.lock().sync.next_number(director, boot) }
     }
 
     /// Stores a batch from an owner. `find_local` returns this director's ordinary session with a given key.

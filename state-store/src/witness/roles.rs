@@ -4,12 +4,15 @@
 //! This module coordinates the [`Registrar`], the [`Witness`] and the session table. The caller supplies the time
 //! and delivers the messages.
 
+use std::sync::atomic::AtomicBool;
+
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{SessionRecord, SessionSink};
 use parking_lot::{Mutex, RwLock};
 
 use super::answer::{local_answer, local_answer_by_ack};
+use super::protection::Protector;
 use super::{
     AckTag, Answer, Recipients, Registrar, RegistrarStats, Witness, WitnessAssignment,
     WitnessLookup, WitnessStats, bucket_of,
@@ -19,7 +22,9 @@ use crate::codec::wire::{Lookup, Register, Registration};
 /// The registrar, the witness and the assignment of witnesses. Times are milliseconds of any monotonic clock.
 pub struct Roles {
     registrar: Mutex<Registrar>,
-    witness: Witness,
+    pub(super) witness: Witness,
+    pub(super) protector: Mutex<Protector>,
+    pub(super) is_stopping: AtomicBool,
     assignment: RwLock<Option<WitnessAssignment>>,
 }
 
@@ -29,6 +34,8 @@ impl Roles {
     pub fn new(registrar: Registrar, witness: Witness, cluster: Option<&ClusterState>) -> Roles {
         Roles {
             registrar: Mutex::new(registrar),
+            protector: Mutex::new(Protector::new(witness.me)),
+            is_stopping: AtomicBool::new(false),
             witness,
             assignment: RwLock::new(cluster.map(WitnessAssignment::of)),
         }
@@ -49,6 +56,7 @@ impl Roles {
             none => *none = Some(WitnessAssignment::of(cluster)),
         }
         self.registrar.lock().set_membership(now_ms, cluster);
+        self.protector.lock().set_membership(cluster);
     }
 
     /// Calls `read` with the assignment of witnesses. Returns `None` if no membership is known yet.

@@ -125,6 +125,11 @@ impl SyncTracker {
         BatchId { director, boot, number }
     }
 
+    /// The number of the next batch from this boot of an owner.
+    pub fn next_number(&self, owner: DirectorId, boot: u64) -> u64 {
+        self.owners.get(&owner).filter(|state| state.incarnation == boot).map_or(0, |s| s.next)
+    }
+
     /// Forgets owners that are no longer members.
     pub fn retain(&mut self, is_member: impl Fn(DirectorId) -> bool) {
         self.owners.retain(|owner, _| is_member(*owner));

@@ -198,6 +198,7 @@ impl Core {
         let slot = match self.allocate_session(ctx, request) {
             OpenOutcome::Opened(slot) => {
                 self.note_opened(ctx, frame, request, slot);
+                self.queue_registration(slot);
                 self.assume_syn_ack(ctx, slot, segment);
                 listener.flood.count_accepted();
                 slot

@@ -127,9 +127,9 @@ impl Core {
                 self.counters.add(Count::SessionsOpenedTcp, 1);
                 self.counters.add(Count::SessionsReplaced, 1);
                 self.replaced = self.replaced.wrapping_add(1);
-                self.queue_registration(slot);
                 self.cache.insert(key, slot, side);
-                self.process_known(ctx, frame, key, meta, (slot, side))
+                self.commit_session(ctx, frame, key, slot, true)
+                    .unwrap_or_else(|| self.process_known(ctx, frame, key, meta, (slot, side)))
             }
             Err(OpenError::Full) => self.drop(DropReason::SessionTableFull),
             Err(OpenError::HalfOpenFull | OpenError::ClassFull) => {
@@ -245,12 +245,15 @@ impl Core {
         request: &Request<'_>,
     ) -> Verdict {
         let key = request.key;
-        let slot = match self.allocate_session(ctx, request) {
+        let replaces = request
+            .replaces
+            .is_some_and(|old| self.table.session(old).incarnation().isn == request.segment.seq);
+        let (slot, held) = match self.allocate_session(ctx, request) {
             OpenOutcome::Opened(slot) => {
                 self.note_opened(ctx, frame, request, slot);
-                slot
+                (slot, self.commit_session(ctx, frame, key, slot, replaces))
             }
-            OpenOutcome::Exists(slot) => slot,
+            OpenOutcome::Exists(slot) => (slot, None),
             OpenOutcome::Contended => {
                 self.counters.add(Count::ContendedLookups, 1);
                 return self.park(ctx, frame, key);
@@ -266,7 +269,7 @@ impl Core {
             self.pending.remove(&(*key, cookie.delta));
             return self.await_backend(ctx, frame, key, slot, true);
         }
-        self.process_known(ctx, frame, key, meta, (slot, Side::Client))
+        held.unwrap_or_else(|| self.process_known(ctx, frame, key, meta, (slot, Side::Client)))
     }
 
     pub(super) fn note_opened(
@@ -286,7 +289,6 @@ impl Core {
             self.counters.add(Count::SessionsReplaced, 1);
             self.replaced = self.replaced.wrapping_add(1);
         }
-        self.queue_registration(slot);
         self.record_choice(ctx, request, slot);
         let reply = self.table.session(slot).reply();
         self.cache.insert(key, slot, Side::Client);

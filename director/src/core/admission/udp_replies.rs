@@ -138,6 +138,7 @@ impl Core {
         };
         if let Some(slot) = self.open_on_same_port(ctx, &request, backend, ended) {
             self.note_opened(ctx, frame, &request, slot);
+            self.queue_registration(slot);
             return self.process_known(ctx, frame, key, meta, (slot, Side::Client));
         }
         let method = Method::Bound(backend.id, hash(tables, listener, key));

@@ -121,6 +121,10 @@ impl Core {
             }
         }
         let session = self.table.session(slot);
+        let may_connect = !tcp || segment.flags.has(TcpFlags::SYN);
+        if may_connect && session.awaits_commit() && self.commits.must_wait(&session) {
+            return Err(Obstacle::Uncommitted);
+        }
         // The client's initial sequence number (ISN) is needed only for SYNs and during the handshake.
         let isn = if opens || tcp && !flags.established() { session.incarnation().isn } else { 0 };
         let ending = flags.closing() || expiring;

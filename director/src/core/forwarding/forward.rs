@@ -22,6 +22,8 @@ pub(in crate::core) enum Obstacle {
     Fragment(usize),
     /// The packet must open a new session, because the current session is closing, has expired, or has lost its backend.
     Reopen,
+    /// No witness has acknowledged the session yet.
+    Uncommitted,
     /// The segment may belong to a duplicate session from the same SYN.
     Duplicate,
     /// The client has reused its port: the backend has accepted a new connection with the session's addresses and
@@ -145,6 +147,7 @@ impl Core {
                 self.fragment_and_forward(ctx, frame, key, meta, (slot, side), max_len)
             }
             (Obstacle::Fragment(_), None) => self.drop(DropReason::TooBig),
+            (Obstacle::Uncommitted, _) => self.hold_for_commit(ctx, frame, slot, None),
             (Obstacle::Duplicate, _) => self.resolve_duplicate(ctx, frame, key, meta, slot),
             (Obstacle::Reopen, Some(segment))
                 if key.protocol == Protocol::Udp && self.table.session(slot).is_ended_flow() =>

@@ -136,6 +136,12 @@ impl Core {
             if !duplicate_session::belongs_to_handshake(known, isn, segment) {
                 return Ok(()); // The sequence numbers belong to an earlier connection and must not be recorded.
             }
+            // This may answer the probe of another director, which needs the backend's number to admit the client.
+            if mode == ForwardingMode::FullNat
+                && session.local_idle_ms(Side::Client, ctx.now_ms) == u64::MAX
+            {
+                after = after.with(SessionFlags::BACKEND_ANSWERED);
+            }
         }
         let (mut end, mut seen_ms) = (segment.seq.wrapping_add(segment.len), ctx.now_ms);
         if flags.has(SessionFlags::CLIENT_FIN) {

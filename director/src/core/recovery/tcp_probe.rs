@@ -139,6 +139,10 @@ fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<Ba
         // Use the SYN's sequence number. If the backend uses SYN cookies, a probe with a later number could open a
         // connection whose stream starts after the PROXY header.
         (Side::Backend, true) => session.incarnation().isn,
+        // No director knows the backend's numbers, but almost every number lies outside the client's window.
+        (Side::Client, _) if !flags.is_verified() && idle.expected == [None; 2] => {
+            !session.incarnation().isn
+        }
         _ => unanswered.map(|cookie| cookie.delta).or(later(idle.expected))?.wrapping_sub(1),
     };
     let cookie = session.cookie().filter(|_| side == Side::Backend);

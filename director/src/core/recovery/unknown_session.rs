@@ -243,7 +243,7 @@ impl Core {
             || listener.new_udp == NewUdp::Ask
             || replicates
                 && (self.table.was_registered(key) || self.needs_udp_session(ctx, key, listener));
-        if !(must_query || replicates && self.query_udp) {
+        if !(must_query || replicates && (self.query_udp || self.commits.plan.expects_flows)) {
             return self.open_udp(ctx, frame, key, meta, listener);
         }
         // If the rate limiter refuses a required query, it is retried below with `Priority::Optional`, unless

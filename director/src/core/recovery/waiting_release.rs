@@ -319,6 +319,7 @@ impl Core {
         {
             self.discard(&flow.key, reason, &mut |_, _| {});
         }
+        self.discard_all_held(reason);
         self.end_batch();
     }
 }

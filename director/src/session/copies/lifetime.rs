@@ -8,6 +8,7 @@ use holdfast_schema::copies::{BatchId, RESYNC_INTERVAL_MS};
 use holdfast_schema::session::HALF_OPEN_LINGER_MS;
 
 use crate::session::lifecycle::sweep::{REPEAT_MS, Step};
+use crate::session::lifecycle::tentative::is_udp;
 use crate::session::stats::count;
 use crate::session::storage::record::{Record, TIME_BASE_MS, high, state, word};
 use crate::session::table::SessionTable;
@@ -74,13 +75,20 @@ impl Step<'_> {
                 && (self.now >= idle_at || self.forwarding.may_end_sessions(session.backend()))
         };
         let is_open = flags.established() && !flags.closing() && !flags.is_transient();
-        let is_orphan = is_open && (sender == Sender::Gone || needs_probes());
+        // The owner may have completed this handshake just before it failed. If the connection is idle, only a probe of
+        // its client can reveal that.
+        let may_be_open = (sender == Sender::Gone || self.has_departed(record.owner()))
+            && !(flags.is_verified() || flags.closing() || is_udp(record))
+            && self.now < record.expires_at()
+            && !self.table.copies.quota.has_syn_flood();
+        let is_orphan = is_open && (sender == Sender::Gone || needs_probes())
+            || may_be_open && self.now >= registered + REPEAT_MS;
         let has_ended =
             self.now >= registered + GRACE_MS && (sender == Sender::Omitted || self.now >= idle_at);
         if is_orphan && self.inherit(record) || has_ended {
             self.free(slot, version);
             0
-        } else if is_orphan {
+        } else if is_orphan || may_be_open {
             self.now + REPEAT_MS
         } else if self.now < registered + GRACE_MS {
             registered + GRACE_MS

@@ -5,6 +5,7 @@
 //! records. A copy is also `DETACHED`, which excludes it from replication, from listings and from the counts of connections.
 #![forbid(unsafe_code)]
 
+mod commit;
 mod lifetime;
 mod quota;
 

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::lifetime::GRACE_MS;
 use crate::session::Slot;
+use crate::session::lifecycle::syn_flood::FLOOD_THRESHOLD;
 use crate::session::lifecycle::tentative::is_udp;
 use crate::session::stats::count;
 use crate::session::storage::index::Wait;
@@ -93,6 +94,11 @@ impl Quota {
         (self.limit / HALF_OPEN_DIVISOR).max(1)
     }
 
+    /// Whether so many copies of TCP sessions are half-open that most of them must be forged.
+    pub(super) fn has_syn_flood(&self) -> bool {
+        read(&self.of(false).half_open) >= (self.half_open_limit() / 2).min(FLOOD_THRESHOLD.into())
+    }
+
     fn live(&self) -> u64 {
         read(&self.verified) + self.half_open()
     }
@@ -126,6 +132,11 @@ impl Quota {
 }
 
 impl SessionTable {
+    /// Whether a further copy fits. It may still evict a half-open one, but only if a flood has filled their quota.
+    pub(in crate::session) fn has_room_for_copy(&self) -> bool {
+        self.copies.quota.live() < self.copies.quota.limit && !self.is_nearly_full()
+    }
+
     /// Takes a slot for a copy with the state word `bits`. At a limit, the oldest half-open copy makes room.
     pub(super) fn take_slot_for_copy(&self, remote: &SessionRecord, bits: u64) -> Option<Slot> {
         let quota = &self.copies.quota;

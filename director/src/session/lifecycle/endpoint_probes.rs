@@ -2,7 +2,7 @@
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::Protocol;
-use holdfast_schema::session::{SessionFlags, TIME_WAIT_LINGER_MS};
+use holdfast_schema::session::{HALF_OPEN_LINGER_MS, SessionFlags, TIME_WAIT_LINGER_MS};
 
 use super::idle_expiry::{PROBE_INTERVAL_MS, PROBES_PER_SECOND, Probe};
 use super::sweep::Step;
@@ -83,6 +83,15 @@ impl Step<'_> {
             && session.local_idle_ms(Side::Client, self.now - TIME_BASE_MS) >= PROBE_INTERVAL_MS / 2
             && self.probe_budget.take(1)
         {
+            self.probes.push(Probe::unexpired(slot, version, [true, false]));
+        }
+    }
+
+    /// Probes the client of a handshake whose director has failed. A connected client replies with an ACK, which
+    /// establishes the session. Each reply counts as activity, so the probes end with the time allowed for a handshake.
+    pub(in crate::session) fn probe_inherited_client(&mut self, slot: Slot, version: u64) {
+        let age_ms = self.table.session(slot).age_ms(self.now - TIME_BASE_MS);
+        if age_ms < HALF_OPEN_LINGER_MS.into() && self.probe_budget.take(1) {
             self.probes.push(Probe::unexpired(slot, version, [true, false]));
         }
     }

@@ -121,7 +121,7 @@ impl Step<'_> {
         let proposed = bits & state::PROPOSED != 0;
         let propose_at = if proposed {
             due
-        } else if self.should_flush(bits) || bits & state::INHERITED != 0 {
+        } else if self.should_flush(bits) || bits & state::INHERITED != 0 && flags.established() {
             self.now
         } else if flags.established() {
             record.get(word::CREATED) + self.replicate_after_ms(record)

@@ -35,3 +35,14 @@ pub(super) fn is_complete(session: &Session<'_>) -> bool {
     session.flags().has(SessionFlags::BACKEND_ANSWERED)
         && numbers.is_some_and(|((_, ack), (end, _))| ack != 0 && ack == end)
 }
+
+/// Takes the backend's sequence number from the client's ACK, because the director that saw the SYN-ACK may have failed.
+pub(super) fn assume_lost_syn_ack(session: &Session<'_>, now_ms: u64) {
+    if let Some((end, ack)) = session.seq_numbers(Side::Client).filter(|(_, ack)| *ack != 0)
+        && !session.flags().has(SessionFlags::BACKEND_ANSWERED)
+        && !session.has_duplicate()
+    {
+        session.touch(Side::Backend, now_ms, ack, end);
+        session.set_flags(SessionFlags::BACKEND_ANSWERED);
+    }
+}

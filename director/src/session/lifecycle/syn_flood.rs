@@ -95,7 +95,12 @@ impl SessionTable {
     /// Whether the number of half-open sessions indicates a flood. Before a planned change such as a drain, a director
     /// replicates all its sessions. During a flood, it does not wait for the half-open sessions to be replicated.
     pub fn is_flooded(&self) -> bool {
-        let half_open = self.counts.half_open.load(Ordering::Relaxed);
+        self.is_flooded_without(0)
+    }
+
+    /// Like [`Self::is_flooded`], but disregards a number of half-open sessions.
+    pub(in crate::session) fn is_flooded_without(&self, sessions: u32) -> bool {
+        let half_open = self.counts.half_open.load(Ordering::Relaxed).saturating_sub(sessions);
         half_open >= (self.max_half_open / 2).min(FLOOD_THRESHOLD)
     }
 

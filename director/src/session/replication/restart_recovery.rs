@@ -95,7 +95,7 @@ impl PreviousSlab {
 
 /// Whether a record is completely written, and its session has not ended.
 fn is_recoverable(record: Record<'_>) -> bool {
-    const GONE: u64 = state::DEAD | state::LINKED | state::DETACHED | state::EXPIRING;
+    const GONE: u64 = state::DEAD | state::DETACHED | state::EXPIRING;
     record.live_version().is_some() && record.get(word::STATE) & GONE == 0
 }
 
@@ -258,7 +258,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 6_501_848_252_206_136_255),
+            (3, 6_352_107_443_578_933_624),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }

@@ -11,6 +11,7 @@ use ahash::RandomState;
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::copies::CopyTable;
 use holdfast_schema::flow::FlowKey;
+use holdfast_schema::protection::CommitTable;
 use holdfast_schema::session::{
     CLOSE_LINGER_MS, Incarnation, SessionLookup, SessionRecord, SessionSink, SessionUpdate,
 };
@@ -165,6 +166,10 @@ impl SessionSink for SessionTable {
     }
 
     fn copies(&self) -> Option<&dyn CopyTable> {
+        Some(self)
+    }
+
+    fn commits(&self) -> Option<&dyn CommitTable> {
         Some(self)
     }
 

@@ -59,7 +59,10 @@ impl SessionTable {
             && flags.has(SessionFlags::BACKEND_ANSWERED)
             && !flags.is_verified()
             && record.get(word::BACKEND + half::LOCAL) != 0;
-        let reports = connects || has_syn_ack && unstored || record.denial_unstored(bits);
+        // The owner may be gone, so the director that sees the handshake complete or the session close reports that.
+        let has_advanced = with_closed && flags.established() && record.last_local_packet() != 0;
+        let reports =
+            connects || (has_syn_ack || has_advanced) && unstored || record.denial_unstored(bits);
         if !(is_owned && (unstored || is_needed) || reports) {
             return None;
         }

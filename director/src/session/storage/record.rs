@@ -40,7 +40,7 @@ pub(in crate::session) mod word {
     pub const COUNTER: usize = 15;
     /// The first of four words that describe the client's last packet; see [`half`](super::half).
     pub const CLIENT: usize = 16;
-    /// Table time of creation. Fixed.
+    /// Table time of creation. Fixed once the first packet has been forwarded.
     pub const CREATED: usize = 20;
     /// The idle timeout (high half) and the `replicate-after` delay (low half). A delay of
     /// [`LISTENER_REPLICATE_AFTER`](super::LISTENER_REPLICATE_AFTER) selects the listener's setting. Fixed.
@@ -106,6 +106,8 @@ pub(in crate::session) mod state {
     /// The session was freed by a worker that could not lock the index. An index entry therefore remains, and the next
     /// thread that finds the entry removes it.
     pub const LINKED: u64 = 1 << 25;
+    /// Neither a witness nor the store has acknowledged the session. Only a live session has this bit, so it is shared.
+    pub const UNCOMMITTED: u64 = LINKED;
     /// The session has timed out and the store no longer has it. The session is kept until its client and backend have
     /// been probed, or until the connection proves to be alive.
     pub const EXPIRING: u64 = 1 << 26;
@@ -167,6 +169,27 @@ pub(in crate::session) mod state {
     pub const PROBED_AT: u64 = 0xffff << PROBED_AT_SHIFT;
     /// The number of a UDP flow's opening datagrams that await an answer. UDP flows have no probe time.
     pub const UNANSWERED: u64 = 0xf << PROBED_AT_SHIFT;
+
+    /// See [`UNCOMMITTED`].
+    #[inline]
+    pub fn is_uncommitted(bits: u64) -> bool {
+        bits & (UNCOMMITTED | DEAD) == UNCOMMITTED
+    }
+
+    /// Whether the session is uncommitted, and no answer of its backend has been forwarded.
+    #[inline]
+    pub fn awaits_commit(bits: u64) -> bool {
+        let flags = super::SessionFlags(bits as u16);
+        is_uncommitted(bits)
+            && !flags.has(super::SessionFlags::BACKEND_ANSWERED)
+            && !flags.established()
+    }
+
+    /// Whether the session was inherited as half-open, although its client may be connected.
+    pub fn is_inherited_handshake(bits: u64) -> bool {
+        let flags = super::SessionFlags(bits as u16);
+        bits & (INHERITED | DETACHED) == INHERITED && !flags.is_verified() && !flags.closing()
+    }
 
     /// Whether the session is closed and retransmits no data, or is a one-query flow with all its answers.
     pub fn may_finish(bits: u64) -> bool {

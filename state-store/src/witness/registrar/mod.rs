@@ -15,6 +15,7 @@ use holdfast_schema::bucket::{Bucket, BucketKey};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::copies::RESYNC_INTERVAL_MS;
 use holdfast_schema::flow::Protocol;
+use holdfast_schema::protection::Plan;
 use holdfast_schema::session::{ForwardingMode, SessionRecord};
 use holdfast_schema::witness::WitnessTable;
 
@@ -72,15 +73,17 @@ impl WitnessAssignment {
     }
 
     /// Returns the current and then the previous witnesses for `owner`'s young sessions in a bucket. A bucket is one of
-    /// 64 hash values of the client's address, port and protocol.
+    /// 64 hash values of the client's address, port and protocol. The witnesses of commits follow.
     fn witnesses(
         &self,
         now_ms: u64,
         bucket: Bucket,
         owner: DirectorId,
+        plan: &Plan,
     ) -> impl Iterator<Item = DirectorId> {
         let mut all: Vec<DirectorId> = self.current.witnesses(bucket, owner).collect();
-        for id in self.previous(now_ms).into_iter().flat_map(|t| t.witnesses(bucket, owner)) {
+        let previous = self.previous(now_ms).into_iter().flat_map(|t| t.witnesses(bucket, owner));
+        for id in previous.chain(plan.witnesses_of(bucket)) {
             if !all.contains(&id) {
                 all.push(id);
             }
@@ -199,6 +202,7 @@ pub struct Registrar {
     epoch: u64,
     bucket_key: BucketKey,
     assignment: Option<WitnessAssignment>,
+    plan: Plan,
     queues: BTreeMap<DirectorId, Queue>,
     /// A number that is greater than every batch number used so far. A new queue starts with this number, because a
     /// witness that was down and has returned would ignore lower numbers as late batches.
@@ -243,6 +247,7 @@ impl Registrar {
             epoch: 0,
             bucket_key: BucketKey([0; 16]),
             assignment: None,
+            plan: Plan::OFF,
             queues: BTreeMap::new(),
             unused_number: 0,
             behind: false,
@@ -287,6 +292,11 @@ impl Registrar {
         }
     }
 
+    /// Sets the witnesses of commits, which must learn how their sessions continue.
+    pub fn set_plan(&mut self, plan: &Plan) {
+        self.plan = *plan;
+    }
+
     /// Queues a session that was opened on this director.
     pub fn on_opened(&mut self, now_ms: u64, record: &SessionRecord) {
         self.queue(now_ms, record, false);
@@ -300,7 +310,7 @@ impl Registrar {
         let Some(assignment) = &self.assignment else { return };
         let (bucket, flags) = (record.bucket(&self.bucket_key), record.flags);
         let commits = flags.is_verified() && !flags.awaits_backend() && !flags.established();
-        for witness in assignment.witnesses(now_ms, bucket, self.me) {
+        for witness in assignment.witnesses(now_ms, bucket, self.me, &self.plan) {
             let Some(queue) = self.queues.get_mut(&witness) else { continue };
             if walk && !queue.walking {
                 continue;

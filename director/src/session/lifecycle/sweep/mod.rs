@@ -296,6 +296,9 @@ impl Step<'_> {
         if self.is_probing_pass && state::is_unconnected_cookie(bits) {
             self.probe_unconnected_client(slot, version);
         }
+        if self.is_probing_pass && state::is_inherited_handshake(bits) {
+            self.probe_inherited_client(slot, version);
+        }
         if self.is_probing_pass {
             self.probe_client_of_draining_backend(slot, version, bits);
         }
@@ -364,6 +367,12 @@ impl Step<'_> {
             return self.advance_expiry(slot, record, version, bits, due);
         }
         let session = self.table.session(slot);
+        if split_handshake::may_be_split(&session)
+            && !self.flooded
+            && (bits & state::INHERITED != 0 || self.has_departed(session.incarnation().creator))
+        {
+            split_handshake::assume_lost_syn_ack(&session, self.now - TIME_BASE_MS);
+        }
         if split_handshake::may_be_split(&session) && split_handshake::is_complete(&session) {
             session.set_flags(SessionFlags::ESTABLISHED);
             session.queue_confirmation(self.forwarding, session.incarnation().stamp);

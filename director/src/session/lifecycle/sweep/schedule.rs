@@ -110,6 +110,7 @@ impl Step<'_> {
     fn is_watched(&self, slot: Slot, bits: u64) -> bool {
         self.awaits_adoption(self.table.record(slot), bits)
             || state::is_unconnected_cookie(bits)
+            || state::is_inherited_handshake(bits)
             || self.forwarding.may_end_sessions(self.table.session(slot).backend())
     }
 }

@@ -1,0 +1,184 @@
+//! Passes the plan and the verdicts of commits from the store to the workers, and marks the uncommitted sessions.
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+
+use crossbeam_queue::ArrayQueue;
+use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::copies::BatchId;
+use holdfast_schema::protection::{Commit, CommitTable, CommitVerdict, Origin, Plan};
+use holdfast_schema::session::{SessionFlags, SessionRecord};
+use parking_lot::RwLock;
+
+use super::stats::count;
+use super::storage::index::Wait;
+use super::storage::record::{TIME_BASE_MS, state, word};
+use super::table::SessionTable;
+use super::transition::Transition;
+use super::{Session, Slot};
+use crate::hook::Hook;
+
+/// The capacity of a worker's queue of verdicts. If a verdict does not fit, its commit is repeated.
+const MAX_VERDICTS: usize = 512;
+
+/// The capacity of the queue of overdue witnesses.
+const MAX_OVERDUE: usize = 16;
+
+/// The verdicts for one worker.
+pub(crate) struct Inbox {
+    pub(crate) origin: Origin,
+    pub(crate) verdicts: ArrayQueue<(u32, CommitVerdict)>,
+    pub(crate) wake: Hook,
+}
+
+/// A table's state about commits.
+pub(crate) struct Commits {
+    plan: RwLock<Plan>,
+    plan_version: AtomicU64,
+    inboxes: RwLock<Vec<Arc<Inbox>>>,
+    pub(crate) overdue: ArrayQueue<DirectorId>,
+    /// The number of packets that all workers hold.
+    pub(crate) held: AtomicI64,
+    unprotected: AtomicI64,
+}
+
+impl Commits {
+    pub(super) fn new() -> Commits {
+        Commits {
+            plan: RwLock::new(Plan::OFF),
+            plan_version: AtomicU64::new(0),
+            inboxes: RwLock::default(),
+            overdue: ArrayQueue::new(MAX_OVERDUE),
+            held: AtomicI64::new(0),
+            unprotected: AtomicI64::new(0),
+        }
+    }
+
+    /// Returns the plan if it is newer than `version`. Never waits.
+    #[inline]
+    pub(crate) fn newer_plan(&self, version: &mut u64) -> Option<Plan> {
+        let current = self.plan_version.load(Ordering::Acquire);
+        let plan = (current != *version).then(|| self.plan.try_read())??;
+        *version = current;
+        Some(*plan)
+    }
+
+    /// Updates the number of unprotected sessions after a state word has changed.
+    #[inline]
+    pub(super) fn update(&self, old: u64, new: u64) {
+        let counts =
+            |bits| i64::from(state::is_uncommitted(bits) && SessionFlags(bits as u16).is_ongoing());
+        if counts(old) != counts(new) {
+            self.unprotected.fetch_add(counts(new) - counts(old), Ordering::Relaxed);
+        }
+    }
+}
+
+impl SessionTable {
+    /// Creates the inbox of a further worker.
+    pub(crate) fn add_inbox(&self) -> Arc<Inbox> {
+        let mut inboxes = self.commits.inboxes.write();
+        let boot = self.next_counter.load(Ordering::Relaxed) >> 32;
+        let origin = Origin { boot, worker: inboxes.len() as u16 };
+        let inbox = Arc::new(Inbox {
+            origin,
+            verdicts: ArrayQueue::new(MAX_VERDICTS),
+            wake: Hook::default(),
+        });
+        inboxes.push(inbox.clone());
+        inbox
+    }
+
+    /// The number of open sessions that were forwarded without a commit, and that the store does not have yet.
+    pub fn unprotected(&self) -> u64 {
+        self.commits.unprotected.load(Ordering::Relaxed).try_into().unwrap_or(0)
+    }
+
+    /// Replaces an uncommitted session with the one that preceded it. This director becomes the owner of a half-open
+    /// one, and must commit that change.
+    pub(crate) fn give_way(&self, slot: Slot, first: &SessionRecord, now_ms: u64) {
+        if self
+            .record(slot)
+            .live_version()
+            .is_some_and(|version| self.free(slot, version, Wait::No))
+        {
+            count(&self.duplicates.adopted);
+        }
+        if let Ok(slot) = self.install(first, now_ms)
+            && !first.flags.is_verified()
+        {
+            self.set_owner(self.record(slot), self.me, first.generation.wrapping_add(1));
+            self.session(slot).mark_uncommitted();
+        }
+    }
+}
+
+impl Session<'_> {
+    /// Whether this director opened the session, and neither a witness nor the store has acknowledged it.
+    pub fn is_uncommitted(&self) -> bool {
+        state::is_uncommitted(self.record.get(word::STATE))
+    }
+
+    /// Whether the session is uncommitted, and its client can still be kept from connecting.
+    #[inline]
+    pub(crate) fn awaits_commit(&self) -> bool {
+        state::awaits_commit(self.record.get(word::STATE))
+    }
+
+    /// Whether the session may belong to a flood. The packets that wait for commits do not count as one.
+    pub(crate) fn is_in_flood(&self) -> bool {
+        let held = self.table.commits.held.load(Ordering::Relaxed).try_into().unwrap_or(0);
+        self.record.get(word::STATE) & state::TENTATIVE != 0 || self.table.is_flooded_without(held)
+    }
+
+    /// Whether the session's listener disables replication.
+    pub(crate) fn is_never_replicated(&self) -> bool {
+        self.record.get(word::STATE) & state::NEVER_REPLICATE != 0
+    }
+
+    pub(crate) fn mark_uncommitted(&self) {
+        self.table.apply_transition(self.record, Transition::Committed(false));
+    }
+
+    pub(crate) fn mark_committed(&self) {
+        self.table.apply_transition(self.record, Transition::Committed(true));
+    }
+
+    /// Restarts the age of a session whose first packet has waited, because the rules for handshakes count from the
+    /// time at which that packet is forwarded.
+    pub(crate) fn restart_age(&self, now_ms: u64) {
+        self.record.put(word::CREATED, now_ms + TIME_BASE_MS);
+    }
+}
+
+impl CommitTable for SessionTable {
+    fn set_plan(&self, plan: &Plan) {
+        if *self.commits.plan.read() != *plan {
+            *self.commits.plan.write() = *plan;
+            self.commits.plan_version.fetch_add(1, Ordering::Release);
+        }
+    }
+
+    fn deliver(&self, origin: Origin, verdicts: Vec<(u32, CommitVerdict)>) {
+        let inboxes = self.commits.inboxes.read();
+        if let Some(inbox) =
+            inboxes.get(usize::from(origin.worker)).filter(|inbox| inbox.origin == origin)
+        {
+            verdicts.into_iter().for_each(|verdict| _ = inbox.verdicts.push(verdict));
+            inbox.wake.call();
+        }
+    }
+
+    fn take_overdue(&self) -> Option<DirectorId> {
+        self.commits.overdue.pop()
+    }
+
+    fn store_commit(&self, commit: &Commit, batch: BatchId) -> Option<CommitVerdict> {
+        self.judge_commit(commit, batch)
+    }
+
+    fn has_room(&self) -> bool {
+        self.has_room_for_copy()
+    }
+}

@@ -1,0 +1,90 @@
+//! Stores the copy that another director's first packet waits for, unless the flow already has a session.
+#![forbid(unsafe_code)]
+
+use holdfast_schema::copies::{BatchId, CopyTable, SessionCopy};
+use holdfast_schema::flow::Protocol;
+use holdfast_schema::protection::{Commit, CommitVerdict};
+use holdfast_schema::session::{Incarnation, SessionRecord, SessionSink};
+
+use crate::session::lifecycle::idle_expiry::is_expiring;
+use crate::session::storage::index::Wait;
+use crate::session::storage::key::PackedKey;
+use crate::session::storage::record::{state, word};
+use crate::session::table::SessionTable;
+
+fn have_one_creator(a: &Incarnation, b: &Incarnation) -> bool {
+    (a.creator, a.counter >> 32) == (b.creator, b.counter >> 32)
+}
+
+/// Whether the sender of a commit must use the session `known` instead of its own.
+fn precedes(known: &SessionRecord, commit: &Commit) -> bool {
+    let new = &commit.record.incarnation;
+    let is_live =
+        !known.flags.closing() && known.idle_ms() < known.idle_limit_ms() && !is_expiring(known);
+    let is_connected = known.key.protocol == Protocol::Tcp && known.flags.is_verified();
+    let wins = match known.incarnation.isn == new.isn {
+        true => is_connected || !commit.replaces,
+        false => known.incarnation > *new && !commit.replaces,
+    };
+    wins && is_live && known.key == commit.record.key && !have_one_creator(&known.incarnation, new)
+}
+
+impl SessionTable {
+    /// Returns this director's copy of a session that precedes its own new one. Never waits.
+    pub(crate) fn preceding_copy(&self, commit: &Commit) -> Option<SessionRecord> {
+        let target = self.target(&PackedKey::of_copy(&commit.record.key), Wait::No).ok()??;
+        let record = self.record(target.slot());
+        record.live_version()?;
+        Some(record.describe(self.now())).filter(|known| precedes(known, commit))
+    }
+
+    /// Returns the ordinary session that precedes a peer's new one. Of two uncommitted sessions, the older one stays.
+    fn preceding_session(&self, commit: &Commit) -> Option<SessionRecord> {
+        let target = self.target(&PackedKey::new(&commit.record.key), Wait::Yes).ok()??;
+        let known = self.find(&commit.record.key).session()?;
+        let waits = state::awaits_commit(self.record(target.slot()).get(word::STATE));
+        let yields = waits && known.incarnation > commit.record.incarnation;
+        (!yields && precedes(&known, commit)).then_some(known)
+    }
+
+    pub(in crate::session) fn judge_commit(
+        &self,
+        commit: &Commit,
+        batch: BatchId,
+    ) -> Option<CommitVerdict> {
+        let (_guest, mut record) = (self.slab.epochs.guest(), commit.record.clone());
+        if let Some(known) = self.preceding_session(commit) {
+            return Some(CommitVerdict::Preceded(known));
+        }
+        let present = self.copy(&record.key).map(|copy| copy.record);
+        let expected = present.as_ref().map(|known| known.incarnation);
+        match present {
+            Some(known)
+                if known.incarnation == record.incarnation
+                    && known.generation < record.generation =>
+            {
+                record = SessionRecord {
+                    owner: record.owner,
+                    generation: record.generation,
+                    client: record.client,
+                    ..known
+                };
+            }
+            // The commit is a repetition, or its sender has since replaced the session.
+            Some(known)
+                if have_one_creator(&known.incarnation, &record.incarnation)
+                    && known.incarnation.counter >= record.incarnation.counter =>
+            {
+                return Some(CommitVerdict::Stored);
+            }
+            Some(known) if precedes(&known, commit) => return Some(CommitVerdict::Preceded(known)),
+            _ if !self.has_room_for_copy() => return Some(CommitVerdict::Full),
+            _ => {}
+        }
+        let copy = SessionCopy { record, batch };
+        let is_stored =
+            self.put_copy(&copy, expected) && self.find_copy(&copy.record.key).is_some();
+        self.registered(std::slice::from_ref(&copy.record));
+        is_stored.then_some(CommitVerdict::Stored)
+    }
+}
