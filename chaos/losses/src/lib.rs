@@ -5,6 +5,8 @@
 #![forbid(unsafe_code)]
 
 #[cfg(test)]
+mod limits;
+#[cfg(test)]
 mod reference;
 mod table;
 
@@ -44,7 +46,12 @@ pub struct Row {
     /// The rates measured in the simulation. Each entry holds the kind of loss, the number of losses per 10,000 seeds,
     /// and the highest number in a single seed.
     pub rates: &'static [(Loss, u64, u64)],
+    /// The time and place outside which this loss fails a test. It limits a loss that can hit all traffic within them.
+    pub scope: &'static str,
 }
+
+/// The scope of a loss that fails every test in which it occurs.
+const NOT_PERMITTED: &str = "no loss";
 
 impl Cause {
     /// Returns `condition` unchanged. If a check permits a loss without counting it, wrap the check's condition in this

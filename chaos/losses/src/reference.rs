@@ -5,22 +5,29 @@ use crate::{Cause, Kind, Row};
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/concepts/limitations.md");
 const MARKER: &str = "<!-- `make generate` writes the rest from chaos/losses/src/table.rs. -->\n";
 
+fn limit(row: Row) -> String {
+    let rate: u64 = row.rates.iter().map(|(_, losses, _)| losses).sum();
+    let parts = [
+        (row.one_in > 1).then(|| format!("1 in {}", row.one_in)),
+        (!row.rates.is_empty()).then(|| format!("budget {}", 2 * rate)),
+        (!row.scope.is_empty()).then(|| row.scope.to_owned()),
+    ];
+    Vec::from_iter(parts.into_iter().flatten()).join("; ")
+}
+
 fn tables() -> String {
-    let head = |title, last| {
-        format!("\n## {title}\n\n| name | affected traffic | cause | {last} |\n|---|---|---|---|\n")
-    };
-    let mut faults = head("Known faults", "limit in the lab");
-    let mut inherent = head("Inherent losses", "why no design avoids it");
+    let head = "| name | affected traffic | cause | limit in the tests |";
+    let mut faults = format!("\n## Known faults\n\n{head}\n|---|---|---|---|\n");
+    let mut inherent = format!(
+        "\n## Inherent losses\n\n{head} why no design avoids it |\n|---|---|---|---|---|\n"
+    );
     for cause in Cause::ALL {
-        let Row { kind, harm, reason, one_in, .. } = cause.row();
-        let (table, last) = match kind {
-            Kind::Inherent(why) => (&mut inherent, why.to_owned()),
-            // No check permits this loss.
-            Kind::KnownFault if *cause == Cause::Saturated => (&mut faults, "no loss".to_owned()),
-            Kind::KnownFault if one_in > 1 => (&mut faults, format!("1 in {one_in}")),
-            Kind::KnownFault => (&mut faults, "-".to_owned()),
-        };
-        *table += &format!("| `{cause:?}` | {harm} | {reason} | {last} |\n");
+        let row = cause.row();
+        let cells = format!("| `{cause:?}` | {} | {} | {} |", row.harm, row.reason, limit(row));
+        match row.kind {
+            Kind::KnownFault => faults += &format!("{cells}\n"),
+            Kind::Inherent(why) => inherent += &format!("{cells} {why} |\n"),
+        }
     }
     faults + &inherent
 }
