@@ -162,6 +162,10 @@ settings! {
         /// The longest time for which a drain or a stop keeps its BGP routes while probes show that a router has no
         /// route to another director. See [planned changes](how-to/routers.md#planned-changes).
         "convergence-time" convergence_ms: u32 = 90_000 => Kind::Millis(0..=300_000);
+        /// How long a director that has lost contact with its cluster delays new connections while its traffic moves to
+        /// the others. It should exceed the time that routers need to apply a changed route. Connections that still
+        /// arrive afterwards are served, if necessary without a second copy.
+        "isolation-pause" isolation_pause_ms: u32 = 500 => Kind::Millis(0..=30_000);
         /// The directors' AS number, which must be the same on all directors.
         "local-as" local_as: Option<u32> = None => Kind::Integer(1..=u32::MAX), absent("no peer can be declared");
     }

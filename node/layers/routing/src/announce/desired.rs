@@ -20,6 +20,11 @@ pub enum Level {
     Nothing,
     /// The routes are announced as a last resort, with the BGP community GRACEFUL_SHUTDOWN.
     Draining,
+    /// The LIPs of an isolated director. Its own LIPs rank below the standby routes of a serving director, and its
+    /// standby routes rank last. If all directors are isolated, each LIP therefore stays with its owner.
+    Offered,
+    /// Like `Offered`, but the director's own LIPs have normal preference.
+    Reclaimed,
     /// The routes are announced, but routers use them only if no director announces a better route.
     Worse,
     /// The routes are announced with one extra hop in their AS path. Distant routers then prefer other racks, while the
@@ -34,7 +39,11 @@ impl Level {
     pub fn announcement(self) -> Announcement {
         match self {
             Level::Nothing => Announcement::Withdrawn,
-            Level::Draining | Level::Worse | Level::Yielding => Announcement::Worse,
+            Level::Draining
+            | Level::Offered
+            | Level::Reclaimed
+            | Level::Worse
+            | Level::Yielding => Announcement::Worse,
             Level::Normal => Announcement::Announced,
         }
     }
@@ -67,8 +76,9 @@ impl DesiredLevels {
             let own = assignment.owner == Some(me);
             let metric = match self.lips {
                 Level::Nothing => continue,
-                Level::Draining => METRIC_DRAINING,
-                Level::Normal if own => METRIC_BEST,
+                Level::Normal | Level::Reclaimed if own => METRIC_BEST,
+                Level::Offered if own => METRIC_WORSE,
+                Level::Draining | Level::Offered | Level::Reclaimed => METRIC_DRAINING,
                 Level::Normal | Level::Yielding | Level::Worse => METRIC_OTHERS,
             };
             desired.insert(*lip, metric);
@@ -77,7 +87,7 @@ impl DesiredLevels {
             let metric = match self.vips {
                 Level::Nothing => continue,
                 Level::Draining => METRIC_DRAINING,
-                Level::Worse => METRIC_WORSE,
+                Level::Offered | Level::Reclaimed | Level::Worse => METRIC_WORSE,
                 Level::Yielding => METRIC_YIELDING,
                 Level::Normal => METRIC_BEST,
             };
@@ -162,6 +172,17 @@ mod tests {
             routes(Level::Worse, Level::Worse),
             list(&[("198.51.100.1", 200), ("198.51.100.2", 200), ("203.0.113.10", 300)])
         );
+    }
+
+    #[test]
+    fn offered_lip_moves_only_to_a_connected_director() {
+        let (own, standby) = (0, 1);
+        let metric = |lips, lip: usize| routes(Level::Worse, lips)[lip].1;
+        assert!(metric(Level::Reclaimed, own) < metric(Level::Normal, standby));
+        assert!(metric(Level::Normal, standby) < metric(Level::Offered, own));
+        for isolated in [Level::Offered, Level::Reclaimed] {
+            assert!(metric(Level::Offered, own) < metric(isolated, standby));
+        }
     }
 
     #[test]

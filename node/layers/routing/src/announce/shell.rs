@@ -133,6 +133,8 @@ pub async fn run(
     let announcements = with_bgp.map(|a| Netlink::open().map(|n| Announcements::new(n, a.table)));
     let mut machine = Machine::new(mono_ms());
     machine.convergence_ms = node.spec.announce.as_ref().map_or(0, |a| a.convergence_ms.into());
+    machine.isolation_pause_ms =
+        node.spec.announce.as_ref().map_or(0, |a| a.isolation_pause_ms.into());
     machine.is_routed = with_bgp.is_some();
     if node.store.offline_cause().is_some() {
         machine.expect_no_leader();
@@ -200,6 +202,12 @@ impl Shell {
         let now_ms = mono_ms();
         self.follow_interfaces();
         self.detect_route_loss(now_ms);
+        let can_move = self.shared.lan.as_ref().is_none_or(|lan| lan.view().has_successor);
+        self.node.store.set_convergence_ms(if can_move {
+            self.machine.isolation_pause_ms
+        } else {
+            0
+        });
         let cluster = self.node.cluster();
         let withheld = cluster.as_ref().map(|c| self.withheld(c, now_ms)).unwrap_or_default();
         self.sole_director.update(&self.shared, cluster.as_deref());
@@ -366,6 +374,7 @@ impl Shell {
             cluster,
             quorum: node.store.has_quorum(),
             majority: node.store.has_majority(),
+            is_isolated: node.store.protection().is_some_and(|p| p.is_isolated),
             caught_up: node.store.caught_up(),
             local_problems,
             guard: self.shared.guard.as_ref().is_none_or(|g| g.is_holding()),

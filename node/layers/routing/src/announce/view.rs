@@ -47,6 +47,8 @@ pub struct Observations<'a> {
     pub quorum: bool,
     /// Whether this director is in contact with the larger part of the cluster.
     pub majority: bool,
+    /// Whether probes show that this director has lost the majority of the voters.
+    pub is_isolated: bool,
     /// `Ok` if this director's Raft replicas have caught up. Otherwise, the error gives the reason.
     pub caught_up: Result<(), String>,
     /// Local problems that prevent this director from announcing routes. A missing guard is reported in `guard`.
@@ -112,6 +114,7 @@ impl InputBuilder {
             others_drain_first,
             quorum: observed.quorum,
             majority: observed.majority,
+            is_isolated: observed.is_isolated && observed.announces,
             caught_up: observed.caught_up,
             local_problems: observed.local_problems,
             guard: observed.guard,
@@ -168,6 +171,7 @@ mod tests {
             cluster: Some(cluster),
             quorum: true,
             majority: true,
+            is_isolated: false,
             caught_up: Ok(()),
             local_problems: Vec::new(),
             guard: true,

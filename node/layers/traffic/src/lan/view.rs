@@ -60,6 +60,8 @@ pub struct View {
     pub second_link_silent: bool,
     /// The directors with which this director exchanges heartbeats.
     pub alive: BTreeSet<DirectorId>,
+    /// Whether one of them offers to hold a VIP.
+    pub has_successor: bool,
     /// The peer addresses that live directors advertise in their heartbeats. A director advertises its address only
     /// while its store cannot reach some other live director.
     pub peer_addresses: BTreeMap<DirectorId, SocketAddr>,

@@ -9,9 +9,11 @@
 //! attached to a TUN device held by the *guard*.
 
 mod contact;
+mod isolation;
 
 use contact::Contact;
 use holdfast_schema::cluster::{MemberState, PlannedChange, PlannedKind};
+use isolation::Isolation;
 
 use super::desired::{DesiredLevels, Level};
 use super::steps::{Drain, DrainStep, QUIET_MS, ROUTER_REACTION_TIMEOUT_MS};
@@ -50,6 +52,8 @@ pub struct Inputs {
     /// Whether this director is in contact with the larger part of the cluster. If each shard is placed on only some
     /// directors, that part may still lack a quorum for some shards.
     pub majority: bool,
+    /// Whether probes show that this director has lost the majority of the voters.
+    pub is_isolated: bool,
     /// `Ok` if this director's Raft replicas have caught up. Otherwise, the reason why they have not.
     pub caught_up: Result<(), String>,
     /// The local problems that prevent this director from announcing routes. A missing guard is reported in `guard`.
@@ -154,6 +158,8 @@ impl Stage {
 pub struct Machine {
     /// The longest time for which a drain waits for the routers.
     pub convergence_ms: u64,
+    /// The time that traffic needs to leave an isolated director.
+    pub isolation_pause_ms: u64,
     /// Whether the routes are announced with BGP.
     pub is_routed: bool,
     /// The reason why this director cancelled its last drain.
@@ -172,7 +178,9 @@ pub struct Machine {
     stop_deadline_ms: u64,
     quorum: Contact,
     majority: Contact,
+    isolation: Isolation,
     leader_wait_ms: u64,
+    /// The levels that the stage last chose, before `isolation` limited them.
     last_desired: DesiredLevels,
     recent_requests: Vec<(ClusterRequest, u64)>,
     /// The ID of the latest planned change that existed before this join or undrain began. That older change must not
@@ -186,6 +194,7 @@ impl Machine {
     pub fn new(now_ms: u64) -> Machine {
         Machine {
             convergence_ms: 0,
+            isolation_pause_ms: 0,
             is_routed: false,
             drain_failure: None,
             stage: Stage::Down,
@@ -197,6 +206,7 @@ impl Machine {
             stop_deadline_ms: 0,
             quorum: Contact::lost_at(now_ms),
             majority: Contact::lost_at(now_ms),
+            isolation: Isolation::Connected,
             leader_wait_ms: LEADER_WAIT_MS,
             last_desired: DesiredLevels::default(),
             recent_requests: Vec::new(),
@@ -232,6 +242,7 @@ impl Machine {
             && inputs.planned.is_empty()
             && inputs.quorum
             && !self.quorum.cut_off
+            && self.isolation == Isolation::Connected
     }
 
     /// Whether an announcement changed within the last `ms` milliseconds.
@@ -541,7 +552,11 @@ impl Machine {
                     .map(|p| ClusterRequest::End(p.id)),
             );
         }
-        out.desired = desired;
+        let limit = self.isolation.step(inputs, self.isolation_pause_ms, self.is_routed);
+        out.desired = DesiredLevels {
+            vips: desired.vips.min(limit.vips),
+            lips: desired.lips.min(limit.lips),
+        };
         out.guard |= desired.any();
         // Propose each command once, then repeat it periodically until it takes effect.
         self.recent_requests.retain(|(_, at)| now_ms < at + COMMAND_RETRY_MS);

@@ -27,6 +27,7 @@ impl World {
             others_drain_first: false,
             quorum: true,
             majority: false,
+            is_isolated: false,
             caught_up: Ok(()),
             local_problems: Vec::new(),
             guard: true,
@@ -216,6 +217,68 @@ fn only_long_quorum_loss_lowers_vip_preference() {
     );
     world.inputs.quorum = true;
     world.run(3_000);
+    assert_eq!(world.level_history.last(), Some(&FULL));
+}
+
+const OFFERED: DesiredLevels = DesiredLevels { vips: Level::Worse, lips: Level::Offered };
+
+/// Returns a world whose serving director has just become isolated.
+fn isolated() -> World {
+    let mut world = World::serving();
+    (world.machine.isolation_pause_ms, world.inputs.is_isolated) = (500, true);
+    world.level_history.clear();
+    world
+}
+
+#[test]
+fn isolated_director_reclaims_lips_only_for_late_clients() {
+    let mut world = isolated();
+    world.run(500);
+    assert_eq!(world.level_history, [OFFERED]);
+    let mut after_a_minute = |quiet_clients_ms| {
+        world.inputs.now_ms += 60_000;
+        world.inputs.quiet_clients_ms = quiet_clients_ms;
+        world.machine.step(&world.inputs).desired.lips
+    };
+    assert_eq!(after_a_minute(60_000), Level::Offered);
+    assert_eq!(after_a_minute(0), Level::Reclaimed);
+    assert_eq!(after_a_minute(60_000), Level::Reclaimed, "idle sessions need their replies too");
+    world.inputs.is_isolated = false;
+    assert_eq!(world.tick().desired, FULL);
+}
+
+#[test]
+fn routed_vips_yield_before_and_after_isolation() {
+    let mut world = isolated();
+    world.machine.is_routed = true;
+    world.run(200);
+    world.inputs.is_isolated = false;
+    world.inputs.planned.clear();
+    world.tick();
+    assert!(!world.machine.is_idle(&world.inputs));
+    world.run(QUIET_MS);
+    let yielding = |levels| DesiredLevels { vips: Level::Yielding, ..levels };
+    assert_eq!(world.level_history, [yielding(OFFERED), OFFERED, yielding(FULL), FULL]);
+}
+
+#[test]
+fn isolation_lowers_routes_of_waiting_drain() {
+    let mut world = isolated();
+    (world.inputs.state, world.inputs.others_drain_first) = (Some(MemberState::Draining), true);
+    world.run(200);
+    world.inputs.is_isolated = false;
+    world.tick();
+    assert_eq!(world.level_history, [OFFERED, FULL]);
+}
+
+#[test]
+fn join_announces_no_vips_while_isolated() {
+    let mut world = World::new(MemberState::Joining);
+    world.inputs.is_isolated = true;
+    world.run(2_000);
+    assert!(world.level_history.iter().all(|levels| levels.vips == Level::Nothing));
+    world.inputs.is_isolated = false;
+    world.run(1_000);
     assert_eq!(world.level_history.last(), Some(&FULL));
 }
 

@@ -466,10 +466,12 @@ impl Machine {
             }
         }
         let alive = peers.alive().map(|(id, _)| id).collect();
+        let mut entries = others.iter().flat_map(|(_, table)| table.values());
         self.view = Some(View {
             attachment: self.attachment,
             second_link_silent: self.second_link_silent,
             alive,
+            has_successor: entries.any(|e| e.kind == AddressKind::Vip && e.offer.is_some()),
             peer_addresses: peers.alive().filter_map(|(id, p)| Some((id, p.address?))).collect(),
             addresses,
         });
