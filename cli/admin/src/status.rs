@@ -7,6 +7,7 @@ use holdfast_schema::cluster::{MemberState, PlannedKind};
 use holdfast_schema::config::{ListenerProtocol, NumberSet};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::format::Format;
+use holdfast_schema::protection::Protection;
 use serde::{Deserialize, Serialize};
 
 use super::{LanStatus, LeadingDrop, Outage, PendingStatus, ProxyStatus, SynStatus};
@@ -268,6 +269,14 @@ pub struct NodeStatus {
     pub lips: Vec<String>,
     /// The number of sessions that the director owns; `None` if unknown.
     pub sessions: Option<u64>,
+    /// The protection of the director's new connections; `None` if unknown. Releases up to 0.5.0 do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(deserialize_with = "crate::known_protection")]
+    pub protection: Option<Protection>,
+    /// The number of open sessions that began on the director without a second copy, and are not replicated yet. It is 0
+    /// if unknown, and omits sessions that are never replicated.
+    #[serde(default)]
+    pub unprotected_sessions: u64,
     /// The number of Raft groups in which the director votes.
     pub votes: u32,
 }

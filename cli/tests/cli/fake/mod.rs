@@ -301,6 +301,8 @@ pub fn status() -> Status {
         incarnation: 1,
         lips: vec![format!("198.51.100.{id}")],
         sessions: up.then_some(u64::from(id) * 100),
+        protection: None,
+        unprotected_sessions: 0,
         votes: id % 2 * 2,
     };
     let group = |name: &str, leader: Option<&str>, applied, sessions| RaftGroupStatus {

@@ -10,6 +10,7 @@ use holdfast_node_os::clock::mono_ms;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
+use holdfast_schema::protection::Protection;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +41,12 @@ pub struct Summary {
     pub announces: bool,
     /// The number of sessions that the director owns.
     pub owned: u64,
+    /// The protection of the director's new sessions. Releases up to 0.5.0 do not send this field.
+    #[serde(default, deserialize_with = "holdfast_admin::known_protection")]
+    pub protection: Option<Protection>,
+    /// The number of open sessions that began without a second copy, and are not replicated yet.
+    #[serde(default)]
+    pub unprotected_sessions: u64,
     /// The VIPs that have a healthy backend according to the director's own checks.
     #[serde(default)]
     pub healthy_vips: BTreeSet<IpAddr>,
@@ -101,9 +108,10 @@ pub struct CookieClock {
 }
 
 impl Summary {
-    /// Whether two summaries differ in more than the number of sessions and the clock, which change all the time.
+    /// Whether two summaries differ in more than the numbers of sessions and the clock, which change all the time.
     pub fn differs_from(&self, other: &Summary) -> bool {
-        *self != Summary { owned: self.owned, cookie_clock: self.cookie_clock, ..other.clone() }
+        let Summary { owned, unprotected_sessions, cookie_clock, .. } = *self;
+        *self != Summary { owned, unprotected_sessions, cookie_clock, ..other.clone() }
     }
 
     /// Returns the reason why this director cannot take traffic, or `None` if it is ready and BIRD announces its VIPs.
@@ -234,10 +242,23 @@ mod tests {
     }
 
     #[test]
+    fn only_known_protection_is_a_change() {
+        for (shortfall, is_known) in [("silent", true), ("from_a_later_release", false)] {
+            let mut json = serde_json::to_value(Summary::default()).unwrap();
+            json["protection"] = serde_json::json!({ "coverage": "nothing", "shortfall": shortfall, "is_isolated": false });
+            let summary: Summary = serde_json::from_value(json).unwrap();
+            assert_eq!(summary.differs_from(&Summary::default()), is_known);
+        }
+    }
+
+    #[test]
     fn session_count_alone_is_no_change() {
         let (summaries, director) = (Summaries::default(), DirectorId(2));
         assert!(summaries.put(director, Summary::default()));
-        assert!(!summaries.put(director, Summary { owned: 7, ..Summary::default() }));
+        assert!(
+            !summaries
+                .put(director, Summary { owned: 7, unprotected_sessions: 3, ..Summary::default() })
+        );
         assert_eq!(summaries.get(director).unwrap().owned, 7);
         assert!(summaries.put(director, Summary { ready: true, ..Summary::default() }));
     }

@@ -60,6 +60,8 @@ impl SummaryBuilder {
             cookie_clock: Some(self.syn_cookies.clock()),
             lacks_claims: !self.syn_cookies.has_all_claims(),
             owned: forwarder.map_or(0, |f| f.sessions().stats().pass.owned_open),
+            protection: node.store.protection(),
+            unprotected_sessions: forwarder.map_or(0, |f| f.sessions().unprotected()),
             healthy_vips: cluster
                 .map_or_else(BTreeSet::new, |c| (*self.health.healthy_vips(&c)).clone()),
             revision: tables.as_ref().map_or(0, |t| t.revision),

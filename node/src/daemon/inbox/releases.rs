@@ -87,6 +87,8 @@ fn messages() -> (Vec<Message>, summary::Message) {
         lacks_claims: false,
         defending_listeners: Default::default(),
         stalled_ms: None,
+        protection: None,
+        unprotected_sessions: 0,
     };
     let health = vec![
         Message::HealthReport(HealthReport { healthy: healthy.clone() }),

@@ -178,6 +178,8 @@ mod tests {
             incarnation: 1,
             lips: Vec::new(),
             sessions: Some(0),
+            protection: None,
+            unprotected_sessions: 0,
             votes: 1,
         }
     }

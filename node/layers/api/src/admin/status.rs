@@ -241,6 +241,8 @@ fn cluster_status(
                 incarnation: member.incarnation,
                 lips: cluster.lips_of(member.id).map(|lip| lip.to_string()).collect(),
                 sessions: summary.map(|s| s.owned),
+                protection: summary.and_then(|s| s.protection),
+                unprotected_sessions: summary.map_or(0, |s| s.unprotected_sessions),
                 votes: raft.iter().filter(|g| g.voters.contains(&member.id)).count() as u32,
             }
         })
