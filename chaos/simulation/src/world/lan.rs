@@ -12,6 +12,7 @@ use holdfast_node_traffic::lan::linked::Linked;
 use holdfast_node_traffic::lan::machine::{Arrival, Config, Machine, Output};
 use holdfast_node_traffic::lan::view::View;
 use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::format::Format;
 
 use super::coverage::CoveragePoint;
 use super::trace_event::TraceEvent;
@@ -176,6 +177,7 @@ impl World {
             others: cluster.members.keys().copied().filter(|other| other.0 != id).collect(),
             linked: thread.linked.observe(process.reached_peers(now_ms), now_ms),
             has_quorum: process.store.has_majority(cluster),
+            detects_isolation: cluster.format >= Format::ELEVENTH,
             addresses: cluster
                 .lips
                 .keys()

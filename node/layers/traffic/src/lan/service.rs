@@ -14,6 +14,7 @@ use holdfast_node_os::interface::Interface;
 use holdfast_node_os::netlink::Netlink;
 use holdfast_node_os::netlink::network::Network;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use nix::ifaddrs::getifaddrs;
 
@@ -77,6 +78,7 @@ fn settings(
         slack_ms: spec.guard_timeout_ms.saturating_sub(USUAL_GUARD_TIMEOUT_MS).into(),
         linked,
         has_quorum,
+        detects_isolation: cluster.format >= Format::ELEVENTH,
         addresses,
         own_lips: cluster.lips_of(me).collect(),
         carrier: network

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 
 use holdfast_admin::AddressKind;
-use holdfast_node_os::netlink::routes::DesiredRoutes;
+use holdfast_node_os::netlink::routes::{DesiredRoutes, METRIC_DRAINING, METRIC_WORSE};
 use holdfast_schema::cluster::DirectorId;
 
 use super::address::{Address, PeerUse};
@@ -43,6 +43,10 @@ const STALL_MS: u64 = 300;
 
 /// The longest time for which a move waits until the two directors can exchange sessions.
 const UNLINKED_MS: u64 = 8_000;
+
+/// The delay before a director takes an address from an isolated holder. If all links between the stores have failed,
+/// the director detects its own isolation within this time, and nothing moves.
+const ISOLATION_SKEW_MS: u64 = 200;
 
 /// The interval between the probes of a free address. It grows if there are more than a hundred addresses.
 const WATCH_MS: u64 = 5_000;
@@ -91,6 +95,8 @@ pub struct Config {
     pub linked: BTreeSet<DirectorId>,
     /// Whether this director reaches a majority of the voters.
     pub has_quorum: bool,
+    /// Whether directors raise their metrics as soon as their probes lose the majority, which needs format 11.
+    pub detects_isolation: bool,
     /// The VIPs and LIPs that are on the LAN.
     pub addresses: BTreeMap<IpAddr, AddressKind>,
     /// The LIPs from which this director opens sessions.
@@ -150,6 +156,8 @@ pub struct Machine {
     stepped_ms: u64,
     /// The live directors to and from which addresses may move.
     movable: BTreeSet<DirectorId>,
+    /// The time since which this director has been waiting to take addresses from an isolated holder.
+    relieving_since_ms: Option<u64>,
     /// Whether the holders must be computed again.
     dirty: bool,
     view: Option<View>,
@@ -281,11 +289,13 @@ impl Machine {
         self.dirty |= self.peers.expire(now_ms, self.lan_ms.unwrap_or(0));
         let movable = self.peers.alive().filter(|(id, peer)| {
             self.config.linked.contains(id)
+                || self.config.detects_isolation && self.movable.contains(id)
                 || peer.alive_since_ms.is_some_and(|since| now_ms >= since + UNLINKED_MS)
         });
         let movable: BTreeSet<DirectorId> = movable.map(|(id, _)| id).collect();
         self.dirty |= movable != self.movable;
         self.movable = movable;
+        self.dirty |= self.relieving_since_ms.is_some();
         if std::mem::take(&mut self.dirty) {
             self.decide();
         }
@@ -406,6 +416,7 @@ impl Machine {
         let own = self.own_table();
         let wanted = assign(&others.iter().copied().chain([(me, &own)]).collect::<Vec<_>>());
         let mut addresses = BTreeMap::new();
+        let relieving_since_ms = self.relieving_since_ms.take().unwrap_or(self.stepped_ms);
         for ((ip, address), entry) in self.addresses.iter_mut().zip(own.values()) {
             let (rivals, wanted) = (rivals(ip), wanted.get(ip).copied());
             if entry.offer.is_none() {
@@ -414,11 +425,22 @@ impl Machine {
                 // A holder's newest sessions are lost if its VIP moves to a director that cannot query it. That is
                 // justified only if the new holder is still part of the cluster.
                 let may_move_from = |id| {
-                    let Config { linked, has_quorum, .. } = &self.config;
+                    let Config { linked, has_quorum, detects_isolation, .. } = &self.config;
                     let offer = others
                         .iter()
                         .find(|(other, _)| other == id)
                         .and_then(|(_, t)| t.get(ip)?.offer);
+                    // A normal offer shows that this director reaches a majority, even during an election.
+                    let relieves = *detects_isolation
+                        && self.movable.contains(id)
+                        && entry.offer.is_some_and(|own| u32::from(own) < METRIC_WORSE)
+                        && offer.is_some_and(|metric| {
+                            (METRIC_WORSE..METRIC_DRAINING).contains(&u32::from(metric))
+                        });
+                    if relieves {
+                        self.relieving_since_ms = Some(relieving_since_ms);
+                        return self.stepped_ms >= relieving_since_ms + ISOLATION_SKEW_MS;
+                    }
                     offer > Some(METRIC_SILENT)
                         || self.movable.contains(id)
                             && (linked.contains(id)

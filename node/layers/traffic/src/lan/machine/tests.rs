@@ -87,6 +87,7 @@ impl Lan {
             slack_ms: 0,
             linked: others.clone(),
             has_quorum: true,
+            detects_isolation: true,
             others,
             addresses: (0..self.vips).map(|n| (vip(n), AddressKind::Vip)).collect(),
             carrier: true,
@@ -341,8 +342,46 @@ fn healed_partition_keeps_both_holders_until_sessions_can_move() {
 }
 
 #[test]
-fn vip_leaves_isolated_holder_only_for_director_with_quorum() {
+fn vip_leaves_isolated_holder_during_an_election() {
+    let mut lan = Lan::new(2, 2, 0);
+    lan.run(UNLINKED_MS / 2);
+    (0..2).for_each(|n| {
+        lan.reconfigure(n, |config| (config.linked, config.has_quorum) = Default::default())
+    });
+    lan.offer(1, METRIC_WORSE);
+    lan.run(400);
+    assert_eq!(lan.all_holders(), [[0], [0]]);
+    assert!(lan.caches.values().all(|holder| *holder == 0));
+}
+
+#[test]
+fn nothing_moves_if_all_directors_become_isolated() {
+    let mut lan = Lan::settled(3, 3);
+    let before = lan.all_holders();
+    for (n, ms) in [(0, 60), (1, 60), (2, 2_000)] {
+        lan.offer(n, METRIC_WORSE);
+        lan.run(ms);
+        assert_eq!(lan.all_holders(), before);
+    }
+}
+
+#[test]
+fn dead_or_drained_peer_is_no_successor() {
+    let faults: [fn(&mut Director); 2] =
+        [|peer| peer.frozen = true, |peer| peer.machine.offer(0, &DesiredRoutes::new())];
+    for fault in faults {
+        let mut lan = Lan::settled(2, 1);
+        assert!(lan.directors[0].view.has_successor);
+        fault(&mut lan.directors[1]);
+        lan.run(DEAD_MS + URGENT_MS);
+        assert!(!lan.directors[0].view.has_successor);
+    }
+}
+
+#[test]
+fn before_format_11_taking_a_vip_needs_a_quorum() {
     let mut lan = Lan::settled(2, 2);
+    (0..2).for_each(|n| lan.reconfigure(n, |config| config.detects_isolation = false));
     lan.run(8_000);
     let before = lan.all_holders();
     (0..2).for_each(|n| lan.reconfigure(n, |config| config.linked.clear()));
