@@ -22,7 +22,7 @@
 //!   batch of young connections that are opened around the time of a fault.
 //! - *Age groups*: at the time of a fault, a connection is *long* (old enough to be replicated), *young*, *newborn*
 //!   (under 50 ms old) or *later* (opened after the fault began).
-//! - *Eligible connection*: a connection that is required to survive a step.
+//! - *Eligible connection*: a connection that counts towards a step's failovers and stalls. No step may lose one.
 //! - *Path*: the director to which the router sends a connection. In a *failover*, another director continues the
 //!   connection.
 //! - *Exchange*: a request and its reply, or a message of a stream and its echo.
@@ -52,6 +52,7 @@ pub use lab::certificate::Certificate;
 pub use lab::cluster::{Readiness, last_lines};
 pub use lab::describe;
 pub use lab::plan::{ADMIN_PORT, DATA_INTERFACE, PEER_PORT};
+pub use lab::protection::check_protection;
 pub use lab::spawn::{LAUNCH_PREFIX, has_exited};
 pub use lab::sysctls::Sysctls;
 pub use workload::wire;

@@ -33,7 +33,7 @@ table! {
     // Crashes
     Unprotected: Inherent("A director without a usable peer can only refuse new connections, or serve them without a copy."),
         "Connections that were reported as unprotected", "only the failed or isolated director had the session",
-        rates: &[(TimedOut, 790, 12), (Reset, 160, 5), (Stalled, 5, 6)];
+        one_in: 50, rates: &[(TimedOut, 790, 12), (Reset, 160, 5), (Stalled, 5, 6)];
     BothCopiesLost: Inherent("Two copies survive only one failure."),
         "Unreplicated connections, when two directors fail together", "the director and its witness both failed",
         one_in: 500, rates: &[(TimedOut, 150, 5), (Reset, 120, 5)];

@@ -8,8 +8,8 @@ use crate::scenario::queries::by_fault;
 use crate::scenario::report::StepReport;
 
 const NOTE: &str = "Each query is a new UDP flow and is sent once. <b>In outage</b> counts the unanswered queries \
-    that were sent while the router still used a failed director. The <b>limit</b> applies to the other unanswered \
-    queries of each run; <b class=\"bad\">red</b> means that a run exceeded it. Partitions have no limit.";
+    that were sent while the router still used a failed or isolated director. The <b>limit</b> applies to the other unanswered \
+    queries of each run; <b class=\"bad\">red</b> means that a run exceeded it.";
 
 /// Renders the query counts of these steps, summed by fault. Returns an empty string if no queries were sent.
 pub fn render<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {

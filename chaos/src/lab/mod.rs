@@ -26,6 +26,7 @@ pub mod modes;
 pub mod options;
 pub mod plan;
 pub mod prometheus;
+pub mod protection;
 pub mod proxies;
 pub mod second_lan;
 pub mod shared_subnet;

@@ -1,13 +1,13 @@
-//! Groups connections by their age at the time of a fault, and describes the lost connections.
+//! Groups connections by their age at the time of a fault for the report, and describes the lost connections.
 
 use super::facts::StepFacts;
-use super::faults::{ConnectFailureRule, Loss, LossRule, rule};
+use super::faults::{ConnectFailureRule, Loss, LossRule};
 use super::report::{Age, AgeReport, LossCause, LostConnection};
 use super::verdict::{MARGIN_MS, RunParams, is_over, may_lack_copy};
 use crate::workload::record::{Record, SilenceLimits};
 
 /// A connection is newborn if it is younger than this many milliseconds.
-pub const NEWBORN_MS: u64 = 50;
+const NEWBORN_MS: u64 = 50;
 
 /// Returns a connection's age group at the start of the step. `until` is the time at which the next step begins.
 /// Returns `None` if the connection ended before this step, or was opened at or after `until`.
@@ -49,7 +49,7 @@ pub fn count_by_age(
     let within = |at: &u64| (facts.begin_ms..until).contains(at);
     let mut ages = Age::ALL.map(|age| AgeReport {
         silent_reset: Some(0),
-        ..AgeReport::new(age, rule(facts.name, age).text())
+        ..AgeReport::new(age, facts.rule(age).text())
     });
     let mut losses = Vec::new();
     for record in records {
@@ -80,7 +80,7 @@ pub fn count_by_age(
             cohort.survived += 1;
             continue;
         };
-        let rule = rule(facts.name, age);
+        let rule = facts.rule(age);
         // No loss is permitted for a connection opened after the step was evaluated.
         let after_evaluation = record.opened_ms > facts.evaluated_ms;
         let covered = !after_evaluation && rule.covers(loss(record, facts, at_ms));
@@ -96,7 +96,7 @@ pub fn count_by_age(
     }
     for cohort in &mut ages {
         cohort.update_bounds();
-        let excess = rule(facts.name, cohort.age).excess(cohort);
+        let excess = facts.rule(cohort.age).excess(cohort);
         cohort.excess = Some(excess);
         // If more connections were lost than the rule allows, there is no way to tell which of them were too many.
         // No loss in the age group is then marked as permitted.
@@ -365,7 +365,7 @@ mod tests {
 
     #[test]
     fn unpermitted_losses_are_listed_first() {
-        // The rule permits the loss of one in five newborn connections whose director is unknown.
+        // The rule permits the loss of one in fifty newborn connections whose director is unknown.
         let evaluate = |newborn: u64| {
             let mut records: Vec<Record> = (11..=2_011).map(|id| record(id, 9_990)).collect();
             records[2_000] = record(2_011, 9_000);
@@ -375,7 +375,7 @@ mod tests {
                     false => record.finished(10_400),
                 }
             }
-            let facts = facts(StepName::KillDaemon);
+            let facts = facts(StepName::KillInSynFlood);
             let (ages, lost) =
                 count_by_age(&records, &facts, u64::MAX, &PARAMS, &SilenceLimits::default());
             let actual = ages[Age::Newborn as usize].clone();
@@ -383,11 +383,7 @@ mod tests {
             assert_eq!((lost.len() as u64, lost[0].id), (newborn + 1, 2_011));
             (actual.excess, lost.iter().filter(|l| l.permitted).count())
         };
-        assert_eq!(evaluate(400), (Some(0), 400));
-        assert_eq!(
-            evaluate(401),
-            (Some(1), 0),
-            "the excess cannot be attributed to one connection"
-        );
+        assert_eq!(evaluate(40), (Some(0), 40));
+        assert_eq!(evaluate(41), (Some(1), 0), "the excess cannot be attributed to one connection");
     }
 }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::faults::{ConnectFailureRule, connect_failure_rule};
+use super::faults::{ConnectFailureRule, LossRule, connect_failure_rule, rule};
+use super::old_format;
+use super::report::Age;
 use super::steps::StepName;
 use super::verdict::MARGIN_MS;
 use crate::pauses::Pauses;
@@ -40,6 +42,8 @@ pub struct StepFacts {
     pub failed: BTreeSet<String>,
     /// Whether the step left no director serving.
     pub no_survivor: bool,
+    /// Whether the cluster's format was below 11.
+    pub is_old_format: bool,
     /// The router's path for each connection just before the step.
     pub before: Paths,
     /// The router's path for each connection once the step had taken effect.
@@ -79,6 +83,7 @@ impl StepFacts {
             bfd_ms: None,
             failed: BTreeSet::from(["d1".into()]),
             no_survivor: false,
+            is_old_format: false,
             before: Paths::new(),
             after: Paths::new(),
             moves: Moves::new(),
@@ -117,6 +122,16 @@ impl StepFacts {
     /// evidence about the fault.
     pub fn applies_to(&self, record: &Record, harmed: bool) -> bool {
         record.opened_ms <= self.evaluated_ms || harmed
+    }
+
+    /// Returns the rule for the losses that this step permits in one age group.
+    pub fn rule(&self, age: Age) -> LossRule {
+        if self.is_old_format { old_format::rule(self.name, age) } else { rule(self.name, age) }
+    }
+
+    /// Whether every established connection must survive this step.
+    pub fn permits_no_loss(&self) -> bool {
+        Age::ALL.into_iter().all(|age| self.rule(age) == LossRule::NoLoss)
     }
 
     /// Returns the rule that determines which connection attempts may fail in this step.

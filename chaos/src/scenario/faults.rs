@@ -1,6 +1,6 @@
-//! Describes each fault and the connection losses that it permits, by connection age. The limit on losses is a fraction
-//! either of the connections that changed director or of the connections *at risk*. A connection is at risk
-//! if the cluster may be unable to save it.
+//! Describes each fault and the connection losses that it permits. Only multiple failures and a crash in a SYN flood
+//! permit any. The limit is a fraction either of the connections that changed director or of the connections *at
+//! risk*. A connection is at risk if the cluster may be unable to save it.
 
 use holdfast_losses::Cause;
 
@@ -137,37 +137,26 @@ pub fn description(step: StepName) -> &'static str {
 
 /// Returns the rule for the losses that a step permits in one age group.
 pub fn rule(step: StepName, age: Age) -> LossRule {
-    let of_moved = |cause: Cause| LossRule::AtMost(1_000 / cause.row().one_in);
-    let at_risk = |cause| LossRule::AtRisk(PermittedLoss::of(cause));
     match (step, age) {
-        // No director fails, so no session state is lost.
-        (_, _) if step.is_planned() || step.breaks_path() => LossRule::NoLoss,
-        (
-            StepName::OneWay
-            | StepName::Reshuffle
-            | StepName::BadLinks
-            | StepName::ClockJump
-            | StepName::DiskStall,
-            _,
-        ) => LossRule::NoLoss,
         (_, Age::Long) => LossRule::NoLoss,
         // Each killed daemon's session memory is passed to the restarted daemon. The restarted daemons correctly reset
         // the few connections that are missing from that memory.
         (StepName::KillAll, _) => {
             LossRule::AtRisk(PermittedLoss { reset: true, ..PermittedLoss::of(Cause::AllKilled) })
         }
-        (StepName::CutOff, Age::Later) => at_risk(Cause::Stranded),
-        // A director behind ECMP accepts a third of the new connections, but a holder may accept all of them.
-        (StepName::CutOffHolder, Age::Later) => at_risk(Cause::StrandedOnHolder),
         // The rule applies to all connections, because the test cannot tell which ones moved. It observes only the
         // routes of the clients' packets, but the routes of the backends' replies to the directors also change.
         (StepName::BlockedLinks, _) => {
             LossRule::AtRisk(PermittedLoss { all: true, ..PermittedLoss::of(Cause::LinksBlocked) })
         }
-        (_, Age::Newborn) => at_risk(Cause::Newborn),
-        (_, Age::Later) => at_risk(Cause::OpenedInFailure),
-        (StepName::KillWithLeader, Age::Young) => of_moved(Cause::YoungInDoubleCrash),
-        (_, Age::Young) => of_moved(Cause::Young),
+        (StepName::KillWithLeader, _) => {
+            LossRule::AtMost(1_000 / Cause::BothCopiesLost.row().one_in)
+        }
+        // A flooded director does not copy unfinished handshakes.
+        (StepName::KillInSynFlood, Age::Newborn | Age::Later) => {
+            LossRule::AtRisk(PermittedLoss::of(Cause::Unprotected))
+        }
+        _ => LossRule::NoLoss,
     }
 }
 
@@ -197,7 +186,7 @@ impl ConnectFailureRule {
     pub fn reason(self) -> &'static str {
         match self {
             ConnectFailureRule::Never => "at least one director was serving at all times",
-            ConnectFailureRule::UntilRerouted => Cause::OpeningFailed.row().reason,
+            ConnectFailureRule::UntilRerouted => Cause::Undetected.row().reason,
             ConnectFailureRule::UntilRepaired => Cause::Unserved.row().reason,
         }
     }
@@ -229,13 +218,11 @@ impl LossRule {
         }
     }
 
-    /// The reason why the rule permits losses. `NoLoss` has a reason too, because a report from an older version may
-    /// contain losses that were permitted then.
+    /// The reason why the rule permits losses. `NoLoss` has a reason too, because a report may describe a cluster of
+    /// an older release.
     pub fn reason(self) -> String {
         match self {
-            LossRule::NoLoss => {
-                "permitted by the rules of the version that wrote the report".into()
-            }
+            LossRule::NoLoss => "permitted below format 11".into(),
             LossRule::AtMost(per_mille) => {
                 format!("at most {per_mille} in 1000 of those that changed director")
             }
@@ -326,7 +313,7 @@ mod tests {
             (50, 0, 0),
         ] {
             let rule =
-                LossRule::AtRisk(PermittedLoss { one_in, ..PermittedLoss::of(Cause::Newborn) });
+                LossRule::AtRisk(PermittedLoss { one_in, ..PermittedLoss::of(Cause::Unprotected) });
             assert_eq!(
                 (excess(rule, population, most), excess(rule, population, most + 1)),
                 (0, 1),
@@ -335,7 +322,7 @@ mod tests {
         }
         let others = AgeReport { maybe_hit: 1_000, ..cohort(1_000, 9, 12) };
         assert_eq!(
-            rule(StepName::KillDaemon, Age::Later).excess(&others),
+            rule(StepName::KillInSynFlood, Age::Later).excess(&others),
             3,
             "losses that the rule does not cover are always excess"
         );
@@ -351,11 +338,7 @@ mod tests {
             [(true, false), (true, true), (false, false), (false, true)]
                 .map(|(hit, reset)| rule(step, age).covers(loss(hit, reset)))
         };
-        for step in [StepName::KillDaemon, StepName::HangDaemon, StepName::LoseMachine] {
-            assert_eq!(covered(step, Age::Newborn), [true, false, false, false]);
-            assert_eq!(covered(step, Age::Later), [true, false, false, false]);
-        }
-        assert_eq!(covered(StepName::CutOff, Age::Later), [true, false, false, false]);
+        assert_eq!(covered(StepName::KillInSynFlood, Age::Later), [true, false, false, false]);
         assert_eq!(covered(StepName::BlockedLinks, Age::Later), [true, false, true, false]);
         assert_eq!(covered(StepName::KillAll, Age::Young), [true, true, false, false]);
         assert_eq!(covered(StepName::Reshuffle, Age::Newborn), [false; 4]);
@@ -369,18 +352,18 @@ mod tests {
     #[test]
     fn rule_text_describes_permitted_losses() {
         let text = |step, age| rule(step, age).text();
-        let share = text(StepName::KillDaemon, Age::Young);
+        let share = text(StepName::KillWithLeader, Age::Young);
         assert!(
             share.contains(
-                "at most 1 in 1000 of those that changed director may be lost, but none by a reset;"
+                "at most 2 in 1000 of those that changed director may be lost, but none by a reset;"
             ),
             "{share}"
         );
-        let crash = text(StepName::KillDaemon, Age::Later);
+        let crash = text(StepName::KillInSynFlood, Age::Later);
         assert!(
             crash.contains(
                 "at most 1 in 50 of those that may have used an affected director may be lost (of a small group: \
-                 half, up to 3), but none by a reset; no others may be lost; reason: their sessions"
+                 half, up to 3), but none by a reset; no others may be lost; reason: only the failed"
             ),
             "{crash}"
         );
@@ -398,13 +381,10 @@ mod tests {
     }
 
     #[test]
-    fn no_loss_is_permitted_for_long_connections_or_planned_changes() {
+    fn no_loss_is_permitted_for_long_connections() {
         use clap::ValueEnum;
         for step in StepName::value_variants() {
             assert_eq!(rule(*step, Age::Long), LossRule::NoLoss, "{}", step.name());
-            for age in Age::ALL.into_iter().filter(|_| step.is_planned()) {
-                assert_eq!(rule(*step, age), LossRule::NoLoss, "{}", step.name());
-            }
         }
     }
 }

@@ -131,14 +131,15 @@ mod tests {
 
     #[test]
     fn totals_exclude_permitted_losses() {
-        let young = AgeReport { lost: 2, moved_lost: 2, ..age_report(Age::Young) };
+        let young = AgeReport { lost: 3, moved_lost: 3, ..age_report(Age::Young) };
         let newborn =
             AgeReport { lost: 9, moved_lost: 9, not_covered: 3, ..age_report(Age::Newborn) };
         let mut totals = LossTotals::default();
-        totals.add(StepName::KillDaemon, &[age_report(Age::Long), young, newborn]);
+        totals.add(StepName::KillWithLeader, &[age_report(Age::Long), young]);
+        totals.add(StepName::KillAll, &[newborn]);
         assert_eq!(
             (totals.all, totals.moved, totals.lost, totals.within_share),
-            (2_003, 2_000, 4, 1)
+            (2_003, 2_000, 4, 2)
         );
         let mut reshuffled = LossTotals::default();
         reshuffled.add(StepName::Reshuffle, &[AgeReport { lost: 1, ..age_report(Age::Later) }]);
@@ -154,11 +155,11 @@ mod tests {
         let lost = |age, lost| AgeReport { lost, moved_lost: lost, ..age_report(age) };
         let young = lost(Age::Young, 10);
         totals.add(StepName::KillAll, &[young, lost(Age::Newborn, 9)]);
-        totals.add(StepName::KillDaemon, &[lost(Age::Young, 1), lost(Age::Later, 2)]);
-        totals.add(StepName::HangDaemon, &[lost(Age::Newborn, 3)]);
+        totals.add(StepName::KillWithLeader, &[lost(Age::Young, 1), lost(Age::Later, 2)]);
+        totals.add(StepName::KillInSynFlood, &[lost(Age::Newborn, 3)]);
         let short = totals.describe_permitted(false, |n| n.to_string());
-        let expected = "25 more were lost, which is permitted: 19 in kill-all, 1 in kill-daemon, 2 in kill-daemon, \
-                     3 in hang-daemon";
+        let expected = "25 more were lost, which is permitted: 19 in kill-all, 3 in kill-with-leader, \
+                     3 in kill-in-syn-flood";
         assert_eq!(short, expected);
         let none = AgeReport::new(Age::Later, String::new());
         totals.add(StepName::KillAll, &[AgeReport { unconnected: 3, refused: 1, ..none }]);
@@ -167,8 +168,8 @@ mod tests {
         assert!(ending.ends_with("; 2 could not be opened in kill-all (no director was serving)"));
         for part in [
             "; 25 more were lost, which is permitted: 19 in kill-all (all daemons were killed",
-            "1 in kill-daemon (at most 1 in 1000 of those that changed director)",
-            "2 in kill-daemon, 3 in hang-daemon (their sessions may not have reached",
+            "3 in kill-with-leader (at most 2 in 1000 of those that changed director)",
+            "3 in kill-in-syn-flood (only the failed",
         ] {
             assert!(ending.contains(part), "{part}: {ending}");
         }

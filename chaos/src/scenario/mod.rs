@@ -13,6 +13,7 @@ pub mod fast_lane;
 pub mod faults;
 pub mod inject;
 pub mod loss_totals;
+mod old_format;
 pub mod overview;
 pub mod progress;
 pub mod queries;
@@ -39,7 +40,7 @@ use report::{Report, Timeline, Verdict};
 use run::{Run, RunResults, Settings};
 use steps::StepName;
 
-/// Returns the age, in milliseconds, from which a connection must survive a crash. With replication disabled (`never`),
+/// Returns the age, in milliseconds, from which a connection counts as replicated. With replication disabled (`never`),
 /// the default of 3 s applies, because such a run is meant to show that connections of that age are then lost.
 pub(crate) fn replicate_after_ms(text: &str) -> Result<u64> {
     if text == "never" {

@@ -39,11 +39,11 @@ pub fn render(report: &Report) -> String {
     let mut lines = vec![String::new()];
     if !steps.is_empty() {
         lines.push(table(steps));
-        lines.push("Moved: to another director. Pause: the longest delay of data on a connection that had to survive.".into());
+        lines.push("Moved: to another director. Pause: the longest delay of data on a long-lived connection.".into());
     }
     let losses = losses(steps);
     let reason = match report.verdict {
-        Verdict::Pass if losses.is_empty() => "no connection was lost.",
+        Verdict::Pass if losses.is_empty() => "no connection was lost, however new it was.",
         Verdict::Pass => "these losses are within the limits in docs/concepts/limitations.md.",
         _ => &report.reason,
     };
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn passing_run_shows_its_permitted_losses() {
         for (step, expected) in [
-            (crash(0, 0), "PASS: no connection was lost."),
+            (crash(0, 0), "PASS: no connection was lost, however new it was."),
             (crash(2, 0), "kill-daemon a director crashes 200 60 2 0 ms"),
             (crash(2, 0), "Lost connections: 2 under 50 ms old at the fault. PASS: these losses"),
             (crash(0, 3), "Failed: 3 of the attempts to connect. PASS: these losses"),

@@ -1,5 +1,5 @@
 //! Counts the unanswered DNS-like queries of each step, and decides whether there are too many. A step's outage is the
-//! time during which the router still sends traffic to a failed director.
+//! time during which the router still sends traffic to a failed or isolated director.
 
 use std::ops::Range;
 
@@ -24,23 +24,17 @@ fn outage(facts: &StepFacts) -> Range<u64> {
     let crashed = facts.name.is_crash()
         || facts.name.breaks_path()
         || (facts.name == StepName::DiskFull && !facts.failed.is_empty());
-    if !Cause::Undetected.applies_if(crashed) {
+    let has_no_links = facts.name == StepName::BlockedLinks;
+    let is_partition = has_no_links || facts.name.cuts_off();
+    if !Cause::Undetected.applies_if(crashed) && !Cause::ReplyInPartition.applies_if(is_partition) {
         return 0..0;
     }
-    let end = if Cause::Unserved.applies_if(facts.no_survivor) {
+    let end = if has_no_links || Cause::Unserved.applies_if(facts.no_survivor) {
         facts.repaired_ms
     } else {
         facts.done_ms
     };
     facts.begin_ms.saturating_sub(MARGIN_MS)..end + MARGIN_MS
-}
-
-/// The limit on unanswered queries in a step. Network partitions have no limit, because a reply that the router
-/// delivers to another director is lost for as long as that director cannot look up the session.
-fn limit(step: StepName) -> Option<u64> {
-    let is_partition =
-        matches!(step, StepName::CutOff | StepName::CutOffHolder | StepName::BlockedLinks);
-    (!Cause::ReplyInPartition.applies_if(is_partition)).then_some(LIMIT)
 }
 
 fn count(times: &[u64], within: &Range<u64>) -> u64 {
@@ -66,7 +60,7 @@ pub fn evaluate(report: &mut Report, log: &QueryLog, facts: &[StepFacts]) {
         let sent = unanswered + count(&log.answered_ms, &period);
         let outage = outage(facts);
         let in_outage = count(&log.unanswered_ms, &(outage.start..outage.end.min(period.end)));
-        let queries = QueryReport { sent, unanswered, in_outage, limit: limit(step.name) };
+        let queries = QueryReport { sent, unanswered, in_outage, limit: Some(LIMIT) };
         if queries.exceeds_limit() {
             let beyond = if outage.is_empty() { "" } else { " outside its outage" };
             failures.push(format!(
@@ -179,10 +173,11 @@ mod tests {
     }
 
     #[test]
-    fn unanswered_queries_in_partition_are_reported_but_pass() {
-        let report = evaluate_step(StepFacts::for_test(StepName::CutOff, BEGIN), &[(BEGIN, 500)]);
-        let queries = QueryReport { sent: 1_500, unanswered: 500, in_outage: 0, limit: None };
-        assert_eq!((report.verdict, report.steps[0].queries), (Verdict::Pass, Some(queries)));
+    fn partition_may_lose_queries_only_in_its_outage() {
+        for (name, end) in [(StepName::CutOff, 100), (StepName::BlockedLinks, 10_000)] {
+            let at = |ms| verdict(name, &[(BEGIN + end + ms, LIMIT + 1)]);
+            assert_eq!([MARGIN_MS - 1, MARGIN_MS].map(at), [Verdict::Pass, Verdict::Fail]);
+        }
     }
 
     #[test]

@@ -269,6 +269,11 @@ impl StepName {
         ) || self.is_kill_daemon()
     }
 
+    /// Whether the step separates one director from its peers only.
+    pub fn cuts_off(self) -> bool {
+        matches!(self, StepName::CutOff | StepName::CutOffHolder)
+    }
+
     /// Whether the step takes down a redundant router or link while all directors keep running.
     pub fn breaks_path(self) -> bool {
         matches!(self, StepName::LoseRouter | StepName::LoseUplink | StepName::SilenceUplink)

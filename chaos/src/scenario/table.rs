@@ -204,7 +204,7 @@ pub fn queries<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
         rows.push(row);
     }
     let intro = "\nDNS-like queries: each is a new UDP flow, sent once. In outage: sent while the router still used a\n\
-                 failed director. The limit applies to the other unanswered queries of each run.\n\n";
+                 failed or isolated director. The limit applies to the other unanswered queries of each run.\n\n";
     format!("{intro}{}", aligned(&rows))
 }
 

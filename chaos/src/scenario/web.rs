@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use holdfast_losses::Cause::{DrainDeadline, ProxyLost};
 
 use super::facts::StepFacts;
-use super::faults::{LossRule, rule};
+use super::faults::LossRule;
 use super::queries::worsen;
 use super::report::{Age, Report, StepReport, Verdict, WebReport};
 use super::steps::StepName;
@@ -24,7 +24,7 @@ pub struct WebTraffic {
     pub log: WebLog,
     /// The addresses from which proxies connect to backends, each with the name of its machine.
     pub sources: Vec<(IpAddr, String)>,
-    /// The age from which a connection must survive a crash, in milliseconds.
+    /// The age from which a connection counts as replicated, in milliseconds.
     pub eligible_age_ms: u64,
 }
 
@@ -58,8 +58,8 @@ impl WebTraffic {
         let lost_with_machine = ProxyLost.applies_if(facts.name.isolates_machine())
             && (on_target || failure.proxy.is_none())
             && failure.opened_ms <= facts.repaired_ms;
-        // Directors may lose some connections that are not replicated yet. The scenario's other traffic measures how
-        // many. A killed daemon is held to the stricter rule that no request fails.
+        // Multiple failures may lose some unreplicated connections. The scenario's other traffic measures how many.
+        // A killed daemon must fail no request, even in a flood.
         let age = match facts.begin_ms.checked_sub(failure.opened_ms) {
             Some(ms) if ms >= self.eligible_age_ms => Age::Long,
             Some(ms) if ms >= MARGIN_MS => Age::Young,
@@ -67,7 +67,7 @@ impl WebTraffic {
         };
         let lost_by_director = !facts.name.is_kill_daemon()
             && failure.opened_ms <= facts.repaired_ms
-            && matches!(rule(facts.name, age), LossRule::AtRisk(_));
+            && matches!(facts.rule(age), LossRule::AtRisk(_));
         match failure.cause != Cause::WrongAnswer && (lost_with_machine || lost_by_director) {
             true => Class::Permitted,
             false => Class::Failed,
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn nothing_may_fail_in_daemon_crash_or_reconfiguration() {
-        for name in [StepName::KillDaemon, StepName::Reconfigure] {
+        for name in [StepName::KillDaemon, StepName::HangDaemon, StepName::Reconfigure] {
             for opened_ms in [0, BEGIN - 2_000, BEGIN + 1] {
                 assert_eq!(verdict(name, &Failure { opened_ms, ..closed() }), Verdict::Fail);
             }

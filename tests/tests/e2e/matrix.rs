@@ -75,9 +75,10 @@ fn check_step(step: &StepReport) {
     let [long, young] = [Age::Long, Age::Young].map(|age| &step.ages[age as usize]);
     assert!(long.eligible >= 200 && long.lost + long.wrong_backend + long.corrupt == 0);
     assert!(!step.name.is_crash() || step.eligible_taken_over >= 40 && young.moved >= 300);
+    assert!(step.name == KillAll || step.ages.iter().all(|age| age.lost == 0));
     assert_eq!(step.stall_bound.is_some(), step.name != KillAll);
     assert_eq!(step.web.len(), 5);
-    let may_lose_requests = step.name.is_crash() && !step.name.is_kill_daemon();
+    let may_lose_requests = matches!(step.name, KillAll | LoseMachine);
     for web in &step.web {
         assert!(web.succeeded >= 20 && web.failed == 0, "{web:?}");
         assert!(web.permitted == 0 || may_lose_requests, "{web:?}");

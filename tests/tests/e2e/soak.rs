@@ -1,9 +1,8 @@
 //! Runs steady traffic, edits and lasting faults on the README's pair for a long time. The resources of the director
 //! that never restarts must level off.
 
-use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use holdfast_schema::config::limits::LAN_SESSIONS;
 use holdfast_tests::numbered::{CLIENT_PREFIX, paced};
@@ -83,17 +82,14 @@ fn configure(lab: &Lab, cluster: &mut Cluster) -> Result<String> {
     Ok(voter)
 }
 
-type Periods = Vec<Range<Instant>>;
-
-/// Makes `victim` fail once in each round. Returns a sample for each minute, and the periods whose new connections may
-/// be lost.
+/// Makes `victim` fail once in each round. Returns a sample for each minute.
 fn run_faults(
     cluster: &mut Cluster,
     victim: &str,
     survivor: &Director,
     rounds: u32,
-) -> Result<(Vec<[u64; 4]>, Periods)> {
-    let (mut samples, mut failovers) = (Vec::new(), Vec::new());
+) -> Result<Vec<[u64; 4]>> {
+    let mut samples = Vec::new();
     let mut observe = |minutes: u32| -> Result<()> {
         for _ in paced(minutes * 60 + 1, 1).step_by(60).skip(1) {
             let (sample, written) = (resources(survivor)?, figure(survivor, "io", "write_bytes:")?);
@@ -103,23 +99,17 @@ fn run_faults(
         Ok(())
     };
     let cut = format!("ip saddr {} drop", survivor.node(victim)?.address.ip());
-    // A director loses the sessions that have not reached its witness. It accepts them for 4.5 s after a cut.
-    let failover = |seconds| {
-        Instant::now() - Duration::from_millis(100)..Instant::now() + Duration::from_secs(seconds)
-    };
     for round in 0..rounds {
         survivor.holdfast(&format!("listener set short --idle-timeout {}s", 901 - round % 2))?;
         observe(1)?;
         // Only the second half has orderly stops, because they hand over the vote.
         match round % if round < rounds / 2 { 3 } else { 4 } {
             0 => {
-                failovers.push(failover(2));
                 let director = cluster.kill(victim)?;
                 observe(ROUND_MINUTES - 1)?;
                 cluster.restart(director)?;
             }
             1 => {
-                failovers.push(failover(5));
                 let _cut = Filter::add(&survivor.netns, &cut)?;
                 observe(ROUND_MINUTES - 1)?;
             }
@@ -136,7 +126,7 @@ fn run_faults(
         }
         survivor.wait_until_settled(TIMEOUT)?;
     }
-    Ok((samples, failovers))
+    Ok(samples)
 }
 
 #[test]
@@ -166,21 +156,15 @@ fn resources_level_off() -> Result<()> {
         has_ended.store(true, Relaxed);
         (faults, clients.join().expect("the clients do not panic"))
     });
-    let ((samples, failovers), mut failed) = (faults?, 0);
-    for (traffic, mut tally) in Traffic::ALL.into_iter().zip(tallies?) {
-        let all = tally.failures.len();
-        tally.failures.retain(|(start, _)| !failovers.iter().any(|period| period.contains(start)));
-        println!(
-            "{traffic:?}: {all} of {} failed, {} outside the failovers",
-            tally.begun,
-            tally.failures.len()
-        );
+    let (samples, mut failed) = (faults?, 0);
+    for (traffic, tally) in Traffic::ALL.into_iter().zip(tallies?) {
+        println!("{traffic:?}: {} of {} failed", tally.failures.len(), tally.begun);
         for (start, error) in tally.failures.iter().take(5) {
             println!("  begun {:.1?} ago: {error}", start.elapsed());
         }
         failed += tally.failures.len();
     }
-    ensure!(failed <= minutes as usize / 4, "{failed} connections failed outside the failovers");
+    ensure!(failed <= minutes as usize / 4, "{failed} connections failed");
     eventually("all sessions have ended", Duration::from_secs(300), || {
         let left = survivor.sessions("")?;
         ensure!(left.is_empty(), "{} remain, such as {:?}", left.len(), left[0]);

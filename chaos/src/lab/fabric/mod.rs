@@ -79,7 +79,7 @@ pub fn uplinks(topology: Topology, director: Machine) -> Vec<Uplink> {
 /// Returns the keys that a topology adds to a node file: the top-level keys, and the keys of the `[announce]` table.
 pub fn node_keys(topology: Topology, director: Machine) -> (String, String) {
     let uplinks = uplinks(topology, director);
-    let top = match &uplinks[..] {
+    let mut top = match &uplinks[..] {
         [] => return Default::default(),
         [only] => format!("failure-domain = \"{}\"\n", only.leaf.name()),
         [_, second] if topology.is_dual_homed() => {
@@ -87,6 +87,9 @@ pub fn node_keys(topology: Topology, director: Machine) -> (String, String) {
         }
         _ => String::new(),
     };
+    if topology == Topology::TwoSites {
+        top += "second-copy = \"other-domain\"\n";
+    }
     let peers: String = uplinks.iter().map(|uplink| uplink.peer().table()).collect();
     (top, format!("local-as = {DIRECTOR_AS}\n{peers}"))
 }

@@ -22,7 +22,7 @@ const DURATION_MS: u64 = 12_000;
 /// The deadline for a fault to show in the router's packet counters. Directors exchange at least one packet within
 /// this time.
 const PEER_TRAFFIC_TIMEOUT: Duration = Duration::from_secs(5);
-/// The deadline for an isolated director to lower the preference of its routes, which it does after 4 s.
+/// The deadline for an isolated director to lower the preference of its routes.
 const DEPREFERENCE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Drops peer traffic from the first target to the second.
@@ -42,7 +42,7 @@ pub async fn cut_off(run: &mut Run, target: Machine) -> Result<Effect> {
     Ok(effect)
 }
 
-/// Like [`cut_off`], but on a LAN, where the director keeps its LIPs.
+/// Like [`cut_off`], but on a LAN, where the gateway's neighbour entries show the move.
 pub async fn cut_off_holder(run: &mut Run, target: Machine) -> Result<Effect> {
     let mut effect = isolate(run, target).await?;
     let vips: Vec<String> = run.plan.vips().iter().map(ToString::to_string).collect();

@@ -9,9 +9,9 @@ pub struct QueryReport {
     pub sent: u64,
     /// The number of queries without an answer.
     pub unanswered: u64,
-    /// The number of unanswered queries that were sent while the router still used a failed director.
+    /// The number of unanswered queries that were sent while the router still used a failed or isolated director.
     pub in_outage: u64,
-    /// The maximum permitted number of unanswered queries, not counting `in_outage`. `None` if the step has no limit.
+    /// The maximum permitted number of unanswered queries, not counting `in_outage`. `None` in some older reports.
     pub limit: Option<u64>,
 }
 

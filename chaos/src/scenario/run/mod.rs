@@ -10,15 +10,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
+use holdfast_schema::format::Format;
 
 use super::bounds::Timers;
-use super::burst::{BEFORE_MS, YoungLoad};
+use super::burst::{BEFORE_MS, DURATION_MS, YoungLoad};
 use super::clients::Clients;
 use super::crash_spacing;
 use super::draws::Draw;
 use super::facts::StepFacts;
 use super::fast_lane::{ShareTracker, Shares};
-use super::faults::description;
+use super::faults::{LossRule, description, rule};
 use super::inject::follower::FrozenFollower;
 use super::inject::{self, Effect, OngoingFault, Victims, names};
 use super::overview;
@@ -32,7 +33,7 @@ use super::verdict::{MARGIN_MS, RunParams, evaluate_step, silence_limits};
 use super::web::WebTraffic;
 use crate::clock::now_ms;
 use crate::lab::plan::{Machine, Plan};
-use crate::lab::{backends, describe, prometheus};
+use crate::lab::{backends, describe, prometheus, protection};
 use crate::pauses::Pauses;
 use crate::router::monitor::Monitor;
 use crate::router::paths;
@@ -45,6 +46,8 @@ use crate::workload::record::{Cohort, LOST_AFTER_MS, Record};
 const COHORTS: [(Cohort, u32); 4] =
     [(Cohort::Echo, 160), (Cohort::Drip, 60), (Cohort::Idle, 60), (Cohort::Udp, 60)];
 const DOWNLOADS: u32 = 20;
+/// The number of UDP flows that open around the loss of a director.
+const YOUNG_FLOWS: u32 = 20;
 /// The duration of the baseline phase without faults, in milliseconds. It equals the time that the cluster takes to
 /// become stable again in a `kill-daemon` step.
 const BASELINE_MS: u64 = 15_000;
@@ -72,7 +75,7 @@ pub struct Settings {
     pub baseline_last: bool,
     /// Whether to start Prometheus.
     pub prometheus: bool,
-    /// The age from which a connection must survive a crash, in milliseconds.
+    /// The age from which a connection counts as replicated, in milliseconds.
     pub replicate_after_ms: u64,
     /// The number of young connections to open on failing directors, and the number that must change director for the
     /// run to be conclusive.
@@ -243,20 +246,21 @@ impl Run {
     }
 
     /// Starts the downloads and waits. The wait ensures that by the time of the fault, the downloads have reached the
-    /// age from which a connection must survive a crash.
+    /// age from which a connection counts as replicated.
     async fn begin_downloads(&mut self) -> Result<()> {
         let file = backends::bulk_file(&self.plan);
         self.clients.open(Cohort::Bulk, DOWNLOADS, 500, Some(&file)).await?;
         self.watch_for((self.eligible_age_ms() + 700).saturating_sub(BEFORE_MS)).await
     }
 
-    /// The age from which a connection must survive a crash.
+    /// The age from which a connection counts as replicated.
     fn eligible_age_ms(&self) -> u64 {
         self.settings.replicate_after_ms + MARGIN_MS
     }
 
     /// Runs one step, from its preparation to its evaluation.
     pub async fn step(&mut self, step: StepName) -> Result<()> {
+        let is_old_format = protection::wait(&self.plan).await? < Format::ELEVENTH;
         let targets = inject::choose(self, step).await?;
         let name = step.name();
         let target_names = match step {
@@ -296,6 +300,11 @@ impl Run {
         let burst = self.prepare_burst(size, &targets).await?;
         let flood = self.start_flood(step)?;
         let cpu_share = if flood.is_some() { self.lead_with_flood().await? } else { None };
+        let protects_flows =
+            !is_old_format && flood.is_none() && rule(step, Age::Later) == LossRule::NoLoss;
+        if protects_flows && (step.is_crash() || step.cuts_off()) {
+            self.clients.open(Cohort::Udp, YOUNG_FLOWS, DURATION_MS, None).await?;
+        }
         let mut before = self.burst(burst).await?;
         let vips: Vec<String> = self.plan.vips().iter().map(ToString::to_string).collect();
         let mut trace = Trace::new(self.plan.observed_router());
@@ -339,6 +348,7 @@ impl Run {
             bfd_ms: effect.bfd_ms,
             failed: effect.failed.iter().map(|t| t.name()).collect(),
             no_survivor,
+            is_old_format,
             before: before.paths,
             after,
             moves: Moves::new(),
@@ -354,9 +364,11 @@ impl Run {
         let changed = paths::changed(&facts.before, &facts.after).len();
         self.progress.detail(&format!("{name}: routes {moved}, {changed} paths changed"));
 
-        // Do not wait for connections that are too young to be guaranteed to survive a crash.
-        let eligible_age_ms = if step.is_planned() { 0 } else { self.eligible_age_ms() };
-        let open_at_ms = facts.begin_ms.saturating_sub(eligible_age_ms);
+        // Connections must resume before the repair, which could otherwise hide their loss by bringing their sessions back.
+        let open_at_ms = match facts.permits_no_loss() {
+            true => facts.done_ms,
+            false => facts.begin_ms.saturating_sub(self.eligible_age_ms()),
+        };
         if !no_survivor {
             self.wait_for_exchanges(open_at_ms, facts.done_ms, true).await?;
             // Only a lost machine makes clients reconnect. Waiting for them would prolong the other faults.

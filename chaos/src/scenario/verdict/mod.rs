@@ -12,7 +12,7 @@ use holdfast_losses::Cause;
 use super::ages;
 use super::bounds::{Bounded, Timers, net_stall, net_time};
 use super::facts::StepFacts;
-use super::faults::{LossRule, connect_failure_rule, rule};
+use super::faults::{LossRule, connect_failure_rule, excess, rule};
 use super::loss_totals::LossTotals;
 use super::report::{
     Age, CohortReport, LossCause, ModeCounts, Report, Seconds, Stalls, StepReport, Verdict,
@@ -26,7 +26,7 @@ use crate::workload::record::{Cohort, Record, SilenceLimits, Transport};
 pub const MIN_TAKEOVERS: u64 = 40;
 /// The number of young connections that must change director to measure a loss rate of one in a thousand.
 pub const MIN_YOUNG_MOVED: u64 = 1_000;
-/// A connection must survive a crash once it is older than the `replicate-after` setting plus this margin.
+/// A connection counts as replicated once it is older than the `replicate-after` setting plus this margin.
 pub const MARGIN_MS: u64 = 1_000;
 /// An exchange that was due up to this many milliseconds before a step may still be pending during the step, because an
 /// unanswered SYN is retransmitted after one second and again after three.
@@ -39,7 +39,7 @@ const MAX_DESCRIBED_LOSSES: usize = 8;
 pub struct RunParams {
     /// The run's random seed.
     pub seed: u64,
-    /// The `replicate-after` setting, in milliseconds. A connection must survive a crash once its age reaches this
+    /// The `replicate-after` setting, in milliseconds. A connection counts as replicated once its age reaches this
     /// value plus `MARGIN_MS`.
     pub replicate_after_ms: u64,
     /// The time at which the run began.
@@ -66,8 +66,9 @@ pub fn silence_limits(facts: &[StepFacts]) -> SilenceLimits {
     limits
 }
 
-/// Whether the connection must survive the step, which lasts until `until`. A connection that was lost before the step
-/// is not evaluated again. A connection that could not be opened in time is evaluated separately.
+/// Whether the connection counts towards the failovers and stalls of the step, which lasts until `until`. In a fault,
+/// only replicated connections do, so that the burst of young ones cannot dilute these figures. A connection that was
+/// lost before the step, or could not be opened in time, does not count.
 pub fn eligible(
     record: &Record,
     facts: &StepFacts,
@@ -325,22 +326,14 @@ fn evaluate_ages(
 ) {
     let name = step.name.name();
     for cohort in &step.ages {
-        let (age, rule) = (cohort.age.description(), rule(step.name, cohort.age));
+        let (age, excess) = (cohort.age.description(), excess(step.name, cohort));
         // Skip the connections that were already evaluated as eligible. In a planned change, that is every connection.
         // In other steps, it is the connections that were old enough to be replicated (`Age::Long`).
-        if !step.name.is_planned() && cohort.age != Age::Long && rule.excess(cohort) > 0 {
-            let (lost, all, text) = (cohort.lost, cohort.eligible, rule.text());
-            let detail = match rule {
-                LossRule::AtRisk(_) if cohort.not_covered > 0 => {
-                    format!(", {} of them not covered by the rule", cohort.not_covered)
-                }
-                LossRule::AtRisk(permitted) => {
-                    format!(", {} more than permitted", lost - permitted.limit(cohort))
-                }
-                _ if cohort.moved > 0 => {
-                    format!(", {} of {} that changed director", cohort.moved_lost, cohort.moved)
-                }
-                _ => String::new(),
+        if !step.name.is_planned() && cohort.age != Age::Long && excess > 0 {
+            let (lost, all, text) = (cohort.lost, cohort.eligible, &cohort.rule);
+            let detail = match lost - excess {
+                0 => String::new(),
+                _ => format!(", {excess} more than permitted"),
             };
             failures
                 .push(format!("{name} lost {lost} of {all} connections {age}{detail} ({text})"));

@@ -210,7 +210,7 @@ fn browser_shows_all_plots_and_report_numbers() {
     let found = &inspection.found;
     let heading = found["heading"].as_str().unwrap();
     assert!(heading.contains("FAIL"), "{heading}");
-    assert!(heading.contains("2 of 1,400 connections that had to survive were lost"), "{heading}");
+    assert!(heading.contains("2 of 1,460 connections that had to survive were lost"), "{heading}");
     let allowed = "1 more were lost, which is permitted: 1 in kill-daemon. 1 could not be opened in kill-daemon.";
     assert!(heading.ends_with(allowed), "{heading}");
     assert_rows(&inspection, "survivors", fixture::AGES);

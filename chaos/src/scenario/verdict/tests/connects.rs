@@ -58,8 +58,7 @@ fn failed_connect_fails_run_while_any_director_serves() {
 fn failed_connect_is_permitted_during_outage() {
     let crash = unopened(StepName::KillDaemon, 11_090, None, NO_ROUTE);
     assert_eq!(crash.verdict, Verdict::Pass, "{}", crash.reason);
-    let expected =
-        "; 1 could not be opened in kill-daemon (the router still sent them to a failed director)";
+    let expected = "; 1 could not be opened in kill-daemon (the routes still led to the failure)";
     assert!(crash.reason.contains(expected), "{}", crash.reason);
     let later = &crash.steps[0].ages[3];
     assert_eq!((later.unconnected, later.refused), (1, 0));

@@ -70,7 +70,7 @@ fn run_without_losses_and_with_enough_failovers_passes() {
 }
 
 #[test]
-fn connection_must_survive_crash_one_second_after_replication_delay() {
+fn connection_is_eligible_one_second_after_replication_delay() {
     let eligible = |record: &Record, facts: &StepFacts, params: &RunParams| {
         verdict::eligible(record, facts, 30_000, params, &SilenceLimits::default())
     };
@@ -176,7 +176,7 @@ fn backend_change_and_corruption_count_once_per_connection() {
         young.answered_by("b2", 10_300);
         young.corrupt(10_400);
         young.finished(11_250);
-        // This connection has the `echo` traffic pattern, but is too young to be guaranteed to survive a crash.
+        // This connection has the `echo` traffic pattern, but is too young to be eligible in a crash.
         let mut echo = active_connection(61, Cohort::Echo, 9_000, PARAMS.taken_ms);
         echo.answered_by("b2", 10_300);
         records.extend([young, echo]);
@@ -237,10 +237,8 @@ fn young_connections_are_counted_separately() {
     let crash = evaluate(&records, &[facts(StepName::KillDaemon, 10_000)], &PARAMS);
     assert_eq!((crash.steps[0].young.total, crash.steps[0].young.survived), (2, 1));
     assert_eq!(
-        crash.verdict,
-        Verdict::Pass,
-        "a crash may lose newborn connections: {}",
-        crash.reason
+        crash.reason,
+        "kill-daemon lost 1 of 1 connections under 50 ms old at the fault (none may be lost)"
     );
     let planned = evaluate(&records, &[facts(StepName::DrainNode, 10_000)], &PARAMS);
     assert_eq!(planned.reason, "drain-node lost 1 of 52 connections that had to survive");
@@ -270,22 +268,12 @@ fn young_burst(lost: usize, errno: Option<i32>) -> (Vec<Record>, StepFacts) {
 }
 
 #[test]
-fn young_losses_above_one_in_thousand_fail_run() {
-    let params = RunParams { young_needed: 1_000, ..PARAMS };
+fn crash_needs_enough_young_connections_to_move() {
     let evaluate_with = |lost, params: &RunParams| {
         let (records, facts) = young_burst(lost, TIMED_OUT);
         let report = evaluate(&records, &[facts], params);
         (report.verdict, report.reason)
     };
-    assert_eq!(evaluate_with(1, &params).0, Verdict::Pass, "one loss in a thousand is permitted");
-    let (verdict, reason) = evaluate_with(2, &params);
-    assert_eq!(verdict, Verdict::Fail);
-    assert!(
-        reason.contains(
-            "kill-daemon lost 2 of 1000 connections opened shortly before the fault, 2 of 1000"
-        ),
-        "{reason}"
-    );
     let few = RunParams { young_needed: 100, ..PARAMS };
     assert!(
         !evaluate_with(0, &few).1.contains("fewer than"),
@@ -339,10 +327,10 @@ fn evaluate_with_one_loss(
 }
 
 #[test]
-fn newborn_loss_is_permitted_only_on_affected_director() {
+fn loss_in_flood_is_permitted_only_on_affected_director() {
     let silent: fn(&mut Record) = |_| {};
     let newborn =
-        |director| evaluate_with_one_loss(StepName::KillDaemon, 9_970, director, silent).0;
+        |director| evaluate_with_one_loss(StepName::KillInSynFlood, 9_970, director, silent).0;
     assert_eq!(newborn(Some("d1")), Verdict::Pass);
     assert_eq!(newborn(None), Verdict::Pass, "the connection's director is unknown");
     assert_eq!(newborn(Some("d2")), Verdict::Fail, "the connection stayed on a live director");
@@ -351,28 +339,30 @@ fn newborn_loss_is_permitted_only_on_affected_director() {
         Verdict::Fail,
         "the connection moved away from a live director"
     );
-    let later = |opened| evaluate_with_one_loss(StepName::KillDaemon, opened, None, silent);
+    let later = |opened| evaluate_with_one_loss(StepName::KillInSynFlood, opened, None, silent);
     assert_eq!(later(11_100).0, Verdict::Pass, "the connection may have used the killed director");
     let (verdict, reason) = later(11_101);
     assert_eq!(verdict, Verdict::Fail);
-    let expected = "kill-daemon lost 1 of 1 connections opened after the fault began, 1 of them not covered by the rule (at most 1 in";
+    let expected =
+        "kill-in-syn-flood lost 1 of 1 connections opened after the fault began (at most 1 in";
     assert!(reason.contains(expected), "{reason}");
 }
 
 #[test]
 fn reset_of_live_connection_fails_run() {
     let (records, facts) = young_burst(1, RESET);
-    let share = evaluate(&records, &[facts], &PARAMS);
+    let share =
+        evaluate(&records, &[StepFacts { name: StepName::KillWithLeader, ..facts }], &PARAMS);
     assert_eq!(
         share.verdict,
         Verdict::Fail,
         "one loss in a thousand is permitted, but a reset is not"
     );
-    let expected = "kill-daemon lost 1 of 1000 connections opened shortly before the fault";
+    let expected = "kill-with-leader lost 1 of 1000 connections opened shortly before the fault";
     assert!(share.reason.starts_with(expected), "{}", share.reason);
     let reset: fn(&mut Record) = |r| r.failed(10_400, "reset", RESET);
     let newborn = |name, director| evaluate_with_one_loss(name, 9_970, director, reset).0;
-    for name in [StepName::KillDaemon, StepName::CutOff, StepName::BlockedLinks] {
+    for name in [StepName::KillInSynFlood, StepName::BlockedLinks] {
         assert_eq!(newborn(name, Some("d1")), Verdict::Fail, "{}", name.name());
         assert_eq!(newborn(name, None), Verdict::Fail, "{}", name.name());
     }
@@ -384,22 +374,8 @@ fn reset_of_live_connection_fails_run() {
     // The reset does not count, because the connection was already lost after ten seconds of silence.
     let late: fn(&mut Record) = |r| r.failed(25_000, "reset", RESET);
     assert_eq!(
-        evaluate_with_one_loss(StepName::KillDaemon, 9_970, Some("d1"), late).0,
+        evaluate_with_one_loss(StepName::KillInSynFlood, 9_970, Some("d1"), late).0,
         Verdict::Pass
-    );
-}
-
-#[test]
-fn fault_without_crash_permits_no_loss() {
-    let (records, facts) = young_burst(1, TIMED_OUT);
-    let one_way = StepFacts { name: StepName::OneWay, failed: BTreeSet::new(), ..facts };
-    let report = evaluate(&records, &[one_way], &PARAMS);
-    assert!(
-        report
-            .reason
-            .contains("one-way lost 1 of 1000 connections opened shortly before the fault"),
-        "{}",
-        report.reason
     );
 }
 
