@@ -44,7 +44,7 @@
 //! - *Young session*: a session that the store does not have yet. Its owner *registers* it with *witnesses*, which are
 //!   other directors that keep a copy.
 //! - *Refresh*: the periodic update that keeps an active session from expiring in the store.
-//! - *Flush*: the immediate replication of all sessions, before a director joins, drains or undrains.
+//! - *Flush*: the immediate replication of a director's sessions while it drains or stops.
 //! - *Miss*: a packet whose session is unknown or possibly stale. It causes a *query* to the other directors, and is
 //!   *parked* in the worker's *waiting room* meanwhile. A *denial* is the authoritative answer that no session exists.
 

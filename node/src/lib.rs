@@ -14,7 +14,7 @@
 //! | stall | a period in which the daemon did not run, for example because it was suspended |
 //! | announcer | the task that decides which routes BIRD, the routing daemon, announces |
 //! | planned change | a director's join, drain or undrain, as recorded in the cluster state |
-//! | flush | the immediate replication of all sessions before a planned change moves traffic |
+//! | flush | the immediate replication of a director's sessions while it drains or stops |
 //! | sweep | the repeated scan of the session table, which proposes changes to the store |
 //! | witness | another director that keeps a young (not yet replicated) session in memory |
 //! | denial | another director's answer that a session does not exist |

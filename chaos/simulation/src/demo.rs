@@ -10,8 +10,7 @@ use crate::run::{self, Outcome};
 const DIRECTORS: u32 = 3;
 const VICTIM: u32 = 2;
 const CONNECTIONS: u32 = 600;
-/// The times, in seconds. The clients wait until the cluster's start has ended, because until then every session is
-/// replicated at once.
+/// The times, in seconds. The clients wait until the cluster's start has ended.
 const CLIENTS_S: u64 = 13;
 const CRASH_S: u64 = 20;
 const RESTART_S: u64 = 28;

@@ -22,7 +22,7 @@
 //! | parked packet | a packet that a director holds back while it queries other directors for the session |
 //! | split SYN | a SYN and its retransmission that reach different directors, which open duplicate sessions |
 //! | planned change | a director's join, drain or undrain |
-//! | flush | the replication of all sessions before a planned change moves traffic |
+//! | flush | the replication of a draining director's sessions, regardless of their age |
 //! | fast lane | the XDP program's forwarding of established sessions without a worker |
 //! | guard | the process that withdraws a director's routes when its daemon crashes or hangs |
 #![forbid(unsafe_code)]

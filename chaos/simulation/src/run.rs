@@ -213,9 +213,13 @@ mod tests {
                 "a modified plan has no replay command"
             );
         }
-        let outcome = plan(Plan { without: Some(Without::Flush), ..Plan::mild(1) });
+        let plan = Plan { without: Some(Without::ExpiryCancellation), ..Plan::mild(1) };
+        let outcome = run(plan, |world| {
+            world.run();
+            panic!("only a failed run reports its command");
+        });
         let report = outcome.report();
-        assert!(report.trim_end().ends_with(" -- run 1 --without flush --mild"), "{report}");
+        assert!(report.trim_end().ends_with(" -- run 1 --without veto --mild"), "{report}");
     }
 
     #[test]

@@ -75,7 +75,6 @@ pub use lifecycle::open::{NewSession, OpenError};
 pub use lifecycle::sweep::{SweepPolicy, SweepProgress, Sweeper};
 pub use replication::duplicate::DuplicateVerdict;
 pub(crate) use replication::duplicate::MIN_UNANSWERED_SYN_MS;
-pub use replication::flush::AwaitedSessions;
 #[cfg(not(all(test, feature = "loom")))]
 pub use replication::restart_recovery::{PreviousSlab, RecoveryError};
 pub use replication::young_sessions::YoungScan;

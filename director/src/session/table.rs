@@ -553,7 +553,7 @@ impl SessionTable {
                     || self.classes.half_open(half_open_class) >= CLASS_HALF_OPEN / 2)
     }
 
-    /// The number of sessions that a flush (the immediate replication before a planned change) has to wait for: those
+    /// The number of sessions that a flush (the immediate replication before a drain or stop) has to wait for: those
     /// that the store has not acknowledged, that are not closing, and that are not excluded from replication. During a
     /// SYN flood, half-open sessions are not counted.
     pub fn unreplicated(&self) -> u64 {
@@ -562,5 +562,31 @@ impl SessionTable {
         let flood =
             if flooded { self.counts.unreplicated_half_open.load(Ordering::Relaxed) } else { 0 };
         u64::try_from(all - flood).unwrap_or(0)
+    }
+
+    /// Counts the sessions created before `created_ms` that a flush has yet to store, or whose handshake state it has
+    /// yet to store. Unlike [`Self::unreplicated`], the count reaches 0 while new sessions arrive. Scans all records.
+    pub fn unreplicated_before(&self, created_ms: u64) -> u64 {
+        self.awaited_by_flush(created_ms).count() as u64
+    }
+
+    /// Whether this director owns a session that [`Self::unreplicated_before`] counts. Sessions that it has only
+    /// fetched could prolong a drain indefinitely.
+    pub fn owns_unreplicated_before(&self, created_ms: u64) -> bool {
+        self.awaited_by_flush(created_ms).any(|bits| bits & state::OWNED != 0)
+    }
+
+    /// The state words of the sessions that a flush waits for.
+    fn awaited_by_flush(&self, created_ms: u64) -> impl Iterator<Item = u64> {
+        let (before, flooded) = (created_ms + TIME_BASE_MS, self.is_flooded());
+        (0..self.slab.high_water()).filter_map(move |slot| {
+            let record = self.record(Slot(slot));
+            record.live_version()?;
+            let bits = record.get(word::STATE);
+            let is_awaited = !(flooded && state::is_unverified(bits))
+                && (bits & state::UNREPLICATED != 0 || record.handshake_unstored(bits))
+                || self.flush_confirms(bits);
+            (is_awaited && record.get(word::CREATED) < before).then_some(bits)
+        })
     }
 }

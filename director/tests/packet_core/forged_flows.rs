@@ -157,6 +157,14 @@ fn flush_keeps_a_burst_that_fits_into_the_tables() {
 }
 
 #[test]
+fn change_of_another_director_confirms_a_burst() {
+    let mut lab = replicating(ForwardingMode::FullNat);
+    flood(&mut lab, 0..150);
+    proposed(&lab, &SweepPolicy { is_change_under_way: true, ..SweepPolicy::STEADY });
+    assert_eq!(registered(&lab).len(), 150);
+}
+
+#[test]
 fn dnat_replies_at_other_director_are_not_replicated() {
     let [mut owner, mut other] = [ForwardingMode::Dnat; 2].map(replicating);
     for n in 0..400 {

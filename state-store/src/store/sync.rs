@@ -6,8 +6,8 @@ use futures_util::future::join_all;
 use holdfast_schema::cluster::DirectorId;
 use tokio::sync::oneshot;
 
+use super::Store;
 use super::member::Member;
-use super::{Store, unexpected};
 use crate::codec::wire::{Request, Response};
 use crate::error::StoreError;
 use crate::raft::Input;
@@ -99,19 +99,6 @@ impl Store {
             }
         }))
         .await
-    }
-
-    /// Returns the last log index that another director has applied in each shard.
-    pub async fn applied_at(
-        &self,
-        director: DirectorId,
-        deadline: Duration,
-    ) -> Result<Vec<u64>, StoreError> {
-        let member = self.member()?;
-        match self.request(&member, director, &Request::Applied, deadline).await? {
-            Response::Applied(applied) => Ok(applied),
-            other => Err(unexpected(director, &other)),
-        }
     }
 
     /// Waits until all live members, including learners, have applied every entry that was committed before this call.

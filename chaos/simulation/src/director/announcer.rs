@@ -27,8 +27,8 @@ pub struct Inputs<'a> {
     pub caught_up: Result<(), String>,
     /// Problems on this director that prevent it from announcing routes.
     pub local_reasons: Vec<String>,
-    /// The ID of the planned change for which all directors have flushed.
-    pub flushed: Option<u64>,
+    /// The ID of the planned change for which this director is prepared.
+    pub prepared: Option<u64>,
     /// Number of Raft groups in which this director votes.
     pub votes: u32,
     /// The counters of the packet path.
@@ -104,7 +104,7 @@ impl Announcer {
             caught_up: provided.caught_up,
             local_problems: provided.local_reasons,
             guard: true,
-            flushed: provided.flushed,
+            prepared: provided.prepared,
             exported: Some(self.announced),
             votes: provided.votes,
             traffic_totals: Some(TrafficTotals::from_counters(provided.counters)),

@@ -45,15 +45,6 @@ pub enum Message {
     Registration(Registration),
     /// A message between the replicated stores of two directors.
     Store(StoreMessage),
-    /// Asks whether the recipient has replicated all its sessions for the planned change (a join, drain or undrain)
-    /// with this ID.
-    Flush(u64),
-    /// The reply to `Flush`.
-    Flushed(u64, bool),
-    /// Asks for the log index that the recipient has applied in each shard.
-    GetApplied,
-    /// The reply to `GetApplied`.
-    AppliedIndexes(Vec<u64>),
     /// The sender's status summary.
     Summary(Arc<Summary>),
     /// A message about session counts or persistence entries.
@@ -189,11 +180,6 @@ impl Message {
             Message::Vote(..) => "vote",
             Message::GetLedger => "ledger?",
             Message::Ledger(_) => "ledger",
-            Message::Flush(_) => "flush?",
-            Message::Flushed(_, true) => "flushed",
-            Message::Flushed(_, false) => "not-flushed",
-            Message::GetApplied => "applied?",
-            Message::AppliedIndexes(_) => "applied",
         })
     }
 }

@@ -42,8 +42,6 @@ pub enum Without {
     Incarnations,
     /// A replica that has lost its data rejoins with its old ID.
     ReplicaIds,
-    /// Planned changes (joins, drains and undrains) do not wait until all sessions are replicated.
-    Flush,
     /// The cluster raises its format even if members cannot read the new one.
     FormatCheck,
     /// The fast lane forwards segments without checking their sequence numbers.
@@ -73,7 +71,7 @@ pub enum Without {
 
 impl Without {
     /// All mechanisms that can be disabled.
-    pub const ALL: [Without; 20] = [
+    pub const ALL: [Without; 19] = [
         Without::Replication,
         Without::Witnesses,
         Without::DuplicateDetection,
@@ -81,7 +79,6 @@ impl Without {
         Without::ExpiryCancellation,
         Without::Incarnations,
         Without::ReplicaIds,
-        Without::Flush,
         Without::FormatCheck,
         Without::SequenceCheck,
         Without::FastLaneRemoval,
@@ -117,7 +114,6 @@ impl Without {
             Without::ExpiryCancellation => "veto",
             Without::Incarnations => "incarnations",
             Without::ReplicaIds => "replica-ids",
-            Without::Flush => "flush",
             Without::FormatCheck => "readers",
         }
     }

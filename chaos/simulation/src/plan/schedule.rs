@@ -12,8 +12,7 @@ impl Plan {
     /// does not use resilient hashing, so most flows move to another director whenever the routes change.
     ///
     /// Directors treat the start of the cluster like a planned change such as a join or drain. For about the first
-    /// 12 s, they therefore replicate every session immediately and never answer authoritatively that a session does
-    /// not exist.
+    /// 12 s, they therefore never answer authoritatively that a session does not exist.
     pub fn scheduled(seed: u64, directors: u32, connections: u32, ms: Range<u64>) -> Plan {
         Plan {
             directors,

@@ -300,7 +300,7 @@ mod tests {
     #[test]
     fn short_link_cut_delays_messages_and_long_cut_loses_them() {
         let mut peers = peers();
-        let send = |peers: &mut Peers, now| peers.send(now, 1, 2, Message::GetApplied);
+        let send = |peers: &mut Peers, now| peers.send(now, 1, 2, Message::GetLedger);
         let arrivals: Vec<u64> =
             (0..20).filter_map(|now| send(&mut peers, now).map(|m| m.0)).collect();
         assert!(arrivals.is_sorted() && arrivals.len() == 20);
@@ -340,7 +340,7 @@ mod tests {
             "{}",
             heartbeats.len()
         );
-        let requests = arrivals(2, &|_| Message::GetApplied);
+        let requests = arrivals(2, &|_| Message::GetLedger);
         assert!(
             requests.len() == 200 && !requests.is_sorted(),
             "requests are delayed but not lost"
@@ -361,7 +361,7 @@ mod tests {
         assert!(
             peers.send(5, 1, 2, heartbeat(1)).is_some() && peers.send(5, 2, 1, batch()).is_some()
         );
-        assert!(peers.send(5, 1, 2, Message::GetApplied).is_some(), "a request has its own stream");
+        assert!(peers.send(5, 1, 2, Message::GetLedger).is_some(), "a request has its own stream");
         let freed = peers.resume(4, 4_000_000);
         assert!(freed.len() == 5 && freed.iter().map(|m| m.0).is_sorted());
         assert_eq!((freed[0].0 > 4_000_000, peers.events.delayed), (true, 5));

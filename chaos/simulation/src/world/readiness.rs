@@ -166,7 +166,7 @@ mod tests {
     #[test]
     fn director_may_attract_traffic_only_when_announcing_vips_or_serving() {
         assert!(attracts(Some(METRIC_BEST)) && !attracts(Some(METRIC_WORSE)) && !attracts(None));
-        for stage in [Stage::Down, Stage::Planning, Stage::Flushing(1), Stage::Lips(1)] {
+        for stage in [Stage::Down, Stage::Planning, Stage::Preparing(1), Stage::Lips(1)] {
             assert!(!may_attract(&stage), "{stage:?}");
         }
         assert!(may_attract(&Stage::Vips(1)) && may_attract(&Stage::Serving));

@@ -5,7 +5,6 @@ use holdfast_schema::format::Format;
 use holdfast_simulation::plan::{Fault, Plan, PlannedFault, Stream, Without};
 use holdfast_simulation::run;
 use holdfast_simulation::world::coverage::CoveragePoint;
-use holdfast_simulation::world::rules::Rule;
 
 const S: u64 = 1_000_000;
 
@@ -35,14 +34,6 @@ fn upgrade_loses_nothing_and_switches_to_newest_data_format() {
     }
 }
 
-/// Kills a director in a run without other faults, and returns the broken rule, if any.
-fn rule_broken_by_kill(seed: u64, without: Option<Without>) -> Option<Rule> {
-    let (at_us, until_us) = (20 * S, 25 * S);
-    let faults = vec![PlannedFault { at_us, until_us, fault: Fault::Kill(1) }];
-    let outcome = run::plan(Plan { faults, without, ..Plan::fault_free(seed) });
-    outcome.violation.map(|violation| violation.rule)
-}
-
 /// A daemon exits when its disk is full, and rejoins with the same Raft replica ID once the disk has free space. After
 /// a failed write, the daemon also exits, but rejoins with a new ID. In both cases, the sessions that other directors
 /// have must survive.
@@ -68,18 +59,20 @@ fn director_rejoins_after_full_or_failed_disk() {
     }
 }
 
-/// With replication disabled, the witnesses (directors that hold copies of unreplicated sessions) keep the dead
-/// director's sessions for a while. However, the director can rejoin only after all sessions have been replicated,
-/// which never happens. The run must therefore fail, either because the director does not rejoin or because the
-/// simulation detects a lost session first.
 #[test]
-fn without_replication_dead_director_cannot_rejoin() {
-    let broken: Vec<_> =
-        (1..=4).map(|seed| rule_broken_by_kill(seed, Some(Without::Replication))).collect();
-    let named = |rule: &Option<Rule>| {
-        matches!(rule, Some(Rule::LongSessionSurvives | Rule::Liveness | Rule::Ready))
-    };
-    assert!(broken.iter().all(named), "{broken:?}");
+fn drain_ends_only_when_young_sessions_are_replicated() {
+    for seed in 1..=2 {
+        let [normal, unreplicated] = [None, Some(Without::Replication)].map(|without| {
+            let plan = Plan::scheduled(seed, 3, 300, 13_000..26_000)
+                .during(17_000..25_000, Fault::Drain(1));
+            run::until_clients_leave(Plan { replicate_after_ms: 20_000, without, ..plan })
+        });
+        assert!(normal.violation.is_none(), "{}", normal.report());
+        assert_eq!(
+            [normal, unreplicated].map(|outcome| outcome.coverage.count(CoveragePoint::Drained)),
+            [1, 0]
+        );
+    }
 }
 
 /// Injects only these faults into clusters of at least three directors. Asserts that no rule is broken and that the

@@ -50,14 +50,6 @@ fn fails_without(protection: Without, percent: u64, rules: &[Rule], plan: impl F
     assert_eq!(failed.len(), required, "too few of {SEEDS} seeds fail");
 }
 
-#[test]
-fn without_flush_a_restarted_director_lacks_sessions() {
-    control(Without::Flush, 75, &[Rule::Ready], |seed| {
-        let plan = Plan::scheduled(seed, 3, 90, 2_000..10_000).during(3_000..8_000, Fault::Kill(2));
-        Plan { replicate_after_ms: 20_000, ..plan }
-    });
-}
-
 /// Director 2 forwards packets but cannot report that activity to the Raft leaders of the session store. The store
 /// therefore expires live sessions, and director 2 must cancel these expiries. Its data link later fails too, because
 /// its probes of overdue sessions would otherwise keep most of them from expiring.

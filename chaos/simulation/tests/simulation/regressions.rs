@@ -306,10 +306,9 @@ fn session_survives_when_director_dies_before_reporting_activity() {
     .reach(&[CoveragePoint::UnreportedActivityLost]);
 }
 
-/// A director restarted during its previous planned change, and mistook that change's flush for the flush of its new
-/// change.
+/// A director restarts during its previous planned change, while the other directors have many young sessions.
 #[test]
-fn quickly_restarted_director_waits_for_its_own_flush() {
+fn quickly_restarted_director_continues_young_sessions() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 90, 2_000..10_000).during(3_000..8_000, Kill(2));
         Plan { replicate_after_ms: 20_000, ..plan }

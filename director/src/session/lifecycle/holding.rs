@@ -46,7 +46,7 @@ impl Step<'_> {
         }
         let last = record.last_local_packet();
         let is_old = last >= record.get(word::CREATED) + self.replicate_after_ms(record);
-        let may_be_stored = is_old || self.policy.flush;
+        let may_be_stored = is_old || self.policy.expects_move();
         if !may_be_stored || !self.is_outside_copy(record) || self.now >= last + HOLD_CLOSED_MS {
             return None;
         }

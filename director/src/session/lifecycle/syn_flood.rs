@@ -92,7 +92,7 @@ fn victim(
 }
 
 impl SessionTable {
-    /// Whether the number of half-open sessions indicates a flood. Before a planned change such as a drain, a director
+    /// Whether the number of half-open sessions indicates a flood. Before it drains or stops, a director
     /// replicates all its sessions. During a flood, it does not wait for the half-open sessions to be replicated.
     pub fn is_flooded(&self) -> bool {
         self.is_flooded_without(0)

@@ -201,7 +201,7 @@ impl Step<'_> {
         let half_open = self.table.counts.half_open.load(Ordering::Relaxed);
         let has_room =
             self.table.live_sessions().saturating_sub(half_open) < self.table.slab.capacity() / 4;
-        if self.policy.flush && self.table.flush_confirms(record.get(word::STATE))
+        if self.policy.expects_move() && self.table.flush_confirms(record.get(word::STATE))
             || self.now >= record.get(word::CREATED) + CONFIRM_AFTER_MS
                 && record.flags().established()
                 && (has_room || !self.flooded)

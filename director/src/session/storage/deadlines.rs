@@ -17,7 +17,7 @@ fn to_units(time: u64) -> u32 {
 pub(in crate::session) struct NextVisit {
     /// The time at which the slot becomes due, on the session table's clock. From then on, every pass visits the slot.
     pub at: u64,
-    /// Whether the sweep must visit the session before `at` if a flush is running or a shard has no quorum.
+    /// Whether the sweep must visit the session before `at` if flows are about to move or a shard has no quorum.
     pub unsettled: bool,
 }
 

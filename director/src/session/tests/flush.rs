@@ -24,15 +24,26 @@ fn flush_waits_only_for_earlier_sessions() {
 }
 
 #[test]
-fn flush_does_not_wait_for_sessions_that_are_fetched_later() {
+fn drain_does_not_wait_for_fetched_sessions() {
     let mut bench = Bench::new();
     bench.open(1, established(), 100);
     let (table, creates) = (bench.table.clone(), bench.creates(300, FLUSH));
-    let mut awaited = table.awaited_by_flush(300);
     table.install(&record(2, 2, 5, established()), 200).unwrap();
-    assert_eq!(awaited.update(&table), 1);
+    assert!(table.owns_unreplicated_before(300));
     table.created(&creates[0]);
-    assert_eq!((awaited.update(&table), table.unreplicated_before(300)), (0, 1));
+    assert_eq!((table.owns_unreplicated_before(300), table.unreplicated_before(300)), (false, 1));
+}
+
+#[test]
+fn change_of_another_director_replicates_only_unprotected_sessions() {
+    let mut bench = Bench::new();
+    bench.open(1, established(), 100);
+    for (n, flags) in [(2, established()), (3, OPENED)] {
+        bench.table.session(bench.open(n, flags, 100)).mark_uncommitted();
+    }
+    assert_eq!(bench.pass(200, STEADY), []);
+    let creates = bench.creates(300, SweepPolicy { is_change_under_way: true, ..STEADY });
+    assert_eq!(Vec::from_iter(creates.iter().map(|record| record.key)), [key(2)]);
 }
 
 /// The store needs the handshake state, because a director that takes the session over will not see the handshake.

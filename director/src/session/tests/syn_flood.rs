@@ -106,7 +106,7 @@ fn half_open_dnat_sessions_are_not_limited_per_port_class() {
     assert_eq!((table.stats().half_open, table.stats().half_open_evicted), (900, 0));
 }
 
-/// A flush replicates all sessions at once, before a planned change to the cluster.
+/// A flush replicates all sessions at once, before a director drains or stops.
 #[test]
 fn flush_does_not_wait_for_half_open_sessions_during_flood() {
     let table = SessionTable::seeded(4 * HALF_OPEN, HALF_OPEN, ME, 1, 1);

@@ -426,7 +426,7 @@ impl ClusterState {
         vips
     }
 
-    /// Whether a planned change is in progress, so that every director replicates every session immediately.
+    /// Whether a planned change is in progress.
     pub fn change_planned(&self) -> bool {
         !self.planned.is_empty()
     }

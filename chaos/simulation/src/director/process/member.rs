@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use holdfast_node_cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
-use holdfast_node_routing::announce::flush::{self, FlushQuery};
 use holdfast_node_routing::announce::machine::Stage;
 use holdfast_node_routing::announce::view;
 use holdfast_node_traffic::lan::view::View;
@@ -127,6 +126,7 @@ impl Process {
             return;
         }
         self.due.announce_us = now_us + ANNOUNCE_INTERVAL_US;
+        let prepared = self.prepare(now_ms);
         let behind = self.tables.revision != self.cluster.revision;
         let problems = [
             behind.then_some("configuration"),
@@ -148,30 +148,13 @@ impl Process {
             majority: self.store.has_majority(&self.cluster),
             caught_up: self.store.caught_up(),
             local_reasons,
-            flushed: self.flush.done(),
+            prepared,
             votes: self.store.votes(),
             counters: &counters,
             unreplicated: self.table.unreplicated(),
             summaries: &summaries,
         });
-        self.flush.set_target(outputs.flush);
-        let context = flush::FlushInputs {
-            now_ms,
-            others: &others(self.me, &self.cluster),
-            flushed_locally: outputs.flush.is_some_and(|id| self.has_flushed(id)),
-            applied: &self.store.applied(),
-            barrier: self.store.barrier(),
-        };
-        let send_flush_query = |to, query| {
-            let message = match query {
-                FlushQuery::Flushed(planned) => Message::Flush(planned),
-                FlushQuery::Applied => Message::GetApplied,
-            };
-            out.messages.push((to, message));
-        };
-        if self.flush.step(&context, send_flush_query) {
-            self.store.begin_barrier();
-        }
+        self.preparation.follow(outputs.prepare, now_ms);
         for request in outputs.requests {
             self.store.submit_command(now_us, view::command(self.me, request));
         }

@@ -3,6 +3,7 @@
 mod cookies;
 mod member;
 mod ports;
+mod preparation;
 mod queries;
 mod scheduling;
 
@@ -19,10 +20,8 @@ use holdfast_node_cluster::absence;
 use holdfast_node_cluster::planned::Watch;
 use holdfast_node_cluster::summary::Summary;
 use holdfast_node_routing::announce::desired::DesiredLevels;
-use holdfast_node_routing::announce::flush::Flush;
 use holdfast_node_traffic::precautions::RevisionAge;
 use holdfast_node_traffic::resolver::{Resolver, View};
-use holdfast_node_traffic::sessions::flushes::Flushes;
 use holdfast_node_traffic::sessions::pass::{self, Pass};
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId, PlannedChange};
@@ -31,8 +30,8 @@ use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::{Incarnation, SessionChange, SessionSink};
 use holdfast_state_store::control::format::FormatSwitch;
 use holdfast_state_store::liveness::{Liveness, Timing};
-use parking_lot::Mutex;
 use ports::Ports;
+use preparation::Preparation;
 use queries::At;
 use scheduling::Exchanges;
 pub use scheduling::SchedulingMessage;
@@ -179,7 +178,6 @@ pub struct Process {
     stateless_syns: Option<StatelessSyns>,
     cookies: Cookies,
     sweep_pass: Pass,
-    flushes: Mutex<Flushes>,
     /// The local replicas of the store.
     pub store: SimStore,
     resolver: Resolver,
@@ -195,7 +193,7 @@ pub struct Process {
     sequence: u64,
     /// Decides which routes to announce.
     pub announcer: Announcer,
-    flush: Flush,
+    preparation: Preparation,
     planned: Watch,
     max_format: Format,
     format_upgrade: FormatSwitch,
@@ -290,7 +288,6 @@ impl Process {
             without: params.without,
             taken_over: taken_over.unwrap_or(0),
             sweep_pass: Pass::new(&table),
-            flushes: Mutex::default(),
             packets,
             stateless_syns: (params.fast_lane && !seed.is_multiple_of(4))
                 .then(|| StatelessSyns::new(params.assumes_heavy_flood)),
@@ -305,7 +302,7 @@ impl Process {
             liveness: Liveness::new(me, Timing::default(), now_ms),
             sequence: 0,
             announcer: Announcer::new(now_ms),
-            flush: Flush::default(),
+            preparation: Preparation::default(),
             planned: Watch::default(),
             max_format: params.max_format,
             format_upgrade: FormatSwitch::with_delay(FORMAT_DELAY_MS),
@@ -411,15 +408,6 @@ impl Process {
             }
             Message::Registration(answer) => self.young.handle_reply(now_ms, from, &answer),
             Message::Store(store_message) => self.store.handle_message(now_us, from, store_message),
-            Message::Flush(planned) => {
-                let done = self.has_flushed(planned);
-                out.messages.push((from, Message::Flushed(planned, done)));
-            }
-            Message::Flushed(planned, flushed) => self.flush.flushed(from, planned, flushed),
-            Message::GetApplied => {
-                out.messages.push((from, Message::AppliedIndexes(self.store.applied())));
-            }
-            Message::AppliedIndexes(applied) => self.flush.applied(from, &applied),
             Message::Summary(summary) => {
                 self.observe_cookie_clock(now_ms, from, &summary);
                 self.summaries.insert(from, (now_ms, summary));
@@ -535,10 +523,6 @@ impl Process {
         self.table.revalidate_flow_entries(&self.tables);
     }
 
-    fn has_flushed(&self, planned: u64) -> bool {
-        self.without == Some(Without::Flush) || self.flushes.lock().done(planned)
-    }
-
     fn sweep(&mut self, now_us: u64, out: &mut Effects) {
         let peers = At(self, now_us / 1_000).peers();
         let is_planned = self.is_change_under_way(now_us / 1_000);
@@ -554,8 +538,8 @@ impl Process {
             quorum: store.shards_with_quorum(),
             leads: &leads,
             peers: &|| peers.clone(),
-            flush: is_planned && *without != Some(Without::Flush),
-            flushes: &self.flushes,
+            is_change_under_way: is_planned,
+            is_stopping: false,
         };
         let requests = self.sweep_pass.step(&self.table, &context, |shard, changes| {
             out.orphans.extend(changes.iter().filter_map(|change| match change {

@@ -52,6 +52,9 @@ const CONCURRENT_BITS: u64 =
 pub struct SweepPolicy<'a> {
     /// Set during a flush. Every session is then proposed at once, including half-open sessions.
     pub flush: bool,
+    /// Set during any director's planned change. Established sessions that no witness has acknowledged are then proposed
+    /// at once, because a lookup might not find them.
+    pub is_change_under_way: bool,
     /// The shards that have a quorum. Nothing is proposed to a shard without a quorum. Its sessions end locally
     /// (`outage.rs`). A shard without a quorum does not affect the other shards.
     pub quorum: ShardSet,
@@ -70,11 +73,19 @@ impl SweepPolicy<'static> {
     /// The steady state: no planned change, no departed director, all shards available, and none led by this director.
     pub const STEADY: SweepPolicy<'static> = SweepPolicy {
         flush: false,
+        is_change_under_way: false,
         quorum: ShardSet::ALL,
         full: ShardSet::NONE,
         departed: &[],
         led_shards: &[],
     };
+}
+
+impl SweepPolicy<'_> {
+    /// Whether flows are about to move between directors.
+    pub(super) fn expects_move(&self) -> bool {
+        self.flush || self.is_change_under_way
+    }
 }
 
 /// The results of one step.
@@ -336,7 +347,7 @@ impl Step<'_> {
         self.should_flush(bits)
             && (unproposed || record.handshake_unsent(bits))
             && self.has_quorum(record)
-            || self.policy.flush && self.table.flush_confirms(bits)
+            || self.policy.expects_move() && self.table.flush_confirms(bits)
             || !open && !self.has_quorum(record)
             || self.awaits_adoption(record, bits)
     }
@@ -350,7 +361,9 @@ impl Step<'_> {
 
     /// Whether a session is proposed regardless of its age. Half-open sessions are excluded during a flood.
     pub(super) fn should_flush(&self, bits: u64) -> bool {
-        self.policy.flush && !(self.flooded && state::is_unverified(bits))
+        let is_unprotected = state::is_uncommitted(bits) && SessionFlags(bits as u16).established();
+        (self.policy.flush || self.policy.is_change_under_way && is_unprotected)
+            && !(self.flooded && state::is_unverified(bits))
     }
 
     /// Expires, adopts, refreshes or proposes a session as needed. Returns its next due time.

@@ -55,7 +55,7 @@ impl Schedule {
     fn visit_chunk(&mut self, step: &mut Step<'_>, chunk: usize, slots: u64) {
         let mut selected =
             step.table.slab.changed.take(chunk, slots) | self.deadlines.due(chunk, step.now);
-        if step.policy.flush || !step.quorum_everywhere {
+        if step.policy.expects_move() || !step.quorum_everywhere {
             selected |= self.deadlines.unsettled(chunk);
         }
         self.deadlines.reschedule(chunk, selected & slots, |index| {

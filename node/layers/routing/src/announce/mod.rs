@@ -5,15 +5,13 @@
 //!
 //! [`shell`] sets the routes, proposes commands to the cluster, manages the guard and publishes its [`state`].
 //!
-//! [`flush`] waits until all directors have replicated their sessions, and [`flush_job`] asks the directors for their
-//! progress. [`others`] checks whether other directors serve traffic. `sole_director` keeps the routes across a
-//! restart of the daemon if the cluster has only one member.
+//! [`preparation`] precedes each planned change. [`others`] checks whether other directors serve traffic.
+//! `sole_director` keeps the routes across a restart of the daemon if the cluster has only one member.
 
 pub mod desired;
-pub mod flush;
-pub mod flush_job;
 pub mod machine;
 pub mod others;
+pub mod preparation;
 pub mod shell;
 mod sole_director;
 pub mod state;

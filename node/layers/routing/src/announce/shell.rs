@@ -28,9 +28,9 @@ use super::desired::{
     DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
     demote_standby, demoted, yield_lips,
 };
-use super::flush_job::FlushJob;
 use super::machine::{ClusterRequest, Inputs, Machine, Stage};
 use super::others;
+use super::preparation::Preparation;
 use super::sole_director::SoleDirector;
 use super::state::{Announcer, AnnouncerStatus};
 use super::unserved::Unserved;
@@ -60,7 +60,7 @@ struct Shell {
     sessions: Arc<Sessions>,
     unserved: Unserved,
     machine: Machine,
-    flush: FlushJob,
+    preparation: Preparation,
     input_builder: InputBuilder,
     sole_director: SoleDirector,
     announcements: Option<Announcements>,
@@ -147,7 +147,7 @@ pub async fn run(
         sessions,
         unserved: Unserved::default(),
         machine,
-        flush: FlushJob::default(),
+        preparation: Preparation::default(),
         input_builder: InputBuilder::default(),
         announcements: announcements.transpose()?,
         applied: None,
@@ -227,7 +227,7 @@ impl Shell {
         if out.guard || self.guard_error.is_some() || self.sole_director.routes_kept() {
             self.ensure_guard(now_ms).await;
         }
-        self.flush.step(&self.node, &self.sessions, out.flush);
+        self.preparation.follow(&self.node, &self.sessions, out.prepare);
         if out.desired != self.last_desired {
             tracing::info!(vips = ?out.desired.vips, lips = ?out.desired.lips, "announcing");
             self.node.record_change();
@@ -378,7 +378,7 @@ impl Shell {
             caught_up: node.store.caught_up(),
             local_problems,
             guard: self.shared.guard.as_ref().is_none_or(|g| g.is_holding()),
-            flushed: self.flush.done(),
+            prepared: self.preparation.done(),
             exported: levels,
             votes,
             traffic_totals: self.shared.forwarder.get().map(|f| f.traffic_totals()),

@@ -1,7 +1,7 @@
 //! Implements the steps of a drain, which moves a director's traffic to the other directors. This module does no I/O.
 //!
-//! The drain is recorded in the cluster as a *planned change*. All directors then *flush*, that is, replicate their
-//! unreplicated sessions. The draining director lowers the preference of the VIPs, then that of the LIPs, and finally
+//! The drain is recorded in the cluster as a *planned change*. The director then *flushes*, that is, replicates its
+//! unreplicated sessions. It lowers the preference of the VIPs, then that of the LIPs, and finally
 //! withdraws all routes. A *level* is the preference with which routes are announced. With the lowest preference, the
 //! director is the routers' *last resort*.
 
@@ -38,7 +38,7 @@ holdfast_schema::labels! {
         Waiting "waiting"
             "The drain waits for an earlier drain to finish, or for the cluster to commit this drain's planned \
              change.";
-        Flushing "flushing" "Every director replicates its unreplicated sessions.";
+        Flushing "flushing" "The director replicates its unreplicated sessions.";
         MovingVotes "moving-votes" "The Raft groups replace this director with other voters.";
         VipsWorse "vips-worse" "VIPs are announced as the last resort.";
         LipsWorse "lips-worse" "LIPs are announced as the last resort too.";
@@ -59,7 +59,7 @@ pub struct Drain {
     exported_at_ms: Option<u64>,
     /// Set if the routers ignored the lower preference. The VIPs are then withdrawn while forwarding continues.
     withdrawn: bool,
-    /// The ID of the planned change for which all directors have flushed.
+    /// The ID of the planned change for which this director has flushed.
     flushed: Option<u64>,
     /// A description of the condition that the drain is currently waiting for.
     blocked_on: Option<String>,
@@ -153,7 +153,7 @@ impl Drain {
             DrainStep::Flushing => {
                 if planned.is_none() {
                     self.enter(DrainStep::Waiting, now_ms);
-                } else if self.all_flushed(inputs, planned, out) {
+                } else if self.has_flushed(inputs, planned, out) {
                     self.enter(DrainStep::MovingVotes, now_ms);
                 } else if !inputs.quorum {
                     self.blocked_on =
@@ -196,8 +196,9 @@ impl Drain {
                 return self.desired_levels();
             }
             let worse = matches!(self.step, DrainStep::VipsWorse | DrainStep::LipsWorse);
-            if worse && !self.all_flushed(inputs, planned, out) {
-                self.blocked_on = Some("waiting until all directors have flushed again".to_owned());
+            if worse && !self.has_flushed(inputs, planned, out) {
+                self.blocked_on =
+                    Some("waiting until the newer sessions are replicated".to_owned());
                 self.restart(now_ms);
                 return self.desired_levels();
             }
@@ -275,15 +276,15 @@ impl Drain {
         true
     }
 
-    /// Returns whether all directors have flushed for the planned change. If the change timed out while the drain was
+    /// Returns whether this director has flushed for the planned change. If the change timed out while the drain was
     /// blocked, the method requests a new planned change, because more unreplicated sessions may have appeared since.
-    fn all_flushed(&mut self, inputs: &Inputs, planned: Option<u64>, out: &mut Outputs) -> bool {
+    fn has_flushed(&mut self, inputs: &Inputs, planned: Option<u64>, out: &mut Outputs) -> bool {
         match planned {
             None => out.requests.push(ClusterRequest::Begin(PlannedKind::Drain)),
             Some(_) if self.flushed == planned => {}
             Some(_) => {
-                out.flush = planned;
-                if inputs.flushed == planned {
+                out.prepare = planned;
+                if inputs.prepared == planned {
                     self.flushed = planned;
                 }
             }

@@ -55,8 +55,8 @@ pub struct Observations<'a> {
     pub local_problems: Vec<String>,
     /// Whether the guard holds the TUN device that carries the routes. Also true if no guard is needed.
     pub guard: bool,
-    /// The ID of the planned change whose flush is complete on all directors, if any.
-    pub flushed: Option<u64>,
+    /// The ID of the planned change for which this director is prepared, if any.
+    pub prepared: Option<u64>,
     /// The preferences with which BIRD announces the routes, or `None` if they are unknown.
     pub exported: Option<DesiredLevels>,
     /// The number of Raft groups in which this director votes.
@@ -118,7 +118,7 @@ impl InputBuilder {
             caught_up: observed.caught_up,
             local_problems: observed.local_problems,
             guard: observed.guard,
-            flushed: observed.flushed,
+            prepared: observed.prepared,
             exported: observed.exported,
             votes: observed.votes,
             votes_movable: cluster.is_some_and(|c| votes_movable(c, me)),
@@ -175,7 +175,7 @@ mod tests {
             caught_up: Ok(()),
             local_problems: Vec::new(),
             guard: true,
-            flushed: None,
+            prepared: None,
             exported: None,
             votes: 0,
             traffic_totals: Some(TrafficTotals { clients, all: clients, new: 0 }),

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// Queries whether the director has replicated all its sessions for a planned change.
+    /// Queries whether the director has replicated all its sessions for a planned change. Sent only before format 11.
     Flush {
         /// The ID of the planned change.
         planned: u64,

@@ -5,10 +5,10 @@
 //! sessions to [`misses`]. [`query`] and [`gather`] list and count sessions for operators.
 
 pub mod coverage;
-pub mod flushes;
 pub mod gather;
 pub mod messages;
 pub mod misses;
+pub mod older_releases;
 pub mod pass;
 pub mod query;
 pub mod sweep;
@@ -17,9 +17,9 @@ pub mod young;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use flushes::Flushes;
 use holdfast_node_cluster::Node;
 use messages::{Request, Response};
+use older_releases::Flushes;
 use parking_lot::Mutex;
 
 use super::forward::ForwarderCell;
@@ -28,7 +28,6 @@ use super::forward::ForwarderCell;
 pub struct Sessions {
     node: Arc<Node>,
     forwarder: ForwarderCell,
-    /// The progress of this director's flush for each planned change.
     flushes: Mutex<Flushes>,
     /// The counters for the metrics.
     pub counters: Counters,
@@ -53,19 +52,19 @@ impl Sessions {
         Sessions { node, forwarder, flushes: Mutex::default(), counters: Counters::default() }
     }
 
-    /// Whether this director has replicated all sessions that existed when the change `planned` began. Always true
-    /// before the forwarder has started.
-    pub fn has_flushed(&self, planned: u64) -> bool {
-        self.forwarder.get().is_none() || self.flushes.lock().done(planned)
+    /// Whether this director is flushing, and has yet to store a session of its own from before `since_ms`. This function
+    /// blocks, because it scans the session table.
+    pub fn is_flushing(&self, since_ms: u64) -> bool {
+        self.forwarder.get().zip(self.node.cluster()).is_some_and(|(forwarder, cluster)| {
+            let table = forwarder.sessions();
+            pass::must_flush(&cluster, table.me()) && table.owns_unreplicated_before(since_ms)
+        })
     }
 
     /// Answers a request. This function blocks, because it may scan the session table.
     pub fn respond(&self, request: Request) -> Response {
         match request {
-            Request::Flush { planned } => Response::Flush {
-                flushed: self.has_flushed(planned),
-                unreplicated: self.forwarder.get().map_or(0, |f| f.sessions().unreplicated()),
-            },
+            Request::Flush { planned } => older_releases::respond(self, planned),
             Request::Sessions(query) => Response::Sessions(query::list(self, &query)),
             Request::Count(query) => Response::Count(query::count(self, &query)),
             Request::Live(uses) => Response::Count(query::live(self, &uses)),

@@ -1,8 +1,6 @@
 //! Implements one step of the *sweep*, which covers the whole session table in repeated passes. A step proposes changes
-//! to the store, queues the changes that the store has no room for, and updates the progress of flushes. This module
-//! does no I/O, so the daemon and the simulation run the same steps.
-//!
-//! A flush immediately replicates all sessions for a planned change.
+//! to the store, and queues the changes that the store has no room for. This module does no I/O, so the daemon and the
+//! simulation run the same steps.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,14 +9,13 @@ use holdfast_director::session::{Probe, SessionTable, SweepPolicy, Sweeper};
 use holdfast_director::tables::ForwardingTables;
 use holdfast_node_cluster::absence;
 use holdfast_schema::bucket::{ShardId, ShardSet};
-use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState};
+use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState, PlannedKind};
 use holdfast_schema::session::SessionChange;
 use holdfast_state_store::PeerStatus;
-use parking_lot::Mutex;
 
-use super::flushes::Flushes;
+use super::older_releases;
 
-/// The minimum number of slots that one step covers during a planned change. This minimum speeds up each pass, so
+/// The minimum number of slots that one step covers during a flush. This minimum speeds up each pass, so
 /// that new sessions do not have to wait for the rest of a slow pass before they are replicated.
 const FLUSH_BUDGET: usize = 65_536;
 
@@ -35,6 +32,14 @@ const PENDING_TIMEOUT_MS: u64 = 1_000;
 /// needed when so many sessions did not fit into the table that they could not all be noted for individual reloading.
 const RESYNC_INTERVAL_MS: u64 = 10_000;
 
+/// Whether the planned changes require director `me` to *flush*, that is, to replicate all its sessions at once.
+pub fn must_flush(cluster: &ClusterState, me: DirectorId) -> bool {
+    cluster.planned.iter().any(|change| {
+        change.director == me && change.kind == PlannedKind::Drain
+            || older_releases::all_flush(cluster)
+    })
+}
+
 /// The inputs of one step.
 pub struct StepInputs<'a> {
     /// The current time.
@@ -45,16 +50,16 @@ pub struct StepInputs<'a> {
     pub cluster: &'a Arc<ClusterState>,
     /// The current forwarding tables.
     pub tables: &'a ForwardingTables,
-    /// Whether all sessions must be replicated immediately.
-    pub flush: bool,
+    /// Whether a planned change may still move traffic.
+    pub is_change_under_way: bool,
+    /// Whether the daemon is stopping.
+    pub is_stopping: bool,
     /// The shards that have a quorum.
     pub quorum: ShardSet,
     /// The shards whose Raft leader is this director.
     pub leads: &'a [ShardId],
     /// Returns the other members, as the transport sees them.
     pub peers: &'a dyn Fn() -> Vec<PeerStatus>,
-    /// The progress of the flushes.
-    pub flushes: &'a Mutex<Flushes>,
 }
 
 /// The actions that a step requests from its caller.
@@ -106,18 +111,24 @@ impl Pass {
         inputs: &StepInputs<'_>,
         mut propose: impl FnMut(ShardId, &[SessionChange]) -> bool,
     ) -> StepActions {
-        let StepInputs { now_ms, cluster, flush, .. } = *inputs;
+        let StepInputs { now_ms, cluster, is_change_under_way, .. } = *inputs;
+        let flush = inputs.is_stopping || is_change_under_way && must_flush(cluster, table.me());
         table.set_shards_with_quorum(inputs.quorum);
         let full = self.pending.propose(now_ms, &mut propose);
-        inputs.flushes.lock().begin(&cluster.planned, now_ms);
         // While all shards have leaders, the cluster declares a silent member down, from the views of all members.
         let has_leaders =
             (0..cluster.shard_count).all(|shard| inputs.quorum.contains(ShardId(shard)));
         let peers = if has_leaders { Vec::new() } else { (inputs.peers)() };
         let up_ms = now_ms - *self.started_ms.get_or_insert(now_ms);
         let departed = self.departed.get(cluster, absence::missing(&peers, up_ms).collect());
-        let policy =
-            SweepPolicy { flush, quorum: inputs.quorum, full, departed, led_shards: inputs.leads };
+        let policy = SweepPolicy {
+            flush,
+            is_change_under_way,
+            quorum: inputs.quorum,
+            full,
+            departed,
+            led_shards: inputs.leads,
+        };
         let usual = Sweeper::budget(table, inputs.interval_ms);
         // Cover more slots per step during a flush, but not during a flood. A flood fills the table with half-open
         // sessions, and visiting them all in every step would take too much CPU time.
@@ -134,9 +145,6 @@ impl Pass {
             && (self.sweeper.take_resync() || table.needs_resync());
         if resync {
             self.last_resync_ms = now_ms;
-        }
-        if progress.pass_complete && flush {
-            inputs.flushes.lock().pass_complete(table);
         }
         StepActions { probes: self.sweeper.take_probes().collect(), resync }
     }
@@ -224,7 +232,9 @@ impl PendingChanges {
 mod tests {
     use holdfast_node_fixture::cluster;
     use holdfast_node_fixture::member;
+    use holdfast_schema::cluster::PlannedChange;
     use holdfast_schema::flow::{FlowKey, Protocol};
+    use holdfast_schema::format::Format;
     use holdfast_schema::session::Incarnation;
 
     use super::*;
@@ -240,6 +250,20 @@ mod tests {
             (ShardId(port % 2), SessionChange::Expire { key, incarnation, last_seen_ms: 0 })
         };
         (0..n).map(one).collect()
+    }
+
+    #[test]
+    fn only_draining_director_flushes_from_format_11() {
+        for (format, kind, expected) in [
+            (Format::ELEVENTH, PlannedKind::Drain, [true, false]),
+            (Format::ELEVENTH, PlannedKind::Join, [false, false]),
+            (Format::ELEVENTH, PlannedKind::Undrain, [false, false]),
+            (Format::TENTH, PlannedKind::Join, [true, true]),
+        ] {
+            let planned = vec![PlannedChange { id: 7, director: DirectorId(1), kind }];
+            let cluster = ClusterState { format, planned, ..cluster() };
+            assert_eq!([1, 2].map(|id| must_flush(&cluster, DirectorId(id))), expected, "{kind:?}");
+        }
     }
 
     #[test]

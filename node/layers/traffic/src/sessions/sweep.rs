@@ -14,16 +14,12 @@ use super::pass::{Pass, StepInputs};
 /// The interval between two steps of the sweep. Each step scans a part of the session table.
 pub const STEP: Duration = Duration::from_millis(10);
 
-/// The thread sleeps once the table has been empty for this long without a flush. The delay lets several more passes
+/// The thread sleeps once the table has been empty for this long. The delay lets several more passes
 /// run first, to update the statistics and reclaim the freed slots.
 const IDLE_AFTER_MS: u64 = 2_000;
 
 /// The longest sleep. A new session or a change of the cluster state ends it sooner.
 const IDLE_STEP: Duration = Duration::from_secs(1);
-
-/// The interval between log messages about a flush that is still running. It is also the delay before the first
-/// message.
-pub const SLOW_FLUSH_MS: u64 = 10_000;
 
 /// Runs the sweep until the daemon stops. Call this function on a dedicated thread, so that the sweep and the network
 /// tasks do not delay each other.
@@ -38,7 +34,7 @@ pub fn run(sessions: &Sessions, runtime: &tokio::runtime::Handle) {
             thread.unpark();
         }
     });
-    let (mut worked_ms, mut flushing_since_ms) = (mono_ms(), mono_ms());
+    let mut worked_ms = mono_ms();
     while !node.has_begun(Shutdown::Stopping) {
         if table.sessions() == 0 && mono_ms() >= worked_ms + IDLE_AFTER_MS {
             std::thread::park_timeout(IDLE_STEP);
@@ -52,22 +48,14 @@ pub fn run(sessions: &Sessions, runtime: &tokio::runtime::Handle) {
             interval_ms: STEP.as_millis() as u64,
             cluster: &cluster,
             tables: &forwarder.tables(),
-            flush: node.is_change_under_way(&cluster) || node.has_begun(Shutdown::Leaving),
+            is_change_under_way: node.is_change_under_way(&cluster),
+            is_stopping: node.has_begun(Shutdown::Leaving),
             quorum: node.store.shards_with_quorum(),
             leads: &node.store.shards_led(),
             peers: &|| node.store.peers(),
-            flushes: &sessions.flushes,
         };
-        if table.sessions() > 0 || inputs.flush || pass.has_work() {
+        if table.sessions() > 0 || pass.has_work() {
             worked_ms = inputs.now_ms;
-        }
-        if !inputs.flush {
-            flushing_since_ms = inputs.now_ms;
-        } else if inputs.now_ms >= flushing_since_ms + SLOW_FLUSH_MS {
-            flushing_since_ms = inputs.now_ms;
-            if let Some(session) = sessions.flushes.lock().first_awaited(&table, inputs.now_ms) {
-                tracing::warn!(?session, "a planned change waits for an unreplicated session");
-            }
         }
         let actions =
             pass.step(&table, &inputs, |shard, changes| propose(sessions, shard, changes));

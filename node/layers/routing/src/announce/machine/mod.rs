@@ -5,8 +5,7 @@
 //! milliseconds.
 //!
 //! A director announces the VIPs and the LIPs. Before a director moves traffic, it records a *planned change* in the
-//! cluster and waits for all directors to *flush*, that is, to replicate their unreplicated sessions. The routes are
-//! attached to a TUN device held by the *guard*.
+//! cluster and [prepares](super::preparation) for it. The routes are attached to a TUN device held by the *guard*.
 
 mod contact;
 mod isolation;
@@ -26,9 +25,9 @@ pub const SETTLE_MS: u64 = 10_000;
 /// known configuration at lowered preference.
 const LEADER_WAIT_MS: u64 = 10_000;
 
-/// How long a director waits for its peers to replicate their sessions (the flush) before it enters service anyway. The
+/// How long a director waits for its preparation before it enters service anyway. The
 /// traffic then moves as it does after a failure.
-const FLUSH_TIMEOUT_MS: u64 = 60_000;
+const PREPARATION_TIMEOUT_MS: u64 = 60_000;
 
 /// How long to wait for a proposed command to take effect before proposing it again.
 const COMMAND_RETRY_MS: u64 = 1_000;
@@ -60,8 +59,8 @@ pub struct Inputs {
     pub local_problems: Vec<String>,
     /// Whether the guard holds the TUN device. Also true if no guard is needed.
     pub guard: bool,
-    /// The ID of the planned change whose flush is complete on all directors, if any.
-    pub flushed: Option<u64>,
+    /// The ID of the planned change for which this director is prepared, if any.
+    pub prepared: Option<u64>,
     /// The levels at which BIRD announces the VIPs and the LIPs; `None` if unknown.
     pub exported: Option<DesiredLevels>,
     /// The number of Raft groups in which this director votes.
@@ -106,8 +105,8 @@ pub struct Outputs {
     pub desired: DesiredLevels,
     /// Whether the guard is needed.
     pub guard: bool,
-    /// The planned change for which all directors must flush.
-    pub flush: Option<u64>,
+    /// The planned change for which this director must prepare.
+    pub prepare: Option<u64>,
     /// The commands to propose to the cluster.
     pub requests: Vec<ClusterRequest>,
     /// Whether BIRD should be polled frequently.
@@ -123,8 +122,8 @@ pub enum Stage {
     Down,
     /// The director waits for the cluster to commit the planned change.
     Planning,
-    /// The director waits until every director has flushed for the planned change with this ID.
-    Flushing(u64),
+    /// The director prepares for the planned change with this ID.
+    Preparing(u64),
     /// The director waits for BIRD to announce the LIPs. The value is the ID of the planned change.
     Lips(u64),
     /// The director waits for BIRD to announce the VIPs. The value is the ID of the planned change.
@@ -143,7 +142,7 @@ impl Stage {
         match self {
             Stage::Down => "down",
             Stage::Planning => "planning",
-            Stage::Flushing(_) => "flushing",
+            Stage::Preparing(_) => "flushing",
             Stage::Lips(_) => "announcing-lips",
             Stage::Vips(_) => "announcing-vips",
             Stage::Serving => "serving",
@@ -184,7 +183,7 @@ pub struct Machine {
     last_desired: DesiredLevels,
     recent_requests: Vec<(ClusterRequest, u64)>,
     /// The ID of the latest planned change that existed before this join or undrain began. That older change must not
-    /// be reused, because its flush is out of date.
+    /// be reused, because the leader may be about to end it, and older releases flush only once for it.
     stale_change_id: Option<u64>,
     not_ready_reasons: Vec<String>,
 }
@@ -302,7 +301,7 @@ impl Machine {
         };
         self.follow_state(inputs, state);
         self.interrupted &=
-            matches!(self.stage, Stage::Down | Stage::Planning | Stage::Flushing(_));
+            matches!(self.stage, Stage::Down | Stage::Planning | Stage::Preparing(_));
         // Announce the routes as a last resort while rejoining. The other directors may have just failed too, and this
         // director would not know that yet.
         if self.interrupted && inputs.local_problems.is_empty() {
@@ -311,7 +310,7 @@ impl Machine {
         let desired = match self.stage.clone() {
             Stage::Down => self.down(inputs),
             Stage::Planning => self.planning(inputs, &mut out),
-            Stage::Flushing(id) => self.flushing(inputs, id, &mut out),
+            Stage::Preparing(id) => self.preparing(inputs, id, &mut out),
             Stage::Lips(id) => self.lips(inputs, id, state, &mut out),
             Stage::Vips(id) => self.vips(inputs, id, &mut out),
             Stage::Serving => self.serving(inputs, &mut out),
@@ -403,13 +402,13 @@ impl Machine {
             {
                 out.requests.push(ClusterRequest::End(id))
             }
-            Some(id) => self.enter(Stage::Flushing(id), inputs.now_ms),
+            Some(id) => self.enter(Stage::Preparing(id), inputs.now_ms),
             None => out.requests.push(ClusterRequest::Begin(self.kind)),
         }
         self.base
     }
 
-    fn flushing(&mut self, inputs: &Inputs, id: u64, out: &mut Outputs) -> DesiredLevels {
+    fn preparing(&mut self, inputs: &Inputs, id: u64, out: &mut Outputs) -> DesiredLevels {
         if self.abort_on_fault(inputs) {
             return self.base;
         }
@@ -418,12 +417,11 @@ impl Machine {
             self.enter(Stage::Planning, inputs.now_ms);
             return self.base;
         }
-        self.not_ready_reasons =
-            vec!["waiting until all directors have replicated their sessions".to_owned()];
-        out.flush = Some(id);
+        self.not_ready_reasons = vec!["waiting until the session groups are up to date".to_owned()];
+        out.prepare = Some(id);
         out.guard = true;
-        let is_overdue = inputs.now_ms >= self.since_ms + FLUSH_TIMEOUT_MS;
-        if (inputs.flushed == Some(id) || is_overdue) && inputs.caught_up.is_ok() {
+        let is_overdue = inputs.now_ms >= self.since_ms + PREPARATION_TIMEOUT_MS;
+        if (inputs.prepared == Some(id) || is_overdue) && inputs.caught_up.is_ok() {
             if inputs.guard {
                 self.enter(Stage::Lips(id), inputs.now_ms);
             } else {

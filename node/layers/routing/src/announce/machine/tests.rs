@@ -1,7 +1,7 @@
 //! Tests the announcement state machine against a simulated cluster, BIRD and guard.
 //!
-//! Before a planned change, all directors *flush*, that is, replicate their sessions. A *level* is the preference with
-//! which routes are announced. The lowest preference, `Level::Draining`, makes a director the routers' *last resort*.
+//! A *level* is the preference with which routes are announced. The lowest preference, `Level::Draining`, makes a
+//! director the routers' *last resort*.
 
 use super::*;
 use holdfast_schema::cluster::DirectorId;
@@ -31,7 +31,7 @@ impl World {
             caught_up: Ok(()),
             local_problems: Vec::new(),
             guard: true,
-            flushed: None,
+            prepared: None,
             exported: Some(DesiredLevels::default()),
             votes: 0,
             votes_movable: true,
@@ -83,7 +83,7 @@ impl World {
                 ClusterRequest::Begin(_) => {}
             }
         }
-        self.inputs.flushed = out.flush.filter(|_| self.inputs.quorum);
+        self.inputs.prepared = out.prepare.filter(|_| self.inputs.quorum);
         self.inputs.exported = self.inputs.exported.map(|_| out.desired);
         self.requests.extend(&out.requests);
         if self.level_history.last() != Some(&out.desired) {
@@ -107,13 +107,13 @@ impl World {
 }
 
 #[test]
-fn join_ends_although_a_director_never_flushes() {
+fn join_ends_although_its_preparation_does_not() {
     let mut world = World::new(MemberState::Active);
     while !world.tick().desired.any() {
-        world.inputs.flushed = None;
-        assert!(world.inputs.now_ms < 2 * FLUSH_TIMEOUT_MS);
+        world.inputs.prepared = None;
+        assert!(world.inputs.now_ms < 2 * PREPARATION_TIMEOUT_MS);
     }
-    assert!(world.inputs.now_ms > FLUSH_TIMEOUT_MS);
+    assert!(world.inputs.now_ms > PREPARATION_TIMEOUT_MS);
 }
 
 #[test]
@@ -151,21 +151,20 @@ fn unmet_precondition_prevents_announcement() {
 }
 
 #[test]
-fn join_waits_for_all_directors_to_flush() {
+fn join_waits_for_its_preparation() {
     let mut world = World::new(MemberState::Active);
     for _ in 0..200 {
         world.tick();
-        world.inputs.flushed = None;
+        world.inputs.prepared = None;
     }
-    assert!(matches!(world.machine.stage(), Stage::Flushing(_)));
+    assert!(matches!(world.machine.stage(), Stage::Preparing(_)));
     assert_eq!(world.level_history, [DesiredLevels::default()]);
 }
 
 #[test]
-fn flush_of_earlier_join_is_not_reused() {
+fn change_of_earlier_join_is_not_reused() {
     let mut world = World::new(MemberState::Active);
-    // The previous daemon process began a planned change and exited before ending it. All directors had already flushed
-    // for that old change.
+    // The previous daemon process began a planned change and exited before ending it.
     let (director, kind) = (DirectorId(1), PlannedKind::Join);
     world.inputs.planned.push(PlannedChange { id: 3, director, kind });
     world.run(2_000);
@@ -525,7 +524,7 @@ fn blocked_drain_flushes_again_after_its_planned_change_expires() {
     world.tick();
     assert_eq!(world.requests, [ClusterRequest::Begin(PlannedKind::Drain)]);
     let out = world.tick();
-    assert_eq!(out.flush, world.inputs.planned.first().map(|p| p.id));
+    assert_eq!(out.prepare, world.inputs.planned.first().map(|p| p.id));
     assert_eq!(out.desired, LAST_RESORT);
     world.run(6_000);
     assert_eq!(world.machine.stage(), &Stage::Drained);
@@ -634,7 +633,7 @@ mod any_order {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2_000))]
 
-        /// For any sequence of events, VIPs reach the normal level only after a flush for a planned change. Once
+        /// For any sequence of events, VIPs reach the normal level only after preparing for a planned change. Once
         /// all faults are cleared, the director reaches the state that its operator has set.
         #[test]
         fn director_converges_to_requested_state(events in proptest::collection::vec(event(), 0..40)) {
@@ -666,7 +665,7 @@ mod any_order {
                 let before = world.machine.last_desired;
                 let out = tick_and_check_drain(&mut world)?;
                 if out.desired.vips == Level::Normal && before.vips != Level::Normal {
-                    prop_assert!(!matches!(world.machine.stage(), Stage::Down | Stage::Planning | Stage::Flushing(_)));
+                    prop_assert!(!matches!(world.machine.stage(), Stage::Down | Stage::Planning | Stage::Preparing(_)));
                 }
             }
             world.inputs.quorum = true;
