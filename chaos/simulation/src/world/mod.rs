@@ -42,6 +42,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::format::Format;
+use holdfast_schema::session::Incarnation;
 
 use crate::director::Director;
 use crate::director::batches::WriteBatches;
@@ -142,9 +143,8 @@ pub struct World {
     owners: BTreeMap<Ipv4Addr, u32>,
     /// One LIP of each director. The router uses them as next hops for replies that are addressed to clients.
     reply_next_hops: Vec<IpAddr>,
-    /// For each director, the time at which it began to wait for a flush, in microseconds. In a flush, all directors
-    /// replicate their sessions before a planned change (a join, drain or undrain) moves traffic.
-    flushing_us: BTreeMap<u32, u64>,
+    /// For each joining director, the sessions that were stored when it began to prepare.
+    stored_at_join: BTreeMap<u32, BTreeSet<Incarnation>>,
     /// The hash of the forwarding tables for each configuration revision and backend health version. The key also holds
     /// whether the cluster has reached format 4, because that format hashes the same tables differently. The key's last
     /// element is the control group's generation, because each generation numbers its own revisions.
@@ -238,7 +238,7 @@ impl World {
             replies: BTreeMap::new(),
             reply_next_hops: cluster::reply_next_hops(&plan, &record),
             owners: cluster::lip_owners(&record),
-            flushing_us: BTreeMap::new(),
+            stored_at_join: BTreeMap::new(),
             hashes: BTreeMap::new(),
             draining: Vec::new(),
             healed: false,

@@ -1,24 +1,20 @@
-//! Checks that a joining director has the existing sessions before it begins to attract their traffic. The check
+//! Checks that a joining director has the stored sessions before it begins to attract their traffic. The check
 //! inspects the session tables directly instead of relying on the director's own status.
 //!
 //! A director attracts traffic by announcing the virtual IPs (VIPs) with the best route metric.
 
+use std::collections::BTreeSet;
+
 use holdfast_node_routing::announce::desired::METRIC_BEST;
 use holdfast_node_routing::announce::machine::Stage;
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::flow::Protocol;
-use holdfast_schema::session::{SessionLookup, SessionSink};
+use holdfast_schema::session::{Incarnation, SessionLookup, SessionSink};
 
 use super::World;
 use super::coverage::CoveragePoint;
-use super::losses::Cause;
 use super::rules::Rule;
 use crate::director::process::Process;
 use crate::plan::forwarding;
-
-/// The time, in milliseconds, that may pass between the start of a planned change and the moment at which the other
-/// directors begin to flush.
-const BEGIN_MS: u64 = 500;
 
 /// Whether a director that announces the VIP with this metric attracts clients.
 fn attracts(metric: Option<u32>) -> bool {
@@ -33,16 +29,14 @@ fn may_attract(stage: &Stage) -> bool {
 impl World {
     /// Checks a director that has entered a new stage in the process of announcing its routes.
     pub(super) fn check_readiness(&mut self, id: u32, stage: &str) {
-        let now_us = self.queue.now_us();
         match stage {
             "flushing" => {
-                self.flushing_us.insert(id, now_us);
-                self.note_unconfirmed_flows();
+                let stored = self.stored_incarnations();
+                self.stored_at_join.insert(id, stored);
             }
             "announcing-vips" => {
-                let Some(since_us) = self.flushing_us.remove(&id) else { return };
-                let flush_ms = (now_us - since_us) / 1_000;
-                let (lacking, ended) = self.find_missing_session(id, flush_ms + BEGIN_MS);
+                let Some(stored) = self.stored_at_join.remove(&id) else { return };
+                let (lacking, ended) = self.find_missing_session(id, &stored);
                 self.coverage.reach(CoveragePoint::LackedOnlyEndedSessions, ended);
                 if let Some((flow, description)) = lacking {
                     self.violate(
@@ -56,25 +50,16 @@ impl World {
         }
     }
 
-    /// Exempts half-open UDP flows on flooded directors from the readiness check, by recording them as just connected.
-    /// With direct server return, a UDP flow stays half-open until its second datagram, even if its client
-    /// already has a reply.
-    fn note_unconfirmed_flows(&mut self) {
-        let now_us = self.queue.now_us();
+    /// The sessions that the store has acknowledged to any director.
+    fn stored_incarnations(&self) -> BTreeSet<Incarnation> {
+        let (now_us, mut stored) = (self.queue.now_us(), BTreeSet::new());
         for director in &self.directors {
-            let Some(process) = director.process.as_deref().filter(|p| p.table.is_flooded()) else {
-                continue;
-            };
-            process.table.for_each(director.clock.local_us(now_us) / 1_000, |record, _| {
-                if record.key.protocol == Protocol::Udp
-                    && record.owner.0 == director.id
-                    && !record.flags.established()
-                {
-                    let flow = forwarding::encode_socket(record.key.source());
-                    self.losses.connected_us.entry(flow).and_modify(|at_us| *at_us = now_us);
-                }
+            let Some(process) = director.process.as_deref() else { continue };
+            process.table.for_each(director.clock.local_us(now_us) / 1_000, |record, is_stored| {
+                stored.extend(is_stored.then_some(record.incarnation));
             });
         }
+        stored
     }
 
     /// Checks that a director announces the VIP with the best metric only in a stage in which it may attract traffic.
@@ -88,9 +73,13 @@ impl World {
         }
     }
 
-    /// Finds an open session, older than `older_ms`, that another serving director has and director `id` lacks. Missing
+    /// Finds an open session among `stored` that another serving director has and director `id` lacks. Missing
     /// sessions whose connections have ended are skipped, and the second return value is their number.
-    fn find_missing_session(&self, id: u32, older_ms: u64) -> (Option<(Option<u64>, String)>, u64) {
+    fn find_missing_session(
+        &self,
+        id: u32,
+        stored: &BTreeSet<Incarnation>,
+    ) -> (Option<(Option<u64>, String)>, u64) {
         let now_us = self.queue.now_us();
         let Some(joiner) = self.directors[id as usize - 1].process.as_deref() else {
             return (None, 0);
@@ -102,13 +91,12 @@ impl World {
         let (mut lacking, mut ended) = (None, 0);
         for other in self.directors.iter().filter(|d| d.id != id && d.is_running()) {
             let Some(process) = other.process.as_deref() else { continue };
-            // Skip a director that is cut off. The joining director cannot reach such a director, and so does not wait
-            // for it to flush.
+            // Skip a director that is cut off, because the store may have ended its sessions meanwhile.
             let down = members.get(&DirectorId(other.id)).is_none_or(|m| m.down);
             if !process.is_serving() || other.cut_since.is_some() || down {
                 continue;
             }
-            process.table.for_each(other.clock.local_us(now_us) / 1_000, |record, _| {
+            process.table.for_each(other.clock.local_us(now_us) / 1_000, |record, is_stored| {
                 let open = record.flags.established() && !record.flags.closing();
                 // A session that has been idle for half its timeout may be expiring.
                 let is_fresh = record.idle_ms() < record.idle_limit_ms() / 2;
@@ -116,7 +104,7 @@ impl World {
                 let flow = forwarding::encode_socket(client);
                 // A joining director without a replica of the shard fetches the session on demand, so two replicas with
                 // the session are enough. Accept one replica if no other is running, because replicas can die after the
-                // flush.
+                // barrier.
                 let has =
                     |p: &Process| !matches!(p.table.find(&record.key), SessionLookup::NotFound);
                 let replicas =
@@ -127,15 +115,10 @@ impl World {
                             && replicas().filter(|(_, p)| has(p)).count()
                                 >= replicas().count().clamp(1, 2)
                 };
-                // Exempt a flooded director's sessions that connected only recently. They may have been half-open
-                // during the flush, and a flooded director does not flush half-open sessions.
-                let connected_late = |at_us: &u64| now_us - at_us < older_ms * 1_000;
-                let was_exempt = Cause::Unflushed.applies_if(process.table.is_flooded())
-                    && self.losses.connected_us.get(&flow).is_some_and(connected_late);
                 if open
-                    && !was_exempt
+                    && is_stored
                     && is_fresh
-                    && u64::from(record.created_age_ms) > older_ms
+                    && stored.contains(&record.incarnation)
                     && record.owner.0 == other.id
                     && lacking.is_none()
                     && !self.losses.is_permitted(flow)
@@ -187,7 +170,7 @@ mod tests {
         let mut record = open.expect("some session is open");
         (record.key.src_port, record.reply.dst_port, record.owner) = (1, 1, DirectorId(1));
         (record.created_age_ms, record.client.age_ms) = (60_000, 0);
-        table.install(&record, now_ms).unwrap();
-        assert_eq!(world.find_missing_session(2, 30_000), (None, 1));
+        table.created(&record);
+        assert_eq!(world.find_missing_session(2, &[record.incarnation].into()), (None, 1));
     }
 }
