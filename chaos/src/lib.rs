@@ -52,7 +52,7 @@ pub use lab::certificate::Certificate;
 pub use lab::cluster::{Readiness, last_lines};
 pub use lab::describe;
 pub use lab::plan::{ADMIN_PORT, DATA_INTERFACE, PEER_PORT};
-pub use lab::protection::check_protection;
+pub use lab::protection::{Steadiness, check_protection};
 pub use lab::spawn::{LAUNCH_PREFIX, has_exited};
 pub use lab::sysctls::Sysctls;
 pub use workload::wire;

@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use holdfast_chaos::{Steadiness, check_protection};
+
 use crate::prelude::*;
 
 /// The time limit for any condition in the cluster.
@@ -145,6 +147,14 @@ impl<'a> Cluster<'a> {
         })?;
         let label = format!("listener=\"{listener}\"");
         self.wait_for_value("holdfast_listener_sessions_unreplicated", &[&label], 0.0)
+    }
+
+    /// Waits until all running directors protect new connections, and another fault would not count as flapping.
+    pub fn wait_until_protected(&self) -> Result<()> {
+        let mut steadiness = Steadiness::default();
+        eventually("new connections are protected", TIMEOUT, || {
+            steadiness.observe(self.live.iter().try_for_each(|d| check_protection(&d.node(&d.id)?)))
+        })
     }
 
     /// Waits until the cluster uses the newest format, which takes a minute after the last director's upgrade.

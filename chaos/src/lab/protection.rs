@@ -1,5 +1,7 @@
 //! Waits until a cluster protects its new connections, as an operator would before testing a failure.
 
+use std::time::{Duration, Instant};
+
 use anyhow::{Context, Result, ensure};
 use holdfast_admin::NodeStatus;
 use holdfast_schema::format::Format;
@@ -9,6 +11,24 @@ use super::Plan;
 use super::cluster::SETTLE_TIMEOUT;
 use crate::admin;
 use crate::wait::until;
+
+/// A failure within three seconds of a recovery counts as flapping, and quadruples the time until the next recovery.
+const FLAPPING: Duration = Duration::from_secs(3);
+
+/// Tracks for how long a cluster has been protected, so that successive faults stay independent.
+#[derive(Default)]
+pub struct Steadiness(Option<Instant>);
+
+impl Steadiness {
+    /// Takes the result of a check of the protection. Fails while a fault could still count as flapping.
+    pub fn observe(&mut self, check: Result<()>) -> Result<()> {
+        let since = self.0.take().unwrap_or_else(Instant::now);
+        check?;
+        self.0 = Some(since);
+        ensure!(since.elapsed() > FLAPPING, "the protection has only just returned");
+        Ok(())
+    }
+}
 
 /// Fails unless a director reports all the protection that the cluster's members can give.
 pub fn check_protection(node: &NodeStatus) -> Result<()> {
@@ -22,20 +42,30 @@ pub fn check_protection(node: &NodeStatus) -> Result<()> {
 
 /// Waits until every director reports protection, unless an older release's format has none. Returns the format.
 pub async fn wait(plan: &Plan) -> Result<Format> {
-    until("new connections are protected", SETTLE_TIMEOUT, async || {
-        let mut format = Format::FIRST;
-        for machine in plan.directors() {
-            let status = admin::status(&plan.admin_socket(machine)).await?;
-            let cluster = status.cluster.context("a director is not in the cluster")?;
-            let Some(formats) = &cluster.format else { continue };
-            format = formats.in_use;
-            let expected = if plan.older_bin_dir.is_some() { format } else { formats.newest };
-            if expected >= Format::ELEVENTH {
-                let node = cluster.nodes.iter().find(|node| node.name == machine.name());
-                check_protection(node.context("a director is not a member")?)?;
-            }
-        }
-        Ok(format)
+    until("new connections are protected", SETTLE_TIMEOUT, async || check(plan).await).await
+}
+
+/// Like [`wait`], for a fault that follows at once.
+pub async fn wait_until_steady(plan: &Plan) -> Result<()> {
+    let mut steadiness = Steadiness::default();
+    until("the protection is steady", SETTLE_TIMEOUT, async || {
+        steadiness.observe(check(plan).await.map(drop))
     })
     .await
+}
+
+async fn check(plan: &Plan) -> Result<Format> {
+    let mut format = Format::FIRST;
+    for machine in plan.directors() {
+        let status = admin::status(&plan.admin_socket(machine)).await?;
+        let cluster = status.cluster.context("a director is not in the cluster")?;
+        let Some(formats) = &cluster.format else { continue };
+        format = formats.in_use;
+        let expected = if plan.older_bin_dir.is_some() { format } else { formats.newest };
+        if expected >= Format::ELEVENTH {
+            let node = cluster.nodes.iter().find(|node| node.name == machine.name());
+            check_protection(node.context("a director is not a member")?)?;
+        }
+    }
+    Ok(format)
 }

@@ -12,7 +12,7 @@ use clap::{Args, ValueEnum};
 use super::traffic::{Results, exchange, is_lost, open_traffic};
 use super::{Balancer, Failure, Runner, Site, in_labs, name};
 use crate::clock::now_ms;
-use crate::lab::plan;
+use crate::lab::{plan, protection};
 use crate::pauses::Pauses;
 use crate::scenario::bounds::stall_after;
 use crate::scenario::clients::Clients;
@@ -117,6 +117,9 @@ async fn measure(
     failure: Failure,
     on_holder: bool,
 ) -> Result<Results> {
+    if site.is_holdfast {
+        protection::wait_until_steady(&site.plan).await?;
+    }
     let holder = site.wait_until_steady().await?;
     let target = if on_holder { holder } else { plan::director(3 - holder.number) };
     // If the gateway fails, count only the client on the LAN, because no balancer can serve the client behind the

@@ -49,8 +49,9 @@ fn wait_for_holders(lab: &Lab, addresses: &[&str], expected: &[&str]) -> Result<
     })
 }
 
-/// Waits until the cluster has settled, both directors hold addresses, and all sessions are replicated.
+/// Waits until the cluster is protected and settled, both directors hold addresses, and all sessions are replicated.
 fn wait_until_steady(lab: &Lab, cluster: &Cluster) -> Result<Holders> {
+    cluster.wait_until_protected()?;
     lab.settle()?;
     for director in cluster.live() {
         director.wait_until_settled(TIMEOUT)?;
