@@ -2,8 +2,7 @@
 //! first byte.
 //!
 //! The director adds the header's length to the client's sequence numbers, and subtracts it from the backend's
-//! acknowledgements. It needs only the session's key and three of its flags for this ([`SessionFlags::PROXY_HEADER`],
-//! [`SessionFlags::PROXY_V1`] and [`SessionFlags::PROXY_HEADER_ACKED`]), so any director can take over the session.
+//! acknowledgements. It needs only the session's key and flags for this, so any director can take over the session.
 //! Session records always hold sequence numbers as the client sees them.
 
 use holdfast_schema::flow::FlowKey;

@@ -9,11 +9,13 @@ use std::sync::atomic::AtomicU64;
 use ahash::RandomState;
 use holdfast_schema::availability::{RAMP_STEPS, Transitions};
 use holdfast_schema::cluster::{
-    BackendId, ClusterState, DirectorId, Group, GroupId, Listener, source_of,
+    BackendId, ClusterState, DirectorId, Group, GroupId, Listener, PROXY_GROUP, source_of,
 };
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClientAddress, Scheduler};
 use holdfast_schema::flow::Addr;
+use holdfast_schema::format::Format;
+use holdfast_schema::proxy::HeaderKey;
 
 use super::access::AccessLists;
 use super::affinity::Affinity;
@@ -149,6 +151,7 @@ impl ForwardingTables {
             hash: 0,
             has_unknown_keys: !cluster.spec.keys_above(KEY_LEVEL).is_empty(),
             bucket_key: cluster.bucket_key,
+            header_key: HeaderKey::derive(&cluster.bucket_key),
             shards: cluster.shards.clone(),
             boot_counts: cluster.members.values().map(|m| (m.id, m.incarnation)).collect(),
             vips,
@@ -314,6 +317,7 @@ fn listener_entry(
         options.max_new_connections,
         options.max_new_connections_per_client,
     ];
+    let is_proxied = spec.group == PROXY_GROUP;
     ListenerEntry {
         id: *id,
         name: spec.name.as_str().into(),
@@ -329,6 +333,8 @@ fn listener_entry(
         options: options.clone(),
         reset_dead_after_ms: cluster.reset_dead_after_ms(listener),
         group: group_id,
+        is_proxied,
+        adds_header_mac: is_proxied && cluster.format >= Format::ELEVENTH,
         affinity: Affinity::of(spec),
         has_limits: limits.iter().any(Option::is_some),
         limits_backends,

@@ -13,6 +13,7 @@ use holdfast_schema::cluster::{BackendId, DirectorId, GroupId, ListenerId};
 use holdfast_schema::config::{ListenerOptions, NewUdp, NumberSet, ReplicateAfter, UnknownSession};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use holdfast_schema::persistence::TableId;
+use holdfast_schema::proxy::HeaderKey;
 use holdfast_schema::session::ForwardingMode;
 
 use super::access::AccessLists;
@@ -63,6 +64,10 @@ pub struct ListenerEntry {
     pub group: Option<GroupId>,
     /// The listener's other options.
     pub options: ListenerOptions,
+    /// Whether the backends are Holdfast's proxies.
+    pub(super) is_proxied: bool,
+    /// Whether the PROXY headers of new sessions have a MAC.
+    pub(crate) adds_header_mac: bool,
     /// The persistence settings, if the listener has persistence.
     pub affinity: Option<Affinity>,
     /// Whether the listener limits its open or new sessions.
@@ -178,6 +183,8 @@ pub struct ForwardingTables {
     /// Whether the configuration has keys that only a later release supports.
     pub has_unknown_keys: bool,
     pub(super) bucket_key: BucketKey,
+    /// Present in every format, because a session may come from a director that has switched to format 11 earlier.
+    pub(crate) header_key: HeaderKey,
     pub(super) shards: ShardTable,
     /// The number of times that each director in the cluster has started.
     pub(super) boot_counts: BTreeMap<DirectorId, u64>,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::config::{ClientAddress, SynCookies};
 use holdfast_schema::flow::Protocol;
+use holdfast_schema::proxy::MAC_TLV_LEN;
 use holdfast_schema::session::ForwardingMode;
 
 use super::{ForwardingTables, ListenerEntry};
@@ -95,6 +96,10 @@ impl ForwardingTables {
         let (for_v4, for_v6) = match listener.options.client_address {
             ClientAddress::None => (0, 0),
             ClientAddress::Toa => (8, 20),
+            // Leave room for the MAC in every format, because the format may switch before the cookie returns.
+            ClientAddress::ProxyV2 if listener.is_proxied => {
+                (28 + MAC_TLV_LEN as u16, 52 + MAC_TLV_LEN as u16)
+            }
             ClientAddress::ProxyV2 => (28, 52),
             ClientAddress::ProxyV1 => (56, proxy::MAX_HEADER_LEN as u16),
         };

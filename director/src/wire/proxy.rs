@@ -1,5 +1,5 @@
 //! Builds PROXY protocol headers, which pass a client's address to a backend at the start of a TCP stream. Version 1 is
-//! a line of text, and version 2 is binary.
+//! a line of text, and version 2 is binary. A header for one of Holdfast's proxies ends with a [MAC](HeaderKey).
 //!
 //! Every director must derive the same bytes from a flow key, because any director may retransmit the header or shift
 //! sequence numbers by its length. The text is therefore formatted here and not by the standard library, whose
@@ -8,6 +8,7 @@
 use std::ops::Range;
 
 use holdfast_schema::flow::{Addr, FlowKey};
+use holdfast_schema::proxy::{HeaderKey, MAC_TLV_LEN};
 use holdfast_schema::session::SessionFlags;
 
 /// The length of the longest header: version 1 with two IPv6 addresses of 39 characters and two ports of five digits.
@@ -19,15 +20,16 @@ const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// The length of the header of a session that has these flags.
 #[inline]
 pub fn header_len(key: &FlowKey, flags: SessionFlags) -> u8 {
+    let tlv_len = if flags.has(SessionFlags::PROXY_MAC) { MAC_TLV_LEN as u8 } else { 0 };
     match (flags.has(SessionFlags::PROXY_V1), key.src.is_v4()) {
         (true, _) => text_len(key),
-        (false, true) => 28,
-        (false, false) => 52,
+        (false, true) => 28 + tlv_len,
+        (false, false) => 52 + tlv_len,
     }
 }
 
 /// The header of a session that has these flags, in the first [`header_len`] bytes of the result.
-pub fn header(key: &FlowKey, flags: SessionFlags) -> [u8; MAX_HEADER_LEN] {
+pub fn header(key: &FlowKey, flags: SessionFlags, mac_key: &HeaderKey) -> [u8; MAX_HEADER_LEN] {
     let mut header = [0; MAX_HEADER_LEN];
     let mut free = header.iter_mut();
     let mut put = |bytes: &[u8]| bytes.iter().zip(&mut free).for_each(|(from, to)| *to = *from);
@@ -41,6 +43,9 @@ pub fn header(key: &FlowKey, flags: SessionFlags) -> [u8; MAX_HEADER_LEN] {
         put(address_bytes(&key.dst));
         put(&key.src_port.to_be_bytes());
         put(&key.dst_port.to_be_bytes());
+        if flags.has(SessionFlags::PROXY_MAC) {
+            put(&mac_key.tlv(key));
+        }
     }
     header
 }
@@ -136,7 +141,8 @@ mod tests {
 
     fn text(client: SocketAddr, vip: SocketAddr) -> String {
         let (key, flags) = (FlowKey::new(Protocol::Tcp, client, vip), SessionFlags::PROXY_V1);
-        String::from_utf8(header(&key, flags)[..header_len(&key, flags).into()].to_vec()).unwrap()
+        let bytes = header(&key, flags, &HeaderKey([0; 16]));
+        String::from_utf8(bytes[..header_len(&key, flags).into()].to_vec()).unwrap()
     }
 
     #[test]

@@ -7,7 +7,7 @@ pub(crate) const SEQUENCE: usize = 4;
 pub(crate) const ACKNOWLEDGEMENT: usize = 8;
 pub(crate) const DATA_OFFSET: usize = 12;
 pub(crate) const WINDOW: usize = 14;
-const CHECKSUM: usize = 16;
+pub(crate) const CHECKSUM: usize = 16;
 
 /// The largest size of a segment's options, in bytes.
 pub(crate) const MAX_OPTIONS: usize = 40;

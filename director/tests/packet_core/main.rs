@@ -39,6 +39,7 @@ mod new_udp_flows;
 mod no_allocation;
 mod path_mtu;
 mod properties;
+mod proxy_mac;
 mod proxy_v1;
 mod revalidation;
 mod sessions;

@@ -25,15 +25,16 @@ fn opened(method: ClientAddress, ipv6: (bool, bool)) -> Case {
     case
 }
 
-/// Builds the ICMP packet-too-big message that a router would send about `frame`.
-fn too_big(frame: &[u8], mtu: u16) -> Vec<u8> {
+/// Builds the ICMP packet-too-big message that a router would send about `frame`. With IPv4, it quotes `v4_quote_len`
+/// bytes.
+pub(super) fn too_big(frame: &[u8], mtu: u16, v4_quote_len: usize) -> Vec<u8> {
     let (link, mut bytes) = (PacketBuilder::ethernet2(MAC_ROUTER, MAC_ME), Vec::new());
     let seen = read(frame);
     match (seen.dst.ip(), seen.src.ip()) {
         (IpAddr::V4(router), IpAddr::V4(to)) => link
             .ipv4(router.octets(), to.octets(), 9)
             .icmpv4(Icmpv4Type::DestinationUnreachable(FragmentationNeeded { next_hop_mtu: mtu }))
-            .write(&mut bytes, &frame[14..14 + 28]),
+            .write(&mut bytes, &frame[14..14 + v4_quote_len]),
         (IpAddr::V6(router), IpAddr::V6(to)) => link
             .ipv6(router.octets(), to.octets(), 9)
             .icmpv6(Icmpv6Type::PacketTooBig { mtu: mtu.into() })
@@ -45,7 +46,7 @@ fn too_big(frame: &[u8], mtu: u16) -> Vec<u8> {
 }
 
 /// Verifies the checksum of a packet-too-big message, and returns its MTU and quoted sequence number.
-fn reported(frame: &[u8], (vip, client): (SocketAddr, SocketAddr)) -> (u16, u32) {
+pub(super) fn reported(frame: &[u8], (vip, client): (SocketAddr, SocketAddr)) -> (u16, u32) {
     let (mtu, quote) =
         match (SlicedPacket::from_ethernet(frame).unwrap().transport, vip.ip(), client.ip()) {
             (Some(TransportSlice::Icmpv4(icmp)), ..) => {
@@ -71,7 +72,7 @@ fn reported_mtu_is_reduced_by_inserted_bytes() {
         for seq in [101, 1_401] {
             let received = write(&case.to_vip(TCP, (ACK, seq, 901), &payload));
             let forwarded = case.lab.sent(&received);
-            let error = case.lab.sent(&too_big(&forwarded, 1_400));
+            let error = case.lab.sent(&too_big(&forwarded, 1_400, 28));
             let (mtu, quoted) = reported(&error, (case.vip, case.client));
             assert_eq!(quoted, seq, "{method:?} {ipv6:?}");
             if seq == 101 {

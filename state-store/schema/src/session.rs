@@ -93,6 +93,8 @@ impl SessionFlags {
     /// A director has answered the client's SYN with a cookie, so the backend's sequence numbers must be translated for
     /// the client. (Since format 9.)
     pub const SYN_COOKIE: SessionFlags = SessionFlags(1 << 12);
+    /// The PROXY header ends with a MAC, because the backend is a proxy. Set only with version 2. (Since format 11.)
+    pub const PROXY_MAC: SessionFlags = SessionFlags(1 << 13);
     /// A UDP flow has been answered, and its directors report by `CONTINUED` whether it goes on. Older releases ignore
     /// this flag and the next two.
     pub const ONE_QUERY: SessionFlags = SessionFlags(1 << 14);

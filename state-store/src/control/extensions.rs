@@ -21,6 +21,11 @@ pub(super) fn apply(cluster: &mut ClusterState, command: &ExtensionCommand) -> C
                 stored.stopped.insert(*director);
             }
         }
+        ExtensionCommand::RequireHeaderMac => {
+            stored.header_mac_pending = None;
+            // Advance the position, so that a lagging director cannot withdraw the key from a proxy.
+            cluster.discovery.version += 1;
+        }
         ExtensionCommand::CountDown(times) => {
             for drain in stored.drains.backends.values_mut() {
                 if let Some(remaining_ms) = times.get(&drain.serial) {

@@ -94,7 +94,15 @@ fn value(cluster: &ClusterState, kind: &str, name: &str) -> Option<Value> {
         control: _,
         discovery: _,
         placement: _,
-        extensions: Extensions { choices: _, drains: _, tie_breaker: _, stopped: _, merging: _ },
+        extensions:
+            Extensions {
+                choices: _,
+                drains: _,
+                tie_breaker: _,
+                stopped: _,
+                merging: _,
+                header_mac_pending: _,
+            },
     } = cluster;
     Some(match kind {
         kind::AUTHORITY => Value::Authority(Some((ca_certificate.clone(), ca_key.clone()))),

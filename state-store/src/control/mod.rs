@@ -277,6 +277,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
         }
         ControlCommand::ReleaseLip { lip } => lips::release(cluster, *lip),
         ControlCommand::RaiseFormat { to, .. } => {
+            proxies::prepare_format(cluster, *to);
             cluster.format = cluster.format.max(*to);
             Ok(None)
         }

@@ -6,6 +6,7 @@ use holdfast_schema::cluster::{
     ClusterState, JoinSlot, PROXY_GROUP, Proxy, ProxyCommand, Refusal, RefusalCode,
 };
 use holdfast_schema::config::{ClusterSpec, check_name};
+use holdfast_schema::format::Format;
 
 use super::{CommandResult, configure, record_forced, refuse};
 use crate::codec::disk::ControlRecord;
@@ -46,6 +47,15 @@ pub(super) fn apply(record: &mut ControlRecord, command: &ProxyCommand) -> Comma
         record_forced(record, &format!("{act} proxy {name}"), reason);
     }
     Ok(None)
+}
+
+/// Lets proxies keep accepting PROXY headers without a MAC, if the switch to format `to` introduces the MAC.
+pub(super) fn prepare_format(cluster: &mut ClusterState, to: Format) {
+    let adds_mac = cluster.format < Format::ELEVENTH && to >= Format::ELEVENTH;
+    if adds_mac && cluster.groups.contains_key(PROXY_GROUP) {
+        cluster.discovery.version += 1;
+        cluster.extensions.header_mac_pending = Some(cluster.discovery.version);
+    }
 }
 
 /// Updates the group of proxies. The group exists while there is a proxy or a listener that needs one.

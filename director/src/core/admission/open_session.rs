@@ -38,6 +38,9 @@ fn opening_flags(listener: &ListenerEntry) -> SessionFlags {
         (ClientAddress::ProxyV1, Protocol::Tcp) => {
             opened.with(SessionFlags::PROXY_HEADER).with(SessionFlags::PROXY_V1)
         }
+        (ClientAddress::ProxyV2, Protocol::Tcp) if listener.adds_header_mac => {
+            opened.with(SessionFlags::PROXY_HEADER).with(SessionFlags::PROXY_MAC)
+        }
         (ClientAddress::ProxyV2, Protocol::Tcp) => opened.with(SessionFlags::PROXY_HEADER),
         _ => opened,
     }

@@ -130,8 +130,17 @@ impl Core {
             (Side::Backend, _) if syn => segment_of(frame, meta)
                 .and_then(|bytes| edit_syn(bytes, mss, overhead(&session, method), &[]))
                 .map(|()| *meta),
-            (Side::Client, ClientAddress::ProxyV1 | ClientAddress::ProxyV2) => shift
-                .and_then(|shift| proxy_header::insert(frame, meta, segment, (&session, shift))),
+            (Side::Client, ClientAddress::ProxyV1 | ClientAddress::ProxyV2) => {
+                shift.and_then(|shift| {
+                    proxy_header::insert(
+                        frame,
+                        meta,
+                        segment,
+                        (&session, shift),
+                        &ctx.tables.header_key,
+                    )
+                })
+            }
             (Side::Client, ClientAddress::Toa) if toa::is_needed(&session, segment) => {
                 // TOA cannot be added to a fragment. The fragment is forwarded without the option if an earlier segment
                 // has completed the handshake.
@@ -165,13 +174,17 @@ impl Core {
     pub(in crate::core) fn handle_oversized(
         frame: &mut Frame<'_>,
         (original, edited): (&Meta, &Meta),
-        shift: Option<&Shift>,
+        (session, shift): (&Session<'_>, Option<&Shift>),
         obstacle: Obstacle,
     ) -> Result<Meta, Obstacle> {
         let added = edited.total_len.saturating_sub(original.total_len);
         let too_big = Obstacle::Drop(DropReason::TooBig);
         match obstacle {
             Obstacle::SendError(IcmpError::TooBig(mtu)) => {
+                if let Some(quoted) = segment_of(frame, edited) {
+                    // The error has no checksum yet.
+                    let _ = proxy_header::erase_mac(session, quoted);
+                }
                 let minimum = if original.is_v6 { ipv6::MIN_MTU } else { 0 };
                 Err(Obstacle::SendError(IcmpError::TooBig(mtu.saturating_sub(added).max(minimum))))
             }
@@ -217,8 +230,10 @@ impl Core {
             change = change.word(mtu, new);
         }
         if session.flags().has(SessionFlags::PROXY_HEADER) {
-            let offset = Ip::quoted(meta.is_v6, quote).ok()?.header_len() + tcp_edit::SEQUENCE;
-            let field: &mut [u8; 4] = quote.get_mut(offset..)?.first_chunk_mut()?;
+            let offset = Ip::quoted(meta.is_v6, quote).ok()?.header_len();
+            let quoted = quote.get_mut(offset..)?;
+            change = change.and(proxy_header::erase_mac(&session, quoted));
+            let field: &mut [u8; 4] = quoted.get_mut(tcp_edit::SEQUENCE..)?.first_chunk_mut()?;
             let new = session.shift().for_client(u32::from_be_bytes(*field));
             change = change.quad(std::mem::replace(field, new.to_be_bytes()), new.to_be_bytes());
         }

@@ -107,7 +107,9 @@ impl Core {
         let shift = rewrite.shift.as_ref();
         let edited = self.apply_listener_edits(ctx, frame, (meta, segment), found, shift)?;
         let Err(obstacle) = send_as(frame, &edited) else { return Ok(()) };
-        let shortened = Core::handle_oversized(frame, (meta, &edited), shift, obstacle)?;
+        let session = self.table.session(slot);
+        let shortened =
+            Core::handle_oversized(frame, (meta, &edited), (&session, shift), obstacle)?;
         send_as(frame, &shortened).map_err(|_| Obstacle::Drop(DropReason::TooBig))
     }
 }

@@ -5,6 +5,7 @@
 //!
 //! [`proxy_guard`](crate::core::forwarding::proxy_guard) decides which segments may be forwarded at all.
 
+use holdfast_schema::proxy::HeaderKey;
 use holdfast_schema::session::SessionFlags;
 
 use super::frame::Frame;
@@ -12,7 +13,8 @@ use super::packet_meta::{Content, Meta, Segment};
 use super::tcp_edit::prepend_payload;
 use crate::rewrite::{MAX_SEQ_DISTANCE, Shift};
 use crate::session::{Session, Side};
-use crate::wire::{TcpFlags, proxy};
+use crate::wire::tcp_fields::CHECKSUM;
+use crate::wire::{Delta, TcpFlags, checksum, proxy};
 
 /// Adds the header to a client's segment if the segment needs it. Must not be called for SYNs. The same `shift` must be
 /// applied afterwards, because the session's flags may change in between.
@@ -21,12 +23,28 @@ pub(in crate::core) fn insert(
     meta: &Meta,
     segment: &Segment,
     (session, shift): (&Session<'_>, &Shift),
+    mac_key: &HeaderKey,
 ) -> Option<Meta> {
     if segment.flags.has(TcpFlags::RST) || !shift.carries_header(segment.seq) {
         return Some(*meta);
     }
-    let header = proxy::header(&session.key(), session.flags());
+    let header = proxy::header(&session.key(), session.flags(), mac_key);
     prepend_payload(frame, meta, header.get(..shift.header_len().into())?)
+}
+
+/// Erases the MAC from a client's segment that an ICMP error quotes. A client needs only the ports and the sequence
+/// number, so everything from the TCP checksum, which depends on the MAC, becomes zero. Returns the change of the error's
+/// checksum.
+#[cold]
+pub(in crate::core) fn erase_mac(session: &Session<'_>, quoted: &mut [u8]) -> Delta {
+    match quoted.get_mut(CHECKSUM..) {
+        Some(rest) if session.flags().has(SessionFlags::PROXY_MAC) => {
+            let change = Delta::NONE.sums(checksum::sum(rest), 0);
+            rest.fill(0);
+            change
+        }
+        _ => Delta::NONE,
+    }
 }
 
 /// Returns the metadata of a backend's segment with the acknowledgement number that the client will see. If the segment

@@ -85,7 +85,8 @@ impl SessionTable {
         let never = old.get(word::STATE) & state::NEVER_REPLICATE != 0;
         let replicate_after =
             if never { ReplicateAfter::Never } else { ReplicateAfter::Millis(low(times)) };
-        let header_flags = SessionFlags::PROXY_HEADER.with(SessionFlags::PROXY_V1);
+        let header_flags =
+            SessionFlags::PROXY_HEADER.with(SessionFlags::PROXY_V1).with(SessionFlags::PROXY_MAC);
         let next = NewSession {
             key: session.key(),
             reply: session.reply(),

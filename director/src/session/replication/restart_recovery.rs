@@ -258,7 +258,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 6_352_107_443_578_933_624),
+            (3, 11_075_501_503_747_811_734),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }

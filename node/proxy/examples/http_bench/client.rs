@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
+use holdfast_schema::flow::{FlowKey, Protocol};
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::CertificateDer;
@@ -14,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::servers::{HOST, LARGE_BYTES, Ports, SMALL_BYTES, VIP};
+use crate::servers::{HEADER_KEY, HOST, LARGE_BYTES, Ports, SMALL_BYTES, VIP};
 
 /// The kinds of traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -116,7 +117,8 @@ impl Client {
         let command = ppp::v2::Version::Two | ppp::v2::Command::Proxy;
         let header =
             ppp::v2::Builder::with_addresses(command, ppp::v2::Protocol::Stream, addresses);
-        stream.write_all(&header.build()?).await?;
+        let tlv = HEADER_KEY.tlv(&FlowKey::new(Protocol::Tcp, addresses.0, addresses.1));
+        stream.write_all(&header.write_tlv(tlv[0], &tlv[3..])?.build()?).await?;
         Ok(match tls {
             Some(tls) => Box::new(tls.connect(HOST.try_into()?, stream).await?),
             None => Box::new(stream),

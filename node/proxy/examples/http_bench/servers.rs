@@ -11,7 +11,9 @@ use anyhow::{Context, Result, ensure};
 use holdfast_config::parse_rule;
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::{ListenerProtocol, ListenerSpec, RuleSpec};
-use holdfast_schema::proxy::{ProxyBackend, ProxyCertificate, ProxyConfig, ProxyGroup, Secret};
+use holdfast_schema::proxy::{
+    HeaderKey, ProxyBackend, ProxyCertificate, ProxyConfig, ProxyGroup, Secret,
+};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::Pid;
@@ -21,6 +23,7 @@ use tempfile::TempDir;
 use crate::director::Cluster;
 
 pub const VIP: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
+pub const HEADER_KEY: HeaderKey = HeaderKey([7; 16]);
 pub const HOST: &str = "bench.test";
 pub const SMALL_BYTES: usize = 100;
 pub const LARGE_BYTES: usize = 1 << 20;
@@ -304,6 +307,7 @@ impl Bench {
             groups: [("web".to_owned(), group)].into(),
             certificates: [("site".to_owned(), self.pem.clone())].into(),
             secret: Secret(rand::random::<u128>().to_string()),
+            header_key: Some(HEADER_KEY),
             ..ProxyConfig::default()
         })
     }

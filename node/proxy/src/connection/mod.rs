@@ -66,14 +66,15 @@ async fn open(
     let metrics = &worker.shared.metrics;
     stream.set_nodelay(true).ok()?;
     let mut stream = Rewind::new(stream);
-    let (mut address, front) =
-        match timeout(PROXY_HEADER_TIME, proxy_header::read(&mut stream)).await {
-            Ok(Ok(addresses)) => addresses?,
-            Ok(Err(proxy_header::Invalid)) | Err(_) => {
-                metrics.refused(Refusal::ProxyHeader);
-                return None;
-            }
-        };
+    let header_key = worker.shared.routing.load().header_key;
+    let header = timeout(PROXY_HEADER_TIME, proxy_header::read(&mut stream, header_key)).await;
+    let (mut address, front) = match header.unwrap_or(Err(Refusal::ProxyHeader)) {
+        Ok(addresses) => addresses?,
+        Err(reason) => {
+            metrics.refused(reason);
+            return None;
+        }
+    };
     let Some(listener) = worker.shared.routing.load().listener(front) else {
         metrics.refused(Refusal::UnknownListener);
         return None;

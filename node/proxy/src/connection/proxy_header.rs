@@ -1,46 +1,71 @@
 //! Reads the PROXY header from a director or a trusted proxy, and builds one for a backend.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Once;
 
 use bytes::Buf;
 use holdfast_schema::config::ClientAddress;
+use holdfast_schema::flow::{self, FlowKey};
+use holdfast_schema::proxy::HeaderKey;
 use ppp::PartialResult;
 use ppp::v2::{Addresses, Builder, Command, Header, Protocol, Version};
 use tokio::net::TcpStream;
 
 use super::socket::Rewind;
+use crate::metrics::Refusal;
 
 /// The error for a connection that does not begin with the expected PROXY header.
 pub(super) struct Invalid;
 
-/// Returns the client's address and its destination, or `None` if the connection ends without data.
+/// Returns the client's address and its destination, or `None` if the connection ends without data. With a `key`, the
+/// header must have a valid MAC.
 pub(super) async fn read(
     stream: &mut Rewind<TcpStream>,
-) -> Result<Option<(SocketAddr, SocketAddr)>, Invalid> {
+    key: Option<HeaderKey>,
+) -> Result<Option<(SocketAddr, SocketAddr)>, Refusal> {
     loop {
         if !matches!(stream.fill().await, Ok(1..)) {
-            return if stream.unread.is_empty() { Ok(None) } else { Err(Invalid) };
+            return if stream.unread.is_empty() { Ok(None) } else { Err(Refusal::ProxyHeader) };
         }
         let header = match Header::try_from(&stream.unread[..]) {
             Ok(header) => header,
             Err(error) if error.is_incomplete() => continue,
-            Err(_) => return Err(Invalid),
+            Err(_) => return Err(Refusal::ProxyHeader),
         };
-        let addresses = match (header.command, header.protocol, header.addresses) {
-            (Command::Proxy, Protocol::Stream, Addresses::IPv4(ip)) => (
-                (ip.source_address, ip.source_port).into(),
-                (ip.destination_address, ip.destination_port).into(),
-            ),
-            (Command::Proxy, Protocol::Stream, Addresses::IPv6(ip)) => (
-                (ip.source_address.to_canonical(), ip.source_port).into(),
-                (ip.destination_address.to_canonical(), ip.destination_port).into(),
-            ),
-            _ => return Err(Invalid),
-        };
+        let (client, front): (SocketAddr, SocketAddr) =
+            match (header.command, header.protocol, header.addresses) {
+                (Command::Proxy, Protocol::Stream, Addresses::IPv4(ip)) => (
+                    (ip.source_address, ip.source_port).into(),
+                    (ip.destination_address, ip.destination_port).into(),
+                ),
+                (Command::Proxy, Protocol::Stream, Addresses::IPv6(ip)) => (
+                    (ip.source_address.to_canonical(), ip.source_port).into(),
+                    (ip.destination_address.to_canonical(), ip.destination_port).into(),
+                ),
+                _ => return Err(Refusal::ProxyHeader),
+            };
+        let claimed = FlowKey::new(flow::Protocol::Tcp, client, front);
+        if key.is_some_and(|key| !key.verifies(&claimed, header.tlv_bytes())) {
+            warn_of_forgery(client, front);
+            return Err(Refusal::ProxyHeaderMac);
+        }
         let length = header.len();
         stream.unread.advance(length);
-        return Ok(Some(addresses));
+        return Ok(Some((client, front)));
     }
+}
+
+/// Logs only the first forged header, so that clients cannot fill the log.
+fn warn_of_forgery(claimed_client: SocketAddr, front: SocketAddr) {
+    static FIRST: Once = Once::new();
+    FIRST.call_once(|| {
+        tracing::warn!(
+            %claimed_client,
+            %front,
+            "refused a PROXY header without a valid MAC: either a client has forged it, or a `tcp` listener has this \
+             proxy as its backend; further refusals are only counted, as `proxy_header_mac`"
+        );
+    });
 }
 
 /// The maximum length of a PROXY v1 header, which is a single line.

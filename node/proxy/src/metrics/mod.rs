@@ -46,6 +46,7 @@ pub struct Metrics {
     upgrade_failures: AtomicU64,
     status_evictions: AtomicU64,
     draining: AtomicBool,
+    header_mac_required: AtomicBool,
     recent: parking_lot::Mutex<recent::Window>,
 }
 
@@ -73,6 +74,11 @@ impl Metrics {
     /// Records the revision of the configuration in force.
     pub fn set_revision(&self, revision: u64) {
         self.revision.store(revision, Relaxed);
+    }
+
+    /// Records whether PROXY headers need a MAC.
+    pub fn set_header_mac_required(&self, required: bool) {
+        self.header_mac_required.store(required, Relaxed);
     }
 
     /// Records how many items of the configuration could not be applied.

@@ -35,6 +35,8 @@ definitions! {
     STATUS_EVICTIONS = counter "holdfast_proxy_status_evictions_total" []
         "Connections to the status port that were closed to make room for newer ones.";
     DRAINING = gauge "holdfast_proxy_draining" [] "Whether this proxy is drained or draining.";
+    MAC_REQUIRED = gauge "holdfast_proxy_header_mac_required" []
+        "Whether this proxy refuses PROXY headers that the directors have not authenticated.";
     CONNECTIONS = counter "holdfast_proxy_connections_total" [listener] "Connections from clients.";
     OPEN = gauge "holdfast_proxy_open_connections" [listener] "Connections from clients that are open.";
     REFUSALS = counter "holdfast_proxy_refusals_total" [listener, reason]

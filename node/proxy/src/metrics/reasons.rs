@@ -7,6 +7,7 @@ labels! {
     pub enum Refusal {
         NotFromLip "not_from_lip" "The connection did not come from a LIP.";
         ProxyHeader "proxy_header" "The PROXY header was missing, malformed or late.";
+        ProxyHeaderMac "proxy_header_mac" "The PROXY header lacked the directors' MAC, so a client may have forged it.";
         UnknownListener "unknown_listener" "No listener has the destination in the PROXY header.";
         ConnectionLimit "connection_limit" "The proxy had reached its limit of connections.";
         HeaderTimeout "header_timeout" "The handshake or the request's header took longer than `header-timeout`.";

@@ -23,6 +23,7 @@ pub(super) fn text(metrics: &Metrics) -> String {
     scrape.put(names::UPGRADE_FAILURES, &[], metrics.upgrade_failures.load(Relaxed));
     scrape.put(names::STATUS_EVICTIONS, &[], metrics.status_evictions.load(Relaxed));
     scrape.put(names::DRAINING, &[], metrics.draining.load(Relaxed).into());
+    scrape.put(names::MAC_REQUIRED, &[], metrics.header_mac_required.load(Relaxed).into());
     scrape.each(names::REFUSALS, &["-"], Refusal::LABELS, &metrics.refusals);
     for (name, listener) in metrics.listeners.live() {
         scrape.listener(&name, &listener);

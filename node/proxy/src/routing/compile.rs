@@ -88,7 +88,11 @@ impl Compiler {
         self.retire_usability(&old_groups);
         let old_specs = std::mem::take(&mut self.specs);
 
-        let mut routing = Routing { lips: config.lips.clone(), fronts: BTreeMap::new() };
+        let mut routing = Routing {
+            lips: config.lips.clone(),
+            header_key: config.header_key,
+            fronts: BTreeMap::new(),
+        };
         for spec in config.listeners.iter().filter(|spec| spec.protocol.is_proxied()) {
             let matcher = match old_specs.get(&spec.name) {
                 Some((old, matcher)) if old == spec => Ok(matcher.clone()),

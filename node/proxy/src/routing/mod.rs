@@ -26,6 +26,7 @@ use std::sync::Arc;
 
 use holdfast_schema::config::NumberSet;
 use holdfast_schema::prefix::Prefix;
+use holdfast_schema::proxy::HeaderKey;
 
 pub(crate) use self::compile::Compiler;
 pub(crate) use self::conditions::Subject;
@@ -44,6 +45,8 @@ pub(crate) use self::variables::{Origin, Variables};
 #[derive(Default)]
 pub(crate) struct Routing {
     lips: Vec<Prefix>,
+    /// The key that must authenticate the directors' PROXY headers.
+    pub header_key: Option<HeaderKey>,
     /// The port ranges and listeners of each VIP. Single-port listeners come first, because they take precedence.
     fronts: BTreeMap<IpAddr, Vec<(NumberSet, Arc<Listener>)>>,
 }

@@ -112,6 +112,7 @@ impl Server {
         let mut compiler = self.compiler.lock();
         let (routing, problems) = compiler.compile(&config);
         self.shared.routing.store(Arc::new(routing));
+        self.shared.metrics.set_header_mac_required(config.header_key.is_some());
         self.shared.metrics.set_revision(config.revision);
         self.shared.metrics.set_config_problems(problems.len());
         if let Some(listener) = self.unused_listener.lock().take() {

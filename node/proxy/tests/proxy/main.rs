@@ -9,6 +9,7 @@ mod cookies;
 mod draining;
 mod framing;
 mod gzip;
+mod header_mac;
 mod headers;
 mod http2;
 mod https;

@@ -188,6 +188,7 @@ impl ControlCommand {
             }
             ControlCommand::Revision(_) => Format::SIXTH,
             ControlCommand::Placement(_) => Format::NINTH,
+            ControlCommand::Extension(ExtensionCommand::RequireHeaderMac) => Format::ELEVENTH,
             ControlCommand::Extension(_) => Format::TENTH,
             ControlCommand::Service(_) => Format::EIGHTH,
             ControlCommand::Access(AccessCommand::Add { grant, .. }) if grant.owner.is_some() => {

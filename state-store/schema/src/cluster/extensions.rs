@@ -37,6 +37,10 @@ pub struct Extensions {
     /// The data that the two directors of a pair need to merge their cluster states after a take-over.
     #[serde(skip_serializing_if = "is_default")]
     pub merging: Merging,
+    /// Set from the switch to format 11 until proxies may require a MAC in PROXY headers. A director adds the MAC once
+    /// its forwarding tables have this discovery version.
+    #[serde(skip_serializing_if = "is_default")]
+    pub header_mac_pending: Option<u64>,
 }
 
 /// Records when each item of the cluster state last changed, on a logical clock, so that a merge can order the changes.
@@ -113,6 +117,8 @@ pub enum ExtensionCommand {
     CountDown(BTreeMap<u64, u32>),
     /// Records that a director is stopping. The number is the boot count of the stopping process.
     Stop(DirectorId, u64),
+    /// Makes proxies refuse PROXY headers without a valid MAC. (Since format 11.)
+    RequireHeaderMac,
 }
 
 macro_rules! encoded_by_name {

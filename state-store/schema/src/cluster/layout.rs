@@ -15,6 +15,9 @@ use crate::layout;
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
+        if self.extensions.header_mac_pending.is_some() {
+            return Format::ELEVENTH;
+        }
         if !self.extensions.is_empty() || self.certificates.layout() == Format::TENTH {
             return Format::TENTH;
         }
@@ -96,7 +99,8 @@ bincode::impl_borrow_decode!(ClusterState);
 
 impl<Context> Decode<Context> for ClusterState {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, cluster_id) = layout::read_header(Format::TENTH, "the cluster's state", from)?;
+        let (layout, cluster_id) =
+            layout::read_header(Format::ELEVENTH, "the cluster's state", from)?;
         let mut cluster = ClusterState {
             cluster_id,
             bucket_key: Decode::decode(from)?,

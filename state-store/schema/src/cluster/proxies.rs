@@ -15,8 +15,9 @@ use crate::config::{
     BackendSpec, CheckType, ClientAddress, GroupSpec, HealthCheck, HealthSpec, ListenerOptions,
     ListenerProtocol, ListenerSpec, Value,
 };
+use crate::format::Format;
 use crate::prefix::Prefix;
-use crate::proxy::{DirectorContact, Position};
+use crate::proxy::{DirectorContact, HeaderKey, Position};
 use crate::session::ForwardingMode;
 
 /// The name of the group of proxies. A name in the configuration cannot contain `@`.
@@ -198,6 +199,12 @@ impl ClusterState {
     pub fn reset_dead_after_ms(&self, listener: &Listener) -> Option<u32> {
         let written = self.as_written(listener);
         written.options.reset_dead_after_ms.or(written.protocol.is_proxied().then_some(0))
+    }
+
+    /// The key with which proxies verify PROXY headers, or `None` while a director may send a header without a MAC.
+    pub fn required_header_key(&self) -> Option<HeaderKey> {
+        (self.format >= Format::ELEVENTH && self.extensions.header_mac_pending.is_none())
+            .then(|| HeaderKey::derive(&self.bucket_key))
     }
 
     /// The position of this state, as proxies compare it.

@@ -2,6 +2,7 @@
 
 mod explain;
 mod feed;
+mod header_key;
 mod token;
 mod traffic;
 
@@ -16,6 +17,7 @@ pub use feed::{
     MAX_PROXY_MESSAGE_BYTES, MAX_UNUSABLE_BACKENDS, Position, ProxyMessage, ProxyReport,
     ProxyState, REPORT_INTERVAL, SILENCE_LIMIT,
 };
+pub use header_key::{HeaderKey, MAC_TLV_LEN};
 use serde::{Deserialize, Serialize};
 pub use token::{ProxyToken, ProxyTokenError};
 pub use traffic::{HttpCounts, HttpTraffic};
@@ -46,6 +48,9 @@ pub struct ProxyConfig {
     /// Random text that is the same for all proxies of a cluster. The keys for cookies and TLS tickets are derived from
     /// it.
     pub secret: Secret,
+    /// The key that must authenticate every PROXY header. It is absent while directors may send headers without a MAC.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub header_key: Option<HeaderKey>,
 }
 
 /// A server group, as a proxy needs it.

@@ -1,6 +1,6 @@
 //! Tests the enrolment, drain and removal of proxies, and the lowering of their listeners.
 
-use holdfast_schema::cluster::{PROXY_GROUP, Proxy, ProxyCommand, ProxyDrain};
+use holdfast_schema::cluster::{ExtensionCommand, PROXY_GROUP, Proxy, ProxyCommand, ProxyDrain};
 use holdfast_schema::config::{ClientAddress, ListenerProtocol, Scheduler};
 use holdfast_schema::format::Format;
 
@@ -136,4 +136,26 @@ fn proxies_and_their_listeners_need_format_5() {
     cluster.record.cluster.format = Format::FOURTH;
     cluster.expect_refused(RefusalCode::Precondition, issue("p1"));
     assert!(cluster.configure(http_spec()).unwrap_err().message.contains("format 5"));
+}
+
+#[test]
+fn upgraded_cluster_requires_header_mac_only_on_command() {
+    let mut cluster = cluster();
+    let key = cluster.record.cluster.required_header_key();
+    assert!(key.is_some(), "a new cluster requires the MAC from the start");
+    cluster.record.cluster.format = Format::TENTH;
+    assert_eq!(cluster.record.cluster.required_header_key(), None);
+
+    let (version, next_director) =
+        (cluster.record.cluster.discovery.version, cluster.record.cluster.next.director);
+    let raise = ControlCommand::RaiseFormat { to: Format::ELEVENTH, next_director };
+    cluster.expect_done(raise.clone());
+    assert_eq!(cluster.record.cluster.required_header_key(), None);
+    assert_eq!(cluster.record.cluster.extensions.header_mac_pending, Some(version + 1));
+
+    let position = cluster.record.cluster.position();
+    cluster.expect_done(ControlCommand::Extension(ExtensionCommand::RequireHeaderMac));
+    assert!(cluster.record.cluster.position() > position);
+    cluster.expect_done(raise);
+    assert_eq!(cluster.record.cluster.required_header_key(), key);
 }

@@ -8,7 +8,7 @@ use holdfast_schema::cluster::{Backend, BackendId, ClusterState, Group, PROXY_GR
 use holdfast_schema::config::{ClusterSpec, GroupSpec, ListenerSpec, UsedKey};
 use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, ProxyGroup, Reserve};
 
-/// The configuration, without certificates and secrets.
+/// The configuration, without the certificates and secrets that must be decrypted.
 pub fn derive(cluster: &ClusterState, health: &HealthVersion) -> ProxyConfig {
     let healthy = |id: BackendId| health.healthy.get(&id) == Some(&true);
     let proxies = cluster.groups.get(PROXY_GROUP).into_iter().flat_map(|g| g.backends.values());
@@ -21,6 +21,7 @@ pub fn derive(cluster: &ClusterState, health: &HealthVersion) -> ProxyConfig {
         lips: cluster.spec.lip_pool.clone(),
         listeners: cluster.proxied_listeners().map(without_access_lists).collect(),
         groups: groups.collect(),
+        header_key: cluster.required_header_key(),
         ..ProxyConfig::default()
     }
 }
@@ -130,6 +131,7 @@ pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup 
 #[cfg(test)]
 pub(super) mod tests {
     use holdfast_node_fixture::{id, with_proxies as cluster};
+    use holdfast_schema::format::Format;
 
     use super::*;
 
@@ -147,6 +149,14 @@ pub(super) mod tests {
         assert_eq!((site.group.as_str(), site.options.http.rules.len()), ("web", 1));
         assert!(site.options.deny.is_empty());
         assert_eq!(used_groups(site), ["web", "api"]);
+    }
+
+    #[test]
+    fn header_key_survives_replacement_of_the_ca() {
+        let mut cluster = ClusterState { format: Format::ELEVENTH, ..cluster() };
+        let key = derive(&cluster, &all_healthy(&cluster)).header_key.unwrap();
+        (cluster.ca_certificate, cluster.ca_key) = ("new".to_owned(), "new".to_owned());
+        assert_eq!(derive(&cluster, &all_healthy(&cluster)).header_key, Some(key));
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod config;
 mod connection;
 mod enrol;
 mod gate;
+mod header_mac;
 mod relay;
 pub mod secrets;
 mod server;

@@ -11,7 +11,7 @@ use tokio_rustls::TlsAcceptor;
 use super::Proxies;
 use super::gate::Gate;
 use super::snapshot::{self, Snapshot};
-use super::{Event, connection};
+use super::{Event, connection, header_mac};
 
 /// The delay before a failed attempt to listen or to accept is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -24,6 +24,7 @@ pub async fn run(proxies: Arc<Proxies>) {
     let (publisher, snapshots) = watch::channel(None);
     tokio::select! {
         () = snapshot::publish(&proxies, &publisher) => {}
+        () = header_mac::run(&proxies.node) => {}
         () = listen_while_needed(&proxies, snapshots) => {}
     }
 }

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
-use holdfast_schema::proxy::{ProxyCertificate, ProxyState, Secret};
+use holdfast_schema::proxy::{HeaderKey, ProxyCertificate, ProxyState, Secret};
 use nix::sys::signal::Signal;
 use nix::unistd::{Uid, User};
 
@@ -120,4 +120,20 @@ fn failed_save_is_counted_and_retried() {
     drop(proxy);
     let _proxy = machine.run(&[]);
     assert_eq!(machine.revision(), 2);
+}
+
+#[test]
+fn restart_without_the_cluster_still_requires_the_mac() {
+    const REQUIRED: &str = "holdfast_proxy_header_mac_required";
+    let Serving { mut proxy, machine, cluster, .. } = Serving::start(|_| {}, &[]);
+    assert_eq!(machine.metric(REQUIRED), 0.0);
+    let mut next = config(2, None);
+    next.header_key = Some(HeaderKey([7; 16]));
+    cluster.configure(&next);
+    eventually("the proxy has the key", || machine.metric(REQUIRED) == 1.0);
+    drop(cluster);
+    proxy.signal(Signal::SIGTERM);
+    assert_eq!(proxy.exit_code(), Some(0));
+    let _proxy = machine.run(&[]);
+    assert_eq!((machine.status_of("/livez"), machine.metric(REQUIRED)), (200, 1.0));
 }

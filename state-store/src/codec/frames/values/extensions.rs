@@ -20,6 +20,7 @@ impl Samples {
         let drain = Drain { serial: 9, duration_ms: 11, remaining_ms: 10 };
         Extensions {
             choices,
+            header_mac_pending: (self.0 >= 11).then_some(24),
             tie_breaker: self.members().pop().map(|member| Member { id: DirectorId(16), ..member }),
             stopped: [DirectorId(17)].into(),
             merging: Merging {
@@ -51,6 +52,7 @@ impl Samples {
             10 ExtensionCommand::Choose(_) => ExtensionCommand::Choose(self.extensions().choices),
             10 ExtensionCommand::CountDown(_) => ExtensionCommand::CountDown([(14, 15)].into()),
             10 ExtensionCommand::Stop(..) => ExtensionCommand::Stop(DirectorId(22), 23),
+            11 ExtensionCommand::RequireHeaderMac => ExtensionCommand::RequireHeaderMac,
         })
     }
 }
