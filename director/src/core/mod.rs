@@ -48,7 +48,8 @@ pub use config::{CoreConfig, QueryLimits};
 pub use counters::{Count, Counters, SharedCounters};
 pub use packet::frame::{Frame, HEADROOM, Verdict};
 pub use probes::delivery_probe::DELIVERY_PROBE_MAGIC;
-pub use recovery::miss::{ClaimResult, MissAnswer, MissKind, MissQuery, Resolution};
+pub use recovery::kinds::{Audience, MissKind, Priority, Proof, Row, Silence};
+pub use recovery::miss::{ClaimResult, MissAnswer, MissQuery, Resolution};
 pub use recovery::tuning;
 
 use crate::counter_slots::Path;

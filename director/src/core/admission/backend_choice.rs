@@ -25,8 +25,8 @@ use super::open_session::fixed_reply_key;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::Segment;
-use crate::core::recovery::limiter::Priority;
-use crate::core::recovery::miss::{ClaimResult, MissAnswer, MissKind, MissQuery, Resolution};
+use crate::core::recovery::kinds::{MissKind, Priority};
+use crate::core::recovery::miss::{ClaimResult, MissAnswer, MissQuery, Resolution};
 use crate::core::recovery::waiting_release::Placed;
 use crate::core::{BatchContext, Core};
 use crate::load::Counted;
@@ -77,7 +77,7 @@ impl Core {
         let query = MissQuery { known, ..MissQuery::new(*key, MissKind::Syn(segment.seq)) };
         if ctx.placed().is_some()
             || !self.may_query(ctx, key)
-            || self.query(ctx, frame, (key, query), Priority::Optional).is_err()
+            || self.query(ctx, frame, (key, query)).is_err()
         {
             self.counters.add(Count::PlacedUnqueried, 1);
             return Ok(kept.unwrap_or_else(|| Method::hashed(ctx.tables, listener, key)));
@@ -122,7 +122,7 @@ impl Core {
         let Ok(backend) = chooser.choose(method) else { return Ok(method) };
         if let Some(reply) = reply_key(backend)
             && let query = MissQuery::new(reply, MissKind::ReplyKey(backend.id))
-            && self.query(ctx, frame, (key, query), Priority::Optional).is_ok()
+            && self.query(ctx, frame, (key, query)).is_ok()
         {
             return Err(Verdict::Parked);
         }
@@ -205,7 +205,7 @@ impl Core {
             && self.may_query(ctx, key)
             && let Some(proposal) = choose(self, Method::of(tables, listener, key))
             && let query = MissQuery::new(*key, MissKind::Claim(proposal))
-            && self.query(ctx, frame, (key, query), Priority::Optional).is_ok()
+            && self.query(ctx, frame, (key, query)).is_ok()
         {
             return Ok(None);
         }

@@ -10,7 +10,8 @@ use holdfast_schema::flow::{FlowKey, Protocol};
 
 use super::choice::Chooser;
 use crate::core::packet::frame::Frame;
-use crate::core::recovery::miss::{MissKind, MissQuery};
+use crate::core::recovery::kinds::MissKind;
+use crate::core::recovery::miss::MissQuery;
 use crate::core::recovery::waiting_room::{Flow, WaitFor};
 use crate::core::{BatchContext, Core, Release};
 use crate::load::Counted;

@@ -19,7 +19,7 @@ use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
 use crate::core::packet::packet_meta::{Class, Content, Meta, Segment, classify};
 use crate::core::packet::tcp_edit::segment_of;
 use crate::core::recovery::duplicate_session::belongs_to_handshake;
-use crate::core::recovery::limiter::Priority;
+use crate::core::recovery::kinds::Priority;
 use crate::core::recovery::waiting_release::Outcome;
 use crate::core::recovery::waiting_room::{Flow, WaitFor};
 use crate::core::tuning::{HOLD_NS, MARGIN_NS, REGISTRATION_NS};
@@ -240,7 +240,7 @@ impl Core {
                 self.lookup_of(ctx, key, meta).kind
             };
             let query = MissQuery { known: Some(incarnation), ..MissQuery::new(*key, kind) };
-            let refusal = self.query(ctx, frame, (key, query), Priority::Established).err();
+            let refusal = self.query_as(ctx, frame, (key, query), Priority::Established).err();
             return refusal.map_or(Verdict::Parked, |reason| self.drop(reason));
         };
         let is_denied =
@@ -263,7 +263,7 @@ impl Core {
         slot: Slot,
         is_new: bool,
     ) -> Verdict {
-        if self.limiter.check(ctx, &self.room, key, Priority::Verified).is_err() {
+        if self.limiter.check(ctx, &self.room, key, MissKind::Connect.row().priority).is_err() {
             return match self.end_if_overdue(ctx, slot) {
                 true => self.repeat_reset(ctx, frame, key),
                 false if self.table.session(slot).age_ms(ctx.now_ms) >= SYN_TIMEOUT_MS => {

@@ -12,7 +12,7 @@ use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{Content, Meta, Segment};
 use crate::core::packet::tcp_edit::segment_of;
-use crate::core::recovery::limiter::Priority;
+use crate::core::recovery::kinds::Priority;
 use crate::core::recovery::revalidation::is_beyond;
 use crate::core::recovery::tcp_probe::idle_numbers;
 use crate::core::recovery::waiting_release::Outcome;
@@ -184,7 +184,7 @@ impl Core {
                 }
             };
             let query = MissQuery { known, ..MissQuery::new(*key, kind) };
-            let refusal = self.query(ctx, frame, (key, query), Priority::Verified).err();
+            let refusal = self.query_as(ctx, frame, (key, query), Priority::Verified).err();
             if refusal.is_some() {
                 self.count_stateless_ack(listener, key, cookie.delta);
             }

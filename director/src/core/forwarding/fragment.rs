@@ -21,8 +21,8 @@ use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{self, Content, Meta, Segment};
 use crate::core::packet::tcp_edit::MAX_OPTIONS;
-use crate::core::recovery::limiter::Priority;
-use crate::core::recovery::miss::{MissKind, MissQuery};
+use crate::core::recovery::kinds::MissKind;
+use crate::core::recovery::miss::MissQuery;
 use crate::core::recovery::waiting_release::Outcome;
 use crate::core::{BatchContext, Core};
 use crate::drop_reason::DropReason;
@@ -271,7 +271,7 @@ impl Core {
             return self.drop(DropReason::FragmentAlone);
         }
         let query = MissQuery::new(parsed.key, MissKind::Fragment);
-        let admitted = self.admit_query(ctx, (&parsed.key, query), Priority::Unproven);
+        let admitted = self.admit_query(ctx, (&parsed.key, query), query.kind.row().priority);
         let Ok(flow) = admitted else { return self.drop(DropReason::FragmentBudget) };
         // This check visits every listener of the VIP, so the budget must limit it too.
         if tables.access().denies_on_all_ports(&parsed.dst, src) {

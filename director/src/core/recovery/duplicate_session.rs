@@ -19,7 +19,7 @@
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::SessionFlags;
 
-use super::limiter::Priority;
+use super::kinds::Priority;
 use super::miss::MissQuery;
 use super::tcp_probe::idle_numbers;
 use super::waiting_room::Flow;
@@ -176,7 +176,7 @@ impl Core {
         let may_belong = may_belong_to_session(&session, ctx.now_ms, segment);
         if !(has_result || may_belong && (session.was_queried() || ctx.waited.is_some())) {
             let query = MissQuery { ack: Some(segment.ack), ..self.lookup_of(ctx, key, meta) };
-            match self.query(ctx, frame, (key, query), Priority::Optional) {
+            match self.query_as(ctx, frame, (key, query), Priority::Optional) {
                 Ok(()) => return Verdict::Parked,
                 Err(reason) if !may_belong => return self.drop(reason),
                 Err(_) => {}

@@ -7,29 +7,13 @@
 use ahash::RandomState;
 use holdfast_schema::flow::{Addr, FlowKey};
 
-use super::miss::{MissKind, MissQuery};
+use super::kinds::{MissKind, Priority};
+use super::miss::MissQuery;
 use super::tuning::{ALLOWANCE_DIVISOR, BACKOFF_NS, FOUND_CREDIT, LIFETIME_NS, RETRANSMISSION_NS};
 use super::waiting_room::{Flow, WaitingRoom};
 use crate::core::{BatchContext, CoreConfig};
 use crate::drop_reason::DropReason;
 use crate::rate_limit::{BudgetError, PrefixBudget, Rate, TokenBucket};
-
-/// The importance of a query, highest first.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::core) enum Priority {
-    /// The session probably exists, and the packet is dropped unless the session is found. The query may use the whole
-    /// budget (the rate limit for queries) and the whole waiting room (the buffer for waiting packets).
-    Established,
-    /// A SYN cookie has proved the client's address. The query is exempt from the rate limit, and may use three
-    /// quarters of the buffer for waiting packets.
-    Verified,
-    /// The packet begins a connection, or can use a local copy of its session if the query fails. The query may use
-    /// half of the budget and half of the waiting room.
-    Optional,
-    /// There is no evidence that the session exists. The query needs a token from an allowance, and then has the same
-    /// limits as an `Established` query.
-    Unproven,
-}
 
 /// A flow key that was seen while its class of queries was short of tokens. It is remembered in order to recognize
 /// retransmissions.

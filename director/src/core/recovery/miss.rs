@@ -1,69 +1,21 @@
 //! Defines the queries that a worker passes to the resolver, and their results.
 
-use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{Incarnation, SessionRecord};
 
+use super::kinds::{MissKind, Proof, Silence};
 use crate::syn_cookie::Cookie;
-
-/// The kind of packet that waits for a query. The queries for `Claim` and all later variants are *claims*, and the
-/// others are *lookups*.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub enum MissKind {
-    /// A client's TCP segment.
-    Tcp,
-    /// A client's TCP segment, after one query has confirmed that its session does not exist. If this query confirms it
-    /// again, the client is reset.
-    Reset,
-    /// A client's datagram.
-    Udp,
-    /// An ICMP error. The query is for the flow that the error refers to. It uses the key that the flow's packets have
-    /// when they arrive at the director.
-    IcmpError,
-    /// A backend's segment or datagram to a LIP.
-    LipReply,
-    /// A segment or datagram from a `dnat` backend. The packet's addresses do not identify the session's owner.
-    DnatReply,
-    /// An IP fragment other than the first. All fragments of a packet have the same key ([`FlowKey::of_fragment`]).
-    Fragment,
-    /// An endpoint's reply to the probe of an expired session. Any director may have the other endpoint's reply.
-    Expiry,
-    /// A client's segment for a SYN-cookie session that is still waiting for the backend's SYN-ACK. Another director
-    /// may have received the SYN-ACK.
-    Connect,
-    /// A backend's ACK for a cookie session that still waits for the SYN-ACK. The ACK may belong to an earlier
-    /// connection. The result `MissAnswer::Denied` means that no director has received the SYN-ACK.
-    Challenge,
-    /// A client's SYN with this initial sequence number. An earlier copy of the SYN may have a session.
-    Syn(u32),
-    /// The first packet of a `dnat` flow for this backend. The query uses the key of the flow's replies, to find out
-    /// whether a session of another VIP or port already has that key.
-    ReplyKey(BackendId),
-    /// The first packet of a client without a persistence entry. This director proposes the given backend to the
-    /// arbiter, the director that decides. The arbiter's entry must be stored locally before the worker receives the
-    /// result.
-    Claim(BackendId),
-    /// A client's segment that acknowledges this SYN cookie.
-    Cookie(Cookie),
-    /// Like `Cookie`, for a cookie that only this process can verify.
-    OwnCookie(Cookie),
-    /// Like `Cookie`, but an earlier claim has reserved the cookie, and a lookup has since found no session for it.
-    AbandonedCookie(Cookie),
-    /// A client's segment that would complete the handshake with the backend. The query commits this cookie to the
-    /// session in `MissQuery::known`.
-    Commit(Cookie),
-}
 
 impl MissKind {
     /// Whether the packet will open a session whatever the result is, and waits only for the choice of its backend.
     pub fn is_placement(self) -> bool {
-        matches!(self, MissKind::Syn(_) | MissKind::Claim(_) | MissKind::ReplyKey(_))
+        self.row().on_silence == Silence::Place
     }
 
     /// Whether the packet opens a session if the query finds none. Such a packet can proceed without proof that no
     /// session exists.
     pub fn opens_session(self) -> bool {
-        self == MissKind::Udp || self.is_placement()
+        matches!(self.row().on_silence, Silence::Open | Silence::Place)
     }
 
     /// The cookie to claim.
@@ -160,10 +112,8 @@ impl From<MissAnswer> for Resolution {
 impl Resolution {
     /// The result of a query without any reply.
     pub fn unanswered(query: &MissQuery) -> Resolution {
-        match query.kind {
-            kind if matches!(kind, MissKind::Claim(_)) || kind.cookie().is_some() => {
-                Resolution::Claim(query.id, ClaimResult::Undecided)
-            }
+        match query.kind.row().proof {
+            Proof::Binding | Proof::Votes => Resolution::Claim(query.id, ClaimResult::Undecided),
             _ => MissAnswer::Unanswered { id: query.id }.into(),
         }
     }

@@ -5,6 +5,7 @@
 mod confirmation;
 pub(super) mod denials;
 pub(super) mod duplicate_session;
+pub(super) mod kinds;
 pub(super) mod limiter;
 pub(super) mod miss;
 pub(super) mod revalidation;

@@ -35,7 +35,7 @@
 
 use holdfast_schema::session::ForwardingMode;
 
-use super::limiter::Priority;
+use super::kinds::Priority;
 use super::miss::MissQuery;
 use super::tcp_probe::idle_numbers;
 use crate::core::packet::frame::{Frame, Verdict};
@@ -300,7 +300,7 @@ impl Core {
         let is_closed = session.flags().closing();
         let query =
             MissQuery { known: Some(session.incarnation()), ..self.lookup_of(ctx, key, meta) };
-        match self.query(
+        match self.query_as(
             ctx,
             frame,
             (key, query),

@@ -18,8 +18,8 @@
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 
-use super::limiter::Priority;
-use super::miss::{MissKind, MissQuery};
+use super::kinds::MissKind;
+use super::miss::MissQuery;
 use super::waiting_release::Outcome;
 use crate::core::counters::Count;
 use crate::core::packet::frame::{Frame, Verdict};
@@ -326,7 +326,7 @@ impl Core {
     ) -> Verdict {
         let known = Some(self.table.session(slot).incarnation());
         let query = MissQuery { known, ..MissQuery::new(*key, MissKind::Expiry) };
-        if self.query(ctx, frame, (key, query), Priority::Optional).is_ok() {
+        if self.query(ctx, frame, (key, query)).is_ok() {
             return Verdict::Parked;
         }
         self.keep_idle(ctx, slot);

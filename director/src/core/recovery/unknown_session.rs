@@ -4,7 +4,7 @@ use holdfast_schema::bucket::{Bucket, ShardId, ShardSet};
 use holdfast_schema::config::{NewUdp, ReplicateAfter, UnknownSession};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
-use super::limiter::Priority;
+use super::kinds::Priority;
 use super::miss::MissQuery;
 use super::tuning::{FIRST_SEGMENT_NS, RETRANSMISSION_NS, UNREACHABLE_NS};
 use super::waiting_release::Outcome;
@@ -219,9 +219,7 @@ impl Core {
             is_fetch: !self.stores_shard_of(ctx, key),
             ..self.lookup_of(ctx, key, meta)
         };
-        let failure = ctx
-            .failure()
-            .or_else(|| self.query(ctx, frame, (key, query), Priority::Unproven).err());
+        let failure = ctx.failure().or_else(|| self.query(ctx, frame, (key, query)).err());
         failure.map_or(Verdict::Parked, |reason| self.drop(reason))
     }
 
@@ -256,13 +254,11 @@ impl Core {
             (false, flood) => flood,
         };
         let query = MissQuery { is_fetch, ..self.lookup_of(ctx, key, meta) };
-        let refusal = ctx
-            .failure()
-            .or_else(|| self.query(ctx, frame, (key, query), Priority::Unproven).err());
+        let refusal = ctx.failure().or_else(|| self.query(ctx, frame, (key, query)).err());
         let Some(reason) = refusal else { return Verdict::Parked };
         let optional = MissQuery { is_bulk: is_fetch, ..query };
         let lacks_token = reason == DropReason::AskBudget && must_query && !is_flood;
-        if lacks_token && self.query(ctx, frame, (key, optional), Priority::Optional).is_ok() {
+        if lacks_token && self.query_as(ctx, frame, (key, optional), Priority::Optional).is_ok() {
             return Verdict::Parked;
         }
         // If the query for the session failed only because the shard's replicas are slow, drop the datagram instead of

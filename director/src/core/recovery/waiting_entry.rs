@@ -2,8 +2,9 @@
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 
-use super::limiter::{Priority, sender_key};
-use super::miss::{MissKind, MissQuery};
+use super::kinds::{MissKind, Priority};
+use super::limiter::sender_key;
+use super::miss::MissQuery;
 use super::tuning::{BATCH_NS, MARGIN_NS, QUERIES_PER_PACKET};
 use super::waiting_room::{Flow, WaitFor};
 use crate::core::counters::Count;
@@ -46,6 +47,16 @@ impl Core {
     /// Holds a packet for a query, if the limiter admits the query. If the packet's flow is already waiting, the packet
     /// joins it without a new query.
     pub(in crate::core) fn query(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        query: (&FlowKey, MissQuery),
+    ) -> Result<(), DropReason> {
+        self.query_as(ctx, frame, query, query.1.kind.row().priority)
+    }
+
+    /// Like `query`, if a local record or a cookie justifies another priority than that of the query's kind.
+    pub(in crate::core) fn query_as(
         &mut self,
         ctx: &BatchContext<'_>,
         frame: &Frame<'_>,

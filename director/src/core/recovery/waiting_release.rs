@@ -6,8 +6,9 @@ use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{SessionFlags, SessionRecord};
 
+use super::kinds::Silence;
 use super::limiter::sender_key;
-use super::miss::{MissAnswer, MissKind, Resolution};
+use super::miss::{MissAnswer, Resolution};
 use super::tuning::{BATCH_NS, CLAIM_NS, HOLD_NS};
 use super::waiting_room::{Flow, WaitFor};
 use crate::core::cookies::CookieOutcome;
@@ -124,8 +125,8 @@ impl Core {
             }
             Resolution::Lookup(answer) => self.note_futile(ctx, flow, answer),
         };
-        match flow.query.kind {
-            MissKind::Connect => self.continue_connecting(ctx, flow),
+        match flow.query.kind.row().on_silence {
+            Silence::Repeat => self.continue_connecting(ctx, flow),
             _ => self.release(ctx, flow, outcome, release),
         }
     }
@@ -217,7 +218,7 @@ impl Core {
             WaitFor::Capacity(backend) => self.check_held(ctx, flow, backend, release),
             WaitFor::Lock if is_overdue => self.discard(&flow.key, DropReason::Contended, release),
             WaitFor::Lock => self.release(ctx, flow, None, release),
-            WaitFor::Answer if kind == MissKind::Connect => {
+            WaitFor::Answer if kind.row().on_silence == Silence::Repeat => {
                 self.check_connecting(ctx, flow, release)
             }
             WaitFor::Answer if is_overdue => {

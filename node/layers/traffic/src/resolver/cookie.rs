@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_director::core::tuning::LIFETIME_NS;
-use holdfast_director::core::{ClaimResult, MissKind, MissQuery};
+use holdfast_director::core::{Audience, ClaimResult, MissQuery};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::format::Format;
 use holdfast_schema::witness::WitnessTable;
@@ -52,12 +52,12 @@ impl Tally {
             None => vec![me],
             Some(Vote::Reserved) => return Some(ClaimResult::Reserved),
             Some(vote) if !vote.is_first() => return Some(ClaimResult::Refused),
-            Some(_) if matches!(kind, MissKind::OwnCookie(_)) => return Some(ClaimResult::Granted),
+            Some(_) if kind.row().to == Audience::Itself => return Some(ClaimResult::Granted),
             Some(_) => WitnessTable::ranking(bucket, live(cluster)),
         };
         // To take over a cookie that an earlier claim has reserved, ask all running directors, not only the usual
         // voters. Any of them may have made the reservation, and must get the chance to refuse.
-        let takes_over = matches!(kind, MissKind::AbandonedCookie(_));
+        let takes_over = kind.row().to == Audience::Everyone;
         let running = || live(cluster).filter(|id| takes_over && !peers.is_silent(*id));
         for id in arbiters.iter().copied().chain(running()) {
             if self

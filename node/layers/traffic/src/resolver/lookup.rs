@@ -1,7 +1,7 @@
 //! Combines the answers to one lookup, and decides how long to wait for each queried director.
 
 use holdfast_director::core::tuning::PATIENCE_NS;
-use holdfast_director::core::{MissAnswer, MissKind, MissQuery};
+use holdfast_director::core::{Audience, MissAnswer, MissQuery, Proof, Row, Silence};
 use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState};
 use holdfast_schema::session::{Incarnation, SessionRecord};
 use holdfast_schema::witness::WITNESSES;
@@ -28,6 +28,7 @@ enum State {
 /// One round of a lookup.
 pub(super) struct Lookup {
     query: MissQuery,
+    row: Row,
     recipients: Recipients,
     states: Vec<(DirectorId, State)>,
     best: Option<Box<SessionRecord>>,
@@ -45,28 +46,21 @@ impl Lookup {
         // so a young session may exist only on its owner.
         let lacks_witnesses =
             witnesses.iter().filter(|id| peers.is_silent(**id)).count() >= WITNESSES;
-        // Reset, expiry and challenge lookups can end a connection. They go to all live directors, because the
-        // session's registration may not have reached the witnesses.
-        let all = live(cluster).filter(|_| {
-            matches!(query.kind, MissKind::Reset | MissKind::Expiry | MissKind::Challenge)
-                || lacks_witnesses && !query.is_bulk
-        });
+        let row = query.kind.row();
+        let asks_all = row.to == Audience::Everyone || lacks_witnesses && !query.is_bulk;
+        let all = live(cluster).filter(|_| asks_all);
         let ids = witnesses.iter().chain(leader).chain(others).copied().chain(all);
         let mut states: Vec<_> = ids.map(|id| (id, State::Pending)).collect();
         states.sort_unstable_by_key(|(id, _)| *id);
         states.dedup();
-        Lookup { query, recipients, states, best: None }
+        Lookup { query, row, recipients, states, best: None }
     }
 
     /// The message for the recipients.
     pub(super) fn message(&self, id: u64, cluster: &ClusterState) -> wire::Lookup {
-        let MissQuery { key, ack, kind, is_bulk, .. } = self.query;
+        let MissQuery { key, ack, is_bulk, .. } = self.query;
         let shard = cluster.shards.shard(bucket_of(cluster, &key)).0;
-        let needs_no_denial = matches!(
-            kind,
-            MissKind::Fragment | MissKind::Expiry | MissKind::Connect | MissKind::Challenge
-        );
-        let confirm = !(kind.opens_session() || is_bulk || needs_no_denial);
+        let confirm = self.row.proof == Proof::Authority && !is_bulk;
         wire::Lookup { id, key, shard: ack.map_or(shard, |ack| AckTag::of(ack).to_wire()), confirm }
     }
 
@@ -109,17 +103,12 @@ impl Lookup {
 
     /// The best record so far, or `None` if that record does not satisfy the query.
     pub(super) fn wanted(&self) -> Option<&SessionRecord> {
-        self.best.as_deref().filter(|record| match self.query {
-            MissQuery { kind: MissKind::Expiry, .. } => false,
-            MissQuery { kind: MissKind::Connect | MissKind::Challenge, .. }
-                if !record.flags.awaits_backend() =>
-            {
-                true
-            }
-            MissQuery { known: Some(known), .. } => record.incarnation > known,
-            MissQuery { ack, .. } => {
-                ack.is_none() || record.flags.established() || awaited_ack(record) == ack
-            }
+        let MissQuery { known, ack, .. } = self.query;
+        self.best.as_deref().filter(|record| match (self.row.proof, known) {
+            (Proof::AllRecords, _) => false,
+            (Proof::SynAck | Proof::NoSynAck, _) if !record.flags.awaits_backend() => true,
+            (_, Some(known)) => record.incarnation > known,
+            _ => ack.is_none() || record.flags.established() || awaited_ack(record) == ack,
         })
     }
 
@@ -139,7 +128,7 @@ impl Lookup {
             .wanted()
             .filter(|_| !self.lacks_replica())
             .map(|best| State::Found(best.incarnation));
-        let has_fallback = self.query.has_record() && self.query.kind != MissKind::Expiry;
+        let has_fallback = self.query.has_record() && self.row.proof != Proof::AllRecords;
         match self.states.iter().filter(|(_, state)| Some(*state) == found).count() {
             2.. => 0,
             1 => timeout_ns,
@@ -155,9 +144,9 @@ impl Lookup {
         let misses_owner = || !self.query.has_record() && self.states.len() < live(cluster).count();
         self.wanted().is_none()
             && !self.query.is_bulk
-            && match self.query.kind {
-                MissKind::Fragment => true,
-                MissKind::DnatReply => misses_owner(),
+            && match self.row {
+                Row { proof: Proof::Record, .. } => true,
+                Row { to: Audience::HoldersAgain, .. } => misses_owner(),
                 _ => self.query.ack.is_some(),
             }
     }
@@ -169,10 +158,11 @@ impl Lookup {
         peers: &Peers,
         is_stable: bool,
     ) -> MissAnswer {
-        let MissQuery { id, kind, is_fetch, .. } = self.query;
+        let (MissQuery { id, is_fetch, .. }, Row { proof, on_silence, .. }) =
+            (self.query, self.row);
         let is_complete = self.pending().next().is_none();
         let is_unreachable = || {
-            matches!(kind, MissKind::Tcp | MissKind::Reset)
+            on_silence == Silence::Reset
                 && is_stable
                 && !(self.query.has_record() || is_fetch && self.lacks_replica())
                 && peers.has_lasting_failure(cluster)
@@ -181,17 +171,10 @@ impl Lookup {
         let all = |holds: fn(&State) -> bool| {
             !self.states.is_empty() && self.states.iter().all(|(_, s)| holds(s))
         };
-        let is_denied = if kind.opens_session() {
-            // Do not answer "no such session" for a SYN while a serving director is down. If that director is merely
-            // cut off, it chooses the SYN's backend by a hash, and the other directors must do the same.
-            let mut down = cluster
-                .members
-                .values()
-                .filter(|member| member.down && matches!(kind, MissKind::Syn(_)));
+        let is_denied = if matches!(proof, Proof::Replies | Proof::Agreement) {
+            let mut down = cluster.members.values().filter(|m| m.down && proof == Proof::Agreement);
             all(|state| matches!(state, State::Absent(_)))
-                && !down.any(|member| {
-                    matches!(member.state, MemberState::Active | MemberState::Draining)
-                })
+                && !down.any(|m| matches!(m.state, MemberState::Active | MemberState::Draining))
         } else {
             let Recipients { witnesses, leader, settled, .. } = &self.recipients;
             is_stable
@@ -206,12 +189,10 @@ impl Lookup {
         let has_all_answers =
             || is_complete && commits(cluster) && live(cluster).count() == cluster.members.len();
         match &self.best {
-            Some(_)
-                if kind == MissKind::Challenge && self.wanted().is_none() && has_all_answers() =>
-            {
+            Some(_) if proof == Proof::NoSynAck && self.wanted().is_none() && has_all_answers() => {
                 MissAnswer::Denied { id }
             }
-            Some(best) if is_complete || kind != MissKind::Expiry => {
+            Some(best) if is_complete || proof != Proof::AllRecords => {
                 MissAnswer::Found { id, record: (**best).clone() }
             }
             None if is_denied => MissAnswer::Denied { id },

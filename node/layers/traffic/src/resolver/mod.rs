@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_director::core::tuning::{
     BATCH_NS, BULK_NS, CLAIM_NS, LIFETIME_NS, MARGIN_NS, MAX_QUERIES, PATIENCE_NS, REGISTRATION_NS,
 };
-use holdfast_director::core::{ClaimResult, MissAnswer, MissKind, MissQuery, Resolution};
+use holdfast_director::core::{ClaimResult, MissAnswer, MissQuery, Proof, Resolution};
 use holdfast_director::director::WorkerId;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::format::Format;
@@ -255,21 +255,21 @@ impl Resolver {
     /// Starts a query. A claim of a SYN cookie or a backend is handled separately, whereas a session lookup joins the
     /// next batch. The batch is sent at once, unless the previous batch was sent recently.
     fn start(&mut self, now_ns: u64, id: u64, mut query: Box<Query>, view: &impl View) {
-        query.task =
-            match (query.miss.kind, view.arbiter(&query.miss, |id| self.peers.is_absent(id))) {
-                (kind, _) if kind.cookie().is_some() => Task::Cookie(Tally::default()),
-                (MissKind::Claim(_), Some((request, arbiter))) => {
-                    self.actions.requests.push((arbiter, Request::Binding(id, request)));
-                    Task::Binding(arbiter, None)
-                }
-                (MissKind::Claim(_), None) => Task::Binding(self.me, Some(ClaimResult::Refused)),
-                _ => {
-                    let due_ns =
-                        self.batch_sent_ns + if query.miss.is_bulk { BULK_NS } else { BATCH_NS };
-                    self.batch_due_ns = Some(due_ns.min(self.batch_due_ns.unwrap_or(u64::MAX)));
-                    return self.batch.push(query);
-                }
-            };
+        let arbiter = view.arbiter(&query.miss, |id| self.peers.is_absent(id));
+        query.task = match (query.miss.kind.row().proof, arbiter) {
+            (Proof::Votes, _) => Task::Cookie(Tally::default()),
+            (Proof::Binding, Some((request, arbiter))) => {
+                self.actions.requests.push((arbiter, Request::Binding(id, request)));
+                Task::Binding(arbiter, None)
+            }
+            (Proof::Binding, None) => Task::Binding(self.me, Some(ClaimResult::Refused)),
+            _ => {
+                let due_ns =
+                    self.batch_sent_ns + if query.miss.is_bulk { BULK_NS } else { BATCH_NS };
+                self.batch_due_ns = Some(due_ns.min(self.batch_due_ns.unwrap_or(u64::MAX)));
+                return self.batch.push(query);
+            }
+        };
         self.advance(now_ns, id, query, view);
     }
 

@@ -1,8 +1,8 @@
 //! Drives director 1's resolver against peers with scripted replies.
 
 use ClaimResult::{Granted, Refused, Undecided};
-use MissKind::{DnatReply, Expiry, Fragment, Reset, Syn, Tcp, Udp};
 use Vote::{Contested, First, FirstSinceStart, Spent};
+use holdfast_director::core::MissKind::{self, DnatReply, Expiry, Fragment, Reset, Syn, Tcp, Udp};
 use holdfast_director::syn_cookie::Cookie;
 use holdfast_node_fixture as fixture;
 use holdfast_schema::cluster::{BackendId, ListenerId, MemberState};
