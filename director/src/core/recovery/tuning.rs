@@ -13,6 +13,9 @@ pub const MARGIN_NS: u64 = 5 * MS;
 /// failed peer's heartbeat to become overdue.
 pub const PATIENCE_NS: u64 = 250 * MS;
 
+/// Replaces `PATIENCE_NS` while the choice of a new session's backend lacks only one reply.
+pub const PLACEMENT_NS: u64 = 30 * MS;
+
 /// The time after which replies and measurements are out of date. It equals the time after which a client retransmits
 /// its SYN.
 pub const LIFETIME_NS: u64 = 1_000 * MS;

@@ -1,8 +1,9 @@
 //! Combines the answers to one lookup, and decides how long to wait for each queried director.
 
-use holdfast_director::core::tuning::PATIENCE_NS;
+use holdfast_director::core::tuning::{PATIENCE_NS, PLACEMENT_NS};
 use holdfast_director::core::{Audience, MissAnswer, MissQuery, Proof, Row, Silence};
 use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState};
+use holdfast_schema::format::Format;
 use holdfast_schema::session::{Incarnation, SessionRecord};
 use holdfast_schema::witness::WITNESSES;
 use holdfast_state_store::codec::wire;
@@ -122,8 +123,28 @@ impl Lookup {
             && replicas.all(|(_, state)| matches!(state, State::Pending | State::Unknown))
     }
 
+    /// The least time to wait for a recipient with current heartbeats. A new session soon proceeds without one reply,
+    /// because a rival session has a second copy, and the commit detects a split SYN.
+    pub(super) fn least_patience_ns(&self, cluster: &ClusterState, peers: &Peers) -> u64 {
+        let is_brief = cluster.format >= Format::ELEVENTH
+            && self.query.kind.is_placement()
+            && self.pending().filter(|id| !peers.is_silent(*id)).count() == 1
+            && !self.lacks_replica();
+        if is_brief { PLACEMENT_NS } else { PATIENCE_NS }
+    }
+
+    /// Whether a failed owner may have committed the session to a witness that this round has not queried.
+    pub(super) fn may_miss_witness(&self, cluster: &ClusterState, peers: &Peers) -> bool {
+        let was_queried = |id| self.states.iter().any(|(to, _)| *to == id);
+        cluster.format >= Format::ELEVENTH
+            && self.wanted().is_none()
+            && !self.query.is_bulk
+            && cluster.members.values().any(|member| member.down || peers.is_silent(member.id))
+            && live(cluster).any(|id| !was_queried(id) && !peers.is_silent(id))
+    }
+
     /// How long to wait for a recipient's answer. `timeout_ns` is that recipient's timeout for a single request.
-    pub(super) fn patience_ns(&self, timeout_ns: u64, is_silent: bool) -> u64 {
+    pub(super) fn patience_ns(&self, timeout_ns: u64, is_silent: bool, least_ns: u64) -> u64 {
         let found = self
             .wanted()
             .filter(|_| !self.lacks_replica())
@@ -135,7 +156,7 @@ impl Lookup {
             0 if is_silent => timeout_ns,
             // Wait one timeout for the first request, and two more for the repeated request.
             0 if has_fallback => 3 * timeout_ns,
-            0 => PATIENCE_NS.max(3 * timeout_ns),
+            0 => least_ns.max(3 * timeout_ns),
         }
     }
 

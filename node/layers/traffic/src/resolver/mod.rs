@@ -109,13 +109,15 @@ struct Query {
     due_ns: u64,
     /// Whether the result was passed to the worker. A resolved query is kept only to receive late answers.
     is_resolved: bool,
+    /// Whether the lookup has been extended to all live directors.
+    is_extended: bool,
 }
 
 /// The next step of a query.
 #[allow(clippy::large_enum_variant)]
 enum Step {
     WaitUntil(u64),
-    NextRound,
+    NextRound(u64),
     Resolve(Resolution),
 }
 
@@ -176,6 +178,7 @@ impl Resolver {
             sent_ns: now_ns,
             due_ns: 0,
             is_resolved: false,
+            is_extended: false,
         };
         self.last_id += 1;
         self.schedule(self.last_id, query.into(), now_ns);
@@ -280,7 +283,9 @@ impl Resolver {
             // Give each round of a query a new ID, so that late answers to the previous round are not counted in this
             // round.
             self.last_id += 1;
-            let lookup = Lookup::new(query.miss, view.holders(&query.miss), cluster, &self.peers);
+            let mut recipients = view.holders(&query.miss);
+            recipients.others.extend(live(cluster).filter(|_| query.is_extended));
+            let lookup = Lookup::new(query.miss, recipients, cluster, &self.peers);
             let message = lookup.message(self.last_id, cluster);
             lookup.pending().for_each(|to| batches.entry(to).or_default().push(message));
             (query.task, query.sent_ns) = (Task::Lookup(Box::new(lookup)), now_ns);
@@ -309,8 +314,7 @@ impl Resolver {
                         now_ns + MARGIN_NS.max(now_ns.saturating_sub(query.sent_ns) / 8);
                     return self.schedule(id, query, deadline_ns.min(review_ns));
                 }
-                Step::NextRound => {
-                    let due_ns = query.sent_ns + MARGIN_NS;
+                Step::NextRound(due_ns) => {
                     query.task = Task::Idle;
                     return self.schedule(id, query, due_ns);
                 }
@@ -334,8 +338,10 @@ impl Resolver {
         let (miss, age_ns) = (&query.miss, now_ns.saturating_sub(query.sent_ns));
         let (result, patience_ns) = match &mut query.task {
             Task::Lookup(lookup) => {
-                let patience_ns =
-                    |to| lookup.patience_ns(peers.timeout_ns(now_ns, to), peers.is_silent(to));
+                let least_ns = lookup.least_patience_ns(cluster, peers);
+                let patience_ns = |to| {
+                    lookup.patience_ns(peers.timeout_ns(now_ns, to), peers.is_silent(to), least_ns)
+                };
                 let patience_ns = lookup
                     .pending()
                     .filter(|to| !peers.is_absent(*to))
@@ -346,7 +352,11 @@ impl Resolver {
                 if age_ns >= patience_ns {
                     let registered_ns = query.submitted_ns + REGISTRATION_NS + peers.farthest_ns();
                     return match query.sent_ns < registered_ns && lookup.may_be_early(cluster) {
-                        true => Step::NextRound,
+                        true => Step::NextRound(query.sent_ns + MARGIN_NS),
+                        false if !query.is_extended && lookup.may_miss_witness(cluster, peers) => {
+                            query.is_extended = true;
+                            Step::NextRound(now_ns)
+                        }
                         false => {
                             Step::Resolve(lookup.result(cluster, peers, view.is_stable()).into())
                         }
@@ -386,7 +396,7 @@ impl Resolver {
                 timeout_ns if peers.is_silent(*arbiter) => (*result, timeout_ns.min(LIFETIME_NS)),
                 timeout_ns => (*result, (3 * timeout_ns).clamp(PATIENCE_NS, LIFETIME_NS)),
             },
-            Task::Idle => return Step::NextRound,
+            Task::Idle => return Step::NextRound(query.sent_ns + MARGIN_NS),
         };
         match result {
             None if age_ns < patience_ns => Step::WaitUntil(query.sent_ns + patience_ns),

@@ -530,10 +530,42 @@ fn challenge_is_denied_only_if_every_member_lacks_the_answer() {
 fn owner_is_queried_while_both_witnesses_are_silent() {
     let owner = Reply::Lookup(Answer::Found(Box::new(session(1))));
     let mut site = site([(0, UNSURE), (NEVER, ABSENT), (NEVER, ABSENT), (1, owner)]);
+    site.cluster.format = Format::TENTH;
     let found = MissAnswer::Found { id: 0, record: session(1) }.into();
     for (silent, expected) in [(vec![2], UNANSWERED), (vec![2, 3], found)] {
         site.silent = silent;
         assert_eq!(site.run(query(Tcp))[0].1, expected);
+    }
+}
+
+#[test]
+fn futile_lookup_reaches_all_directors_during_a_failure() {
+    let with_fourth =
+        |reply| site([(0, ABSENT), (0, ABSENT), (0, ABSENT), (0, reply), (NEVER, ABSENT)]);
+    let healthy = || with_fourth(has(session(1)));
+    assert_eq!(healthy().run(query(Udp)), [(0, DENIED)]);
+    for (mut site, ms) in [(healthy().with_down(5), 1), (Site { silent: vec![5], ..healthy() }, 6)]
+    {
+        assert_eq!(site.run(query(Udp)), [(ms, found(session(1)))]);
+        assert_eq!(site.run(MissQuery { is_bulk: true, ..query(Udp) }), [(0, DENIED)]);
+        site.cluster.format = Format::TENTH;
+        assert_eq!(site.run(query(Udp)), [(0, DENIED)]);
+    }
+    let mut empty = with_fourth(ABSENT).with_down(5);
+    assert_eq!(empty.run(query(Udp)), [(1, DENIED)]);
+    assert_eq!(empty.batches(), [(0, 1), (1, 1)]);
+}
+
+#[test]
+fn one_frozen_director_delays_a_syn_briefly() {
+    for kind in [Syn(1), MissKind::ReplyKey(BackendId(1))] {
+        for (format, third_ms, ms) in
+            [(Format::ELEVENTH, 0, 30), (Format::ELEVENTH, NEVER, 250), (Format::TENTH, 0, 250)]
+        {
+            let mut site = site([(0, ABSENT), (NEVER, ABSENT), (third_ms, ABSENT)]);
+            site.cluster.format = format;
+            assert_eq!(site.run(query(kind)), [(ms, UNANSWERED)]);
+        }
     }
 }
 
