@@ -120,7 +120,7 @@ impl Session<'_> {
         state::is_uncommitted(self.record.get(word::STATE))
     }
 
-    /// Whether the session is uncommitted, and its client can still be kept from connecting.
+    /// Whether the session is uncommitted, and its handshake can still be kept from completing.
     #[inline]
     pub(crate) fn awaits_commit(&self) -> bool {
         state::awaits_commit(self.record.get(word::STATE))

@@ -14,14 +14,14 @@ use crate::support::*;
 
 const THIRD: DirectorId = DirectorId(3);
 
-const PLAN: Plan = Plan {
+pub(super) const PLAN: Plan = Plan {
     mode: Mode::Commit,
     witnesses: [[Some(OTHER), Some(THIRD)]; BUCKETS],
     repeat_ms: 4,
     ..Plan::OFF
 };
 
-fn director(id: DirectorId) -> Lab {
+pub(super) fn director(id: DirectorId) -> Lab {
     let table = Arc::new(SessionTable::seeded(4_000, 2_000, id, 1, 1).with_max_copies(64));
     let lab = Lab::with_table(table, tables_of(&cluster()), CoreConfig::for_workers(1_000, 1));
     lab.table.tick(lab.now_ns / MS);
@@ -39,7 +39,7 @@ fn hold(lab: &mut Lab, packet: &[u8]) {
 }
 
 /// Returns the frames that are transmitted, and the commits that both witnesses are sent.
-fn advance(lab: &mut Lab) -> (Vec<Vec<u8>>, Vec<Commit>) {
+pub(super) fn advance(lab: &mut Lab) -> (Vec<Vec<u8>>, Vec<Commit>) {
     let (mut frames, mut sent) = (Vec::new(), [Vec::new(), Vec::new()]);
     lab.core.advance_commits(
         &lab.tables,
@@ -55,7 +55,7 @@ fn advance(lab: &mut Lab) -> (Vec<Vec<u8>>, Vec<Commit>) {
     (frames, first)
 }
 
-fn answer(lab: &Lab, witness: &Lab, commits: &[Commit]) {
+pub(super) fn answer(lab: &Lab, witness: &Lab, commits: &[Commit]) {
     let batch = BatchId { director: lab.table.me(), boot: 1, number: 0 };
     let verdicts = commits
         .iter()

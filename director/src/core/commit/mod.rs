@@ -83,12 +83,14 @@ impl Committer {
     /// to this director.
     pub(super) fn must_wait(&mut self, session: &Session<'_>) -> bool {
         self.is_paused &= self.plan.mode == Mode::Pause;
-        matches!(self.plan.mode, Mode::Commit | Mode::Pause) && !session.is_in_flood()
+        matches!(self.plan.mode, Mode::Commit | Mode::Pause)
+            && (session.cookie().is_some() || !session.is_in_flood())
     }
 }
 
 impl Core {
     /// Holds the packet that has opened a session. If it need not wait, registers the session and returns `None`.
+    /// A cookie session waits later, in [`Core::await_witness`].
     pub(in crate::core) fn commit_session(
         &mut self,
         ctx: &BatchContext<'_>,
@@ -100,20 +102,34 @@ impl Core {
         let (session, mode) = (self.table.session(slot), self.commits.plan.mode);
         let is_exempt = mode == Mode::Off
             || session.is_never_replicated()
-            || session.cookie().is_some()
             || self.udp_replies(ctx, key, slot).is_some();
         if !is_exempt {
             session.mark_uncommitted();
-            if self.commits.must_wait(&session) {
+            if !self.commits.must_wait(&session) {
+                let count = if mode == Mode::Forward {
+                    Count::OpenedUnprotected
+                } else {
+                    Count::OpenedInFlood
+                };
+                self.counters.add(count, 1);
+            } else if session.cookie().is_none() {
                 return Some(self.hold_for_commit(ctx, frame, slot, Some(replaces)));
             }
-            self.counters.add(
-                if mode == Mode::Forward { Count::OpenedUnprotected } else { Count::OpenedInFlood },
-                1,
-            );
         }
         self.queue_registration(slot);
         None
+    }
+
+    /// Holds a packet of a cookie session until a witness has the offset of its sequence numbers.
+    pub(in crate::core) fn await_witness(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        frame: &Frame<'_>,
+        slot: Slot,
+    ) -> Option<Verdict> {
+        let session = self.table.session(slot);
+        let waits = session.awaits_commit() && self.commits.must_wait(&session);
+        waits.then(|| self.hold_for_commit(ctx, frame, slot, None))
     }
 
     /// Holds a packet of an uncommitted session. `replaces` is set for the packet that has opened the session.
@@ -171,7 +187,8 @@ impl Core {
             if now_ns >= held.since_ns + MAX_HOLD_NS {
                 self.discard_held(ticket, DropReason::CommitTimeout, release);
             } else if self.commits.plan.mode == Mode::Forward && !self.commits.is_paused {
-                self.counters.add(Count::OpenedUnprotected, held.is_first.into());
+                let is_cookie = self.session_of(&held).is_some_and(|s| s.cookie().is_some());
+                self.counters.add(Count::OpenedUnprotected, (held.is_first || is_cookie).into());
                 self.queue_registration(held.slot);
                 self.release_held(ctx, ticket, release);
             } else {

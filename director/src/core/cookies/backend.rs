@@ -10,6 +10,7 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 
 use holdfast_schema::flow::FlowKey;
+use holdfast_schema::protection::Mode;
 use holdfast_schema::session::SessionFlags;
 
 use super::segments::exceeded_len;
@@ -102,7 +103,7 @@ impl Core {
                 _ if !answers_syn => Continue(*meta),
                 _ if flags.has(SessionFlags::RESET) => Break(self.repeat_reset(ctx, frame, key)),
                 _ => match self.accept_syn_ack(ctx, frame, (meta, segment), slot, cookie) {
-                    Some(()) => Break(Verdict::Transmit),
+                    Some(verdict) => Break(verdict),
                     None => Break(self.drop(DropReason::CookieHandshake)),
                 },
             };
@@ -182,7 +183,7 @@ impl Core {
         (meta, segment): (&Meta, &Segment),
         slot: Slot,
         cookie: Cookie,
-    ) -> Option<()> {
+    ) -> Option<Verdict> {
         self.learn_offer(ctx, frame, (meta, segment), slot);
         let (session, bytes) = (self.table.session(slot), segment_of(frame, meta)?);
         let (window, options) = (window_of(bytes)?, SynOptions::parse(bytes));
@@ -195,9 +196,16 @@ impl Core {
         let is_awaited = is_first && session.incarnation().creator == self.table.me();
         if is_first {
             session.touch(Side::Backend, ctx.now_ms, seq.wrapping_add(1), segment.ack);
+            if self.commits.plan.mode != Mode::Off && !session.is_never_replicated() {
+                session.mark_uncommitted();
+            }
             session.set_flags(SessionFlags::BACKEND_ANSWERED);
             self.queue_registration(slot);
             self.room.wake(&key);
+            // The client's ACK may go to another director, so the SYN-ACK waits in its place.
+            if !is_awaited && let Some(verdict) = self.await_witness(ctx, frame, slot) {
+                return Some(verdict);
+            }
         }
         let reply = BareSegment {
             src: (key.dst, key.dst_port),
@@ -212,7 +220,7 @@ impl Core {
         let hop = self.hops.get(ctx, &key)?;
         write_segment(frame, [hop.dst_mac, hop.src_mac], &reply, window.div_ceil(1 << scale), &[])?;
         self.count_forwarded((slot, Side::Backend), frame.len() as u64, false);
-        Some(())
+        Some(Verdict::Transmit)
     }
 
     /// Handles a segment that cannot be translated, because this director lacks the backend's initial sequence number.

@@ -1,8 +1,9 @@
 //! Commits a cookie to its session before the backend's handshake completes.
 //!
 //! The first claim only reserves a cookie, because the claiming director may fail before any other director has the
-//! session. The cookie is committed after the backend's SYN-ACK has been registered with the witnesses. Until the
-//! commit, the backend has accepted no connection, so another session may safely take over the cookie.
+//! session. The cookie is committed after a witness has acknowledged the session, or before format 11 after its
+//! registration was sent. Until the commit, the backend has accepted no connection, so another session may safely take
+//! over the cookie.
 
 use super::CookieOutcome;
 use crate::core::counters::Count;
@@ -23,6 +24,9 @@ impl Core {
         slot: Slot,
         ack: u32,
     ) -> Option<Verdict> {
+        if let Some(verdict) = self.await_witness(ctx, frame, slot) {
+            return Some(verdict);
+        }
         let session = self.table.session(slot);
         let (key, incarnation) = (session.key(), session.incarnation());
         let expected = session.seq_numbers(Side::Backend).map_or(ack, |(end, _)| end);

@@ -273,10 +273,13 @@ impl Core {
         while let Some(mut packet) = self.room.take(&mut chain) {
             self.counters.add(Count::Released, 1);
             let mut frame = Frame::new(&mut packet.data, HEADROOM, packet.len);
+            // A packet that is held for a commit has left the waiting room, and its successors must follow it.
+            let mut held = self.held();
             while !parked_again
                 && let Some(verdict) = self.release_leading(ctx, &mut frame, key, release)
             {
-                parked_again = verdict == Verdict::Parked;
+                parked_again = verdict == Verdict::Parked && self.held() == held;
+                held = self.held();
             }
             let verdict = match packet_meta::classify(frame.packet()) {
                 // The previous packet was parked again, and this one must not overtake it.
@@ -289,7 +292,7 @@ impl Core {
                 }
             };
             match verdict {
-                Verdict::Parked => parked_again = true,
+                Verdict::Parked => parked_again = self.held() == held,
                 verdict => release(&mut frame, verdict),
             }
             self.room.recycle(packet);

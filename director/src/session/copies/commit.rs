@@ -4,7 +4,7 @@
 use holdfast_schema::copies::{BatchId, CopyTable, SessionCopy};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::protection::{Commit, CommitVerdict};
-use holdfast_schema::session::{Incarnation, SessionRecord, SessionSink};
+use holdfast_schema::session::{Incarnation, SessionFlags, SessionRecord, SessionSink};
 
 use crate::session::lifecycle::idle_expiry::is_expiring;
 use crate::session::storage::index::Wait;
@@ -22,7 +22,11 @@ fn precedes(known: &SessionRecord, commit: &Commit) -> bool {
     let is_live =
         !known.flags.closing() && known.idle_ms() < known.idle_limit_ms() && !is_expiring(known);
     let is_connected = known.key.protocol == Protocol::Tcp && known.flags.is_verified();
+    let is_cookie = commit.record.flags.has(SessionFlags::SYN_COOKIE);
     let wins = match known.incarnation.isn == new.isn {
+        // The client of a cookie session is connected, and its backend has answered.
+        true if is_cookie => is_connected && !known.flags.awaits_backend(),
+        false if is_cookie => is_connected && known.incarnation > *new,
         true => is_connected || !commit.replaces,
         false => known.incarnation > *new && !commit.replaces,
     };
@@ -43,7 +47,9 @@ impl SessionTable {
         let target = self.target(&PackedKey::new(&commit.record.key), Wait::Yes).ok()??;
         let known = self.find(&commit.record.key).session()?;
         let waits = state::awaits_commit(self.record(target.slot()).get(word::STATE));
-        let yields = waits && known.incarnation > commit.record.incarnation;
+        let yields = waits
+            && known.incarnation > commit.record.incarnation
+            && (commit.record.flags.is_verified() || !known.flags.is_verified());
         (!yields && precedes(&known, commit)).then_some(known)
     }
 
@@ -59,6 +65,9 @@ impl SessionTable {
         let present = self.copy(&record.key).map(|copy| copy.record);
         let expected = present.as_ref().map(|known| known.incarnation);
         match present {
+            // A cookie session was registered before its backend answered.
+            Some(known)
+                if known.incarnation == record.incarnation && known.flags.awaits_backend() => {}
             Some(known)
                 if known.incarnation == record.incarnation
                     && known.generation < record.generation =>

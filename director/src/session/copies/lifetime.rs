@@ -78,9 +78,12 @@ impl Step<'_> {
         // The owner may have completed this handshake just before it failed. If the connection is idle, only a probe of
         // its client can reveal that.
         let may_be_open = (sender == Sender::Gone || self.has_departed(record.owner()))
-            && !(flags.is_verified() || flags.closing() || is_udp(record))
+            && !(flags.established()
+                || flags.awaits_backend()
+                || flags.closing()
+                || is_udp(record))
             && self.now < record.expires_at()
-            && !self.table.copies.quota.has_syn_flood();
+            && (flags.is_verified() || !self.table.copies.quota.has_syn_flood());
         let is_orphan = is_open && (sender == Sender::Gone || needs_probes())
             || may_be_open && self.now >= registered + REPEAT_MS;
         let has_ended =

@@ -72,13 +72,19 @@ impl Record<'_> {
         SessionCopy { record: self.describe(now), batch: self.batch() }
     }
 
-    /// Writes the words that each registration replaces.
+    /// Writes the words that each registration replaces. A cookie session's first registration can race with its
+    /// commit, and must not erase the backend's answer.
     fn put_registration(&self, SessionCopy { record, batch }: &SessionCopy, now: u64) {
         for (first, seen) in [(word::CLIENT, record.client), (word::BACKEND, record.backend_seen)] {
+            if first == word::BACKEND && record.flags.awaits_backend() {
+                continue;
+            }
             self.put(first + half::REMOTE_SEQ_ACK, pack(seen.seq, seen.ack));
             self.put(first + half::REMOTE, now.saturating_sub(seen.age_ms.into()).max(1));
         }
-        self.put_cookie(Cookie::of(record));
+        if !record.flags.awaits_backend() {
+            self.put_cookie(Cookie::of(record));
+        }
         self.put(word::OWNER, pack(record.owner.0, record.generation));
         self.put(word::REFRESHED, now);
         self.put(SENDER, batch.director.0.into());

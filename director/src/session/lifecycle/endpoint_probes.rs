@@ -6,7 +6,7 @@ use holdfast_schema::session::{HALF_OPEN_LINGER_MS, SessionFlags, TIME_WAIT_LING
 
 use super::idle_expiry::{PROBE_INTERVAL_MS, PROBES_PER_SECOND, Probe};
 use super::sweep::Step;
-use crate::session::storage::record::{TIME_BASE_MS, state};
+use crate::session::storage::record::{TIME_BASE_MS, state, word};
 use crate::session::{Side, Slot};
 use crate::tables::Fence;
 
@@ -78,6 +78,7 @@ impl Step<'_> {
         let session = self.table.session(slot);
         let is_responsible = session.record.last_local_packet() != 0
             || session.owner() == self.table.me
+            || session.record.get(word::STATE) & state::INHERITED != 0
             || self.has_departed(session.owner());
         if is_responsible
             && session.local_idle_ms(Side::Client, self.now - TIME_BASE_MS) >= PROBE_INTERVAL_MS / 2

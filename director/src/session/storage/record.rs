@@ -176,13 +176,17 @@ pub(in crate::session) mod state {
         bits & (UNCOMMITTED | DEAD) == UNCOMMITTED
     }
 
-    /// Whether the session is uncommitted, and no answer of its backend has been forwarded.
+    /// Whether the session is uncommitted, and no answer of its backend has been forwarded. A cookie session waits only
+    /// after that answer, which determines the offset of its sequence numbers.
     #[inline]
     pub fn awaits_commit(bits: u64) -> bool {
         let flags = super::SessionFlags(bits as u16);
-        is_uncommitted(bits)
-            && !flags.has(super::SessionFlags::BACKEND_ANSWERED)
-            && !flags.established()
+        let is_answered = flags.has(super::SessionFlags::BACKEND_ANSWERED);
+        let is_due = match flags.has(super::SessionFlags::SYN_COOKIE) {
+            true => is_answered && !flags.closing(),
+            false => !is_answered,
+        };
+        is_uncommitted(bits) && is_due && !flags.established()
     }
 
     /// Whether the session was inherited as half-open, although its client may be connected.

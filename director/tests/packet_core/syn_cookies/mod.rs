@@ -4,6 +4,7 @@ mod backend;
 mod client;
 mod commit;
 mod recovery;
+mod witness;
 
 use std::net::SocketAddr;
 

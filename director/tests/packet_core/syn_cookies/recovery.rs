@@ -22,7 +22,7 @@ impl Rig {
     }
 
     /// Advances the clock by one second and runs a sweep pass. Returns the probe packets that the pass sends.
-    fn sweep(&mut self) -> Frames {
+    pub(super) fn sweep(&mut self) -> Frames {
         self.case.lab.advance_ms(1_000);
         let Lab { core, table, tables, now_ns, .. } = &mut self.case.lab;
         let (mut sweeper, mut sent) = (Sweeper::new(table), Frames::new());
