@@ -19,7 +19,7 @@
 //! | turn | one run of a director's periodic work |
 //! | dialogue | the requests and responses on one connection, which the client describes in its *preamble* |
 //! | record | one director's copy of a session |
-//! | parked packet | a packet that a director holds back while it queries other directors for the session |
+//! | parked packet | a packet that a director holds back while it queries other directors for the session, or commits it |
 //! | split SYN | a SYN and its retransmission that reach different directors, which open duplicate sessions |
 //! | planned change | a director's join, drain or undrain |
 //! | flush | the replication of a draining director's sessions, regardless of their age |

@@ -11,6 +11,9 @@ use holdfast_node_routing::announce::others::OtherDirector;
 use holdfast_node_routing::announce::view::{self, InputBuilder, TrafficTotals};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
+/// The default of `isolation-pause`. It suffices for the simulated router and LAN.
+pub const ISOLATION_PAUSE_MS: u64 = 500;
+
 /// The inputs that the daemon provides to the state machine.
 pub struct Inputs<'a> {
     /// The current time on this director's clock, in milliseconds.
@@ -23,6 +26,8 @@ pub struct Inputs<'a> {
     pub quorum: bool,
     /// Whether this director is in contact with the larger part of the cluster.
     pub majority: bool,
+    /// Whether the probes show that this director has lost the majority of the voters.
+    pub is_isolated: bool,
     /// `Ok` if this director's Raft replicas have caught up. Otherwise the error gives the reason.
     pub caught_up: Result<(), String>,
     /// Problems on this director that prevent it from announcing routes.
@@ -52,8 +57,10 @@ impl Announcer {
     /// Creates the announcer of a director that has just started.
     pub fn new(now_ms: u64) -> Announcer {
         let desired_routes = DesiredLevels::default();
+        let mut machine = Machine::new(now_ms);
+        machine.isolation_pause_ms = ISOLATION_PAUSE_MS;
         Announcer {
-            machine: Machine::new(now_ms),
+            machine,
             input_builder: InputBuilder::default(),
             announced: desired_routes,
             desired_routes,
@@ -101,6 +108,7 @@ impl Announcer {
             cluster: Some(cluster),
             quorum: provided.quorum,
             majority: provided.majority,
+            is_isolated: provided.is_isolated,
             caught_up: provided.caught_up,
             local_problems: provided.local_reasons,
             guard: true,

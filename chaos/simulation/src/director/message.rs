@@ -7,6 +7,8 @@ use holdfast_node_traffic::resolver::Request;
 use holdfast_node_traffic::syn_cookies::claims::Vote;
 use holdfast_node_traffic::syn_cookies::ledger::LedgerCopy;
 use holdfast_schema::format::Format;
+use holdfast_schema::protection::Datagram;
+use holdfast_state_store::codec::datagram::DatagramFrame;
 use holdfast_state_store::codec::wire::{Lookups, Register, Registration, Replies, Response};
 use holdfast_state_store::codec::{self, Framed};
 use holdfast_state_store::liveness::View;
@@ -30,6 +32,8 @@ pub enum Message {
         /// The sender's view of its peers' liveness.
         views: Vec<View>,
     },
+    /// Commits of new sessions, a probe, or the reply to either.
+    Datagram(Datagram),
     /// A resolver's request.
     Request(Request),
     /// The answers to lookups.
@@ -58,6 +62,11 @@ pub enum Message {
 }
 
 impl Message {
+    /// Whether the message is a probe or its reply. Neither creates further work for its recipient.
+    pub fn is_probe(&self) -> bool {
+        matches!(self, Message::Datagram(Datagram::Probe(_) | Datagram::ProbeReply { .. }))
+    }
+
     /// Whether the message is delivered independently of earlier messages.
     pub fn is_unordered(&self) -> bool {
         matches!(self, Message::Heartbeat { .. })
@@ -92,6 +101,7 @@ impl Message {
     /// The newest format that the recipient must be able to read.
     pub fn required_format(&self) -> Format {
         match self {
+            Message::Datagram(_) => Format::ELEVENTH,
             Message::Register(batch) => Format(batch.layout()),
             Message::Registration(answer) => Format(answer.layout()),
             Message::Store(StoreMessage::Message(_, bytes)) => newest_in_message(bytes),
@@ -113,13 +123,16 @@ impl Message {
         }
     }
 
-    /// The encoded size of a store, registration or query message. Returns 0 for all other messages.
+    /// The encoded size of a store, commit, registration or query message. Returns 0 for all other messages.
     pub fn session_bytes(&self) -> usize {
         match self {
             Message::Store(StoreMessage::Message(_, bytes)) => bytes.len(),
             Message::Store(StoreMessage::Snapshot(_, header, image)) => header.len() + image.len(),
             Message::Register(batch) => batch.clone().into_frame(Format::NEWEST).len(),
             Message::Registration(reply) => codec::encode(reply).len(),
+            Message::Datagram(datagram) if !self.is_probe() => {
+                codec::encode(&DatagramFrame(datagram.clone())).len()
+            }
             Message::Request(Request::Lookups(lookups)) => {
                 codec::encode(&Lookups { lookups: lookups.clone() }).len()
             }
@@ -147,6 +160,9 @@ impl Message {
             }
             Message::Register(batch) if batch.records.is_empty() => return None,
             Message::Register(_) => "register",
+            Message::Datagram(Datagram::Verdicts(..)) => "verdicts",
+            // Probes and repeated commits would displace all other events.
+            Message::Datagram(_) => return None,
             Message::Scheduling(message) => match message {
                 SchedulingMessage::Load(_) => return None,
                 SchedulingMessage::Update(update) if update.bindings.is_empty() => return None,

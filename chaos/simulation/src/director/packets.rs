@@ -10,7 +10,9 @@ use holdfast_director::core::{
 use holdfast_director::fast_lane::{FastLane, XdpOutcome};
 use holdfast_director::session::{Probe, SessionTable, Slot};
 use holdfast_director::tables::ForwardingTables;
+use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::protection::Datagram;
 use holdfast_schema::session::{SessionLookup, SessionRecord, SessionSink};
 
 use super::frame::{self, HEADER_LEN};
@@ -286,6 +288,30 @@ impl PacketPath {
                 self.queries.drain(..).for_each(|query| send_query(n, query));
             }
         }
+    }
+
+    /// Releases the packets that no longer wait for commits, and collects the commits that are due.
+    pub fn advance_commits(
+        &mut self,
+        tables: &ForwardingTables,
+        now_ns: u64,
+        mut on_outcome: impl FnMut(PacketOutcome),
+        mut send: impl FnMut(DirectorId, Datagram),
+    ) {
+        let table = &self.table;
+        for worker in &mut self.workers {
+            let on_frame = &mut |frame: &mut Frame<'_>, verdict| {
+                on_outcome(outcome(table, None, frame, verdict))
+            };
+            worker.core.advance_commits(tables, now_ns, on_frame, &mut |to, origin, commits| {
+                send(to, Datagram::Commits(origin, commits.cloned().collect()));
+            });
+        }
+    }
+
+    /// Number of packets that wait for commits.
+    pub fn held(&self) -> u32 {
+        self.workers.iter().map(|worker| worker.core.held()).sum()
     }
 
     /// Calls `take` for each session that was opened since the last call.

@@ -9,6 +9,7 @@ use holdfast_director::session::SessionTable;
 use holdfast_schema::bucket::{BucketKey, ShardId, ShardTable};
 use holdfast_schema::copies::CopyTable;
 use holdfast_schema::flow::FlowKey;
+use holdfast_schema::protection::CommitTable;
 use holdfast_schema::session::{
     Incarnation, SessionLookup, SessionRecord, SessionSink, SessionUpdate,
 };
@@ -133,6 +134,10 @@ impl SessionSink for CountingSink {
 
     fn copies(&self) -> Option<&dyn CopyTable> {
         self.table.copies()
+    }
+
+    fn commits(&self) -> Option<&dyn CommitTable> {
+        self.table.commits()
     }
 
     fn find(&self, key: &FlowKey) -> SessionLookup {

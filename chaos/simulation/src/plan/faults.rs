@@ -54,7 +54,7 @@ pub enum Fault {
     DegradedPeerNetwork {
         /// The affected director, or `None` for all.
         of: Option<u32>,
-        /// The number of heartbeats per million that are not sent because their connection has no room for them.
+        /// The number of heartbeats and datagrams per million for which their connection has no room.
         lost: u32,
         /// The number of messages per million that are delayed. Delays can reorder heartbeats and requests.
         late: u32,

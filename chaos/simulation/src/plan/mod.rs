@@ -8,6 +8,7 @@ pub mod forwarding;
 mod harsh;
 pub mod lan;
 pub mod placement;
+mod protection;
 mod schedule;
 pub mod scheduling;
 pub mod steady;
@@ -15,6 +16,7 @@ pub mod upgrade;
 
 use holdfast_schema::config::{ClientAddress, SynCookies};
 use holdfast_schema::format::Format;
+use holdfast_schema::protection::SecondCopy;
 
 use crate::rng::Rng;
 pub use faults::{Fault, PlannedFault, Stray, Stream};
@@ -159,6 +161,8 @@ pub struct Plan {
     pub fast_lane: bool,
     /// Whether the shared memory of a daemon process that died is kept for the director's next process.
     pub keeps_memory: bool,
+    /// Every director's `second-copy` setting.
+    pub second_copy: SecondCopy,
     /// Number of session groups, the Raft groups that store sessions.
     pub shards: u16,
     /// The placement of the shards. `None` if every director stores every shard throughout the run.
@@ -227,7 +231,7 @@ impl Plan {
         } else {
             Plan::routed(seed)
         };
-        plan.with_drawn_revert()
+        plan.with_drawn_revert().with_drawn_second_copy()
     }
 
     /// In half of the runs, reverts a machine's disk to a snapshot during the run's last crash. Only one disk is
@@ -357,6 +361,7 @@ impl Plan {
             directors,
             founding,
             fast_lane: true,
+            second_copy: SecondCopy::OtherDomain,
             keeps_memory: Rng::new(seed, "memory").chance(1, 2),
             workers: rng.between(1, 2) as u16,
             shards: [2, 2, 4][rng.below(3) as usize],

@@ -28,12 +28,13 @@ impl Plan {
     /// Plans a run in which a client's SYN, retransmitted SYN and ACK reach different directors. Many first SYNs or
     /// SYN-ACKs are lost, and during the retransmissions the router rehashes every millisecond. Then the rehashing
     /// stops, and each client stays at its current director. The cluster has five directors, but only three of them
-    /// keep a copy of any given session before the session is replicated.
+    /// keep a copy of any given session before the session is replicated. The directors do not wait for commits, which
+    /// would prevent the duplicate sessions.
     pub fn split_syns(seed: u64) -> Plan {
         let plan = Plan::scheduled(seed, 5, 150, 14_000..14_100)
             .during(14_000..14_100, Fault::Loss(200_000))
             .rehashing(15_000..15_110, 1);
-        Plan { reuses_ports: false, ..plan }
+        Plan { reuses_ports: false, ..plan.no_wait() }
     }
 
     /// Starts the cluster with the oldest release, and upgrades directors 1, 2, ... at these times.

@@ -1,5 +1,7 @@
 //! Finds out which directors have a client's session, either in their session table or as a witness.
 
+use holdfast_director::session::{Lookup, Session};
+use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionRecord;
 
 use super::World;
@@ -8,6 +10,13 @@ use super::trace::FlowId;
 use crate::director::Director;
 
 impl World {
+    /// The ordinary session that director `id` has for this key.
+    pub(super) fn session_at(&self, id: u32, key: &FlowKey) -> Option<Session<'_>> {
+        let table = &self.process(id)?.table;
+        let Lookup::Found(slot, _) = table.lookup(key) else { return None };
+        Some(table.session(slot))
+    }
+
     /// Whether any process still has an earlier session, open or closed, of a client socket that is now being reused.
     pub(super) fn has_lingering_session(&self, flow: FlowId) -> bool {
         let mut processes = self.directors.iter().filter_map(|d| d.process.as_deref());

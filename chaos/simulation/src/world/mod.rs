@@ -4,6 +4,7 @@ mod attackers;
 mod calm;
 mod cookies;
 pub mod coverage;
+mod datagrams;
 mod disk_faults;
 mod faults;
 mod holders;
@@ -131,6 +132,7 @@ pub struct World {
     router: Router,
     lan: Lan,
     peers: Peers,
+    datagrams: datagrams::Datagrams,
     directors: Vec<Director>,
     hosts: Hosts,
     /// Directors for which a `Work` event is scheduled.
@@ -231,6 +233,7 @@ impl World {
             router: Router::new(plan.resilient, rng.draw()),
             lan: Lan::default(),
             peers: Peers::new(seed, plan.peer_us, plan.peer_lost),
+            datagrams: datagrams::Datagrams::new(seed),
             hosts: Hosts::new(&plan),
             directors,
             working: BTreeSet::new(),
@@ -316,6 +319,7 @@ impl World {
         let seed = Rng::new(self.plan.seed, &format!("director {id}")).draw();
         let (fast_lane, greetings) = (self.plan.fast_lane, self.plan.greetings);
         let steady = self.plan.steady;
+        let second_copy = self.plan.second_copy;
         let director = self.director(id);
         director.boot_count += 1;
         director.dead = false;
@@ -336,6 +340,7 @@ impl World {
             fast_lane,
             max_sessions: steady.map_or(MAX_SESSIONS, Steady::max_sessions),
             max_copies: steady.map_or(MAX_COPIES, |steady| steady.max_sessions() / 4),
+            second_copy,
             port_blocks: steady.map(|steady| steady.size),
             round_trip_us,
             assumes_heavy_flood: !losses::Cause::SilentInFlood.applies_if(greetings),
@@ -484,9 +489,12 @@ impl World {
             return self.violate(Rule::Readable, description, None);
         }
         let mut effects = Effects::default();
+        let is_probe = message.is_probe();
         process.handle_message(local_us, DirectorId(from), message, &mut effects);
         self.apply_effects(to, effects);
-        self.advance_turn(to);
+        if !is_probe {
+            self.advance_turn(to);
+        }
     }
 
     /// Completes the next disk write of a process.
@@ -518,12 +526,19 @@ impl World {
         for claim in effects.claims {
             self.note_claim(id, claim);
         }
+        if let Some(protection) = effects.protection {
+            self.record_event(None, TraceEvent::Protection(id, format!("{protection:?}")));
+        }
         for sent in effects.sent {
             self.handle_outcome(id, sent);
         }
         for (to, message) in effects.messages {
             if let Some(bytes) = &mut self.message_bytes {
                 *bytes += message.session_bytes() as u64;
+            }
+            if matches!(message, Message::Datagram(_)) {
+                self.send_datagram(id, to.0, message);
+                continue;
             }
             let in_flight = self.peers.send(now_us, id, to.0, message);
             if let Some((at_us, from, to, message)) = in_flight {

@@ -191,10 +191,10 @@ impl World {
         let before = waited.as_deref().or(outcome.original.as_deref());
         let flow = before.and_then(|before| self.flow_of(before));
         match (&outcome.packet, flow, before) {
-            (Some(packet), Some(flow), _) => {
-                before.inspect(|before| self.note_issued(id, flow, before, packet));
+            (Some(packet), Some(flow), Some(before)) => {
+                self.note_issued(id, flow, before, packet);
                 self.note_forwarder(id, flow, outcome.backend.is_some());
-                self.note_forwarded(id, flow, &outcome, packet);
+                self.note_forwarded(id, flow, before, packet);
             }
             (None, Some(flow), Some(before)) => {
                 self.note_unsent(id, flow, &outcome, before);
@@ -212,8 +212,11 @@ impl World {
                     self.record_event(flow, TraceEvent::Dropped(id, reason, headers));
                 }
                 (None, Some(headers)) => {
-                    self.coverage
-                        .reach(CoveragePoint::Revalidated, u64::from(outcome.record.is_some()));
+                    // A packet that waits for a commit has a record too.
+                    let revalidates = outcome.record.as_ref().is_some_and(|record| {
+                        self.session_at(id, &record.key).is_some_and(|s| !s.is_uncommitted())
+                    });
+                    self.coverage.reach(CoveragePoint::Revalidated, revalidates.into());
                     self.record_event(flow, TraceEvent::Parked(id, headers));
                 }
                 (None, None) => {}

@@ -12,8 +12,8 @@ use crate::endpoint::segment::Flags;
 use crate::plan::forwarding::Family;
 use crate::plan::{Plan, cluster};
 
-/// The maximum number of packets that are tracked per director. It is more than a director can park at one time.
-const MAX_PARKED: usize = 256;
+/// The maximum number of answered packets that are tracked per director. It is more than a waiting room holds.
+const MAX_ANSWERED: usize = 256;
 
 /// The packets parked at each director. A flag beside each packet shows whether the packet is *answered*, which means
 /// that the director may already have sent a packet of its own instead of forwarding the parked one.
@@ -104,8 +104,10 @@ impl ParkedPackets {
     pub(super) fn park(&mut self, id: u32, packet: Vec<u8>) {
         let waiting = self.at.entry(id).or_default();
         waiting.push_back((packet, false));
-        if waiting.len() > MAX_PARKED {
-            waiting.pop_front();
+        if waiting.iter().filter(|(_, answered)| *answered).count() > MAX_ANSWERED
+            && let Some(oldest) = waiting.iter().position(|(_, answered)| *answered)
+        {
+            waiting.remove(oldest);
         }
     }
 

@@ -94,14 +94,8 @@ impl World {
         }
     }
 
-    /// Records the coverage points for a packet that a director has forwarded.
-    pub(super) fn note_forwarded(
-        &mut self,
-        id: u32,
-        flow: FlowId,
-        sent: &PacketOutcome,
-        packet: &[u8],
-    ) {
+    /// Records the coverage points for a packet that a director has forwarded. It had arrived as `before`.
+    pub(super) fn note_forwarded(&mut self, id: u32, flow: FlowId, before: &[u8], packet: &[u8]) {
         let Fingerprint::Segment(seq, _, flags, data) = fingerprint(packet) else { return };
         if !data.is_empty() && self.paths.idle_at_probe.remove(&flow) {
             self.coverage.reach(CoveragePoint::ResumedAfterIdleProbe, 1);
@@ -109,7 +103,6 @@ impl World {
         if !data.is_empty() && self.paths.denied.remove(&flow) {
             self.coverage.reach(CoveragePoint::ResumedAfterDenial, 1);
         }
-        let Some(before) = sent.original.as_deref() else { return };
         let record = || self.process(id)?.table.find(&key_of(before)?).session();
         if data.is_empty()
             && record().is_some_and(|r| r.client.age_ms.max(r.backend_seen.age_ms) == u32::MAX)

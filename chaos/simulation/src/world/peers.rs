@@ -42,7 +42,7 @@ struct Link {
 pub struct Degradation {
     /// The director whose links are affected, or `None` if all links are affected.
     pub of: Option<u32>,
-    /// The share of heartbeats that are not sent, in parts per million.
+    /// The share of heartbeats and datagrams that are not sent, in parts per million.
     pub lost: u32,
     /// The share of messages that are delayed, in parts per million.
     pub late: u32,
@@ -219,6 +219,19 @@ impl Peers {
             }
         }
         Some(late_us)
+    }
+
+    /// Draws the delay of a datagram on an intact link, in microseconds. Returns `None` if the datagram is lost.
+    pub fn datagram_delay_us(&self, from: u32, to: u32, rng: &mut Rng) -> Option<u64> {
+        let mut delay_us = rng.between(self.delay_us.0, self.delay_us.1);
+        let mut is_lost = rng.chance(self.lost.into(), MILLION);
+        for degradation in self.between(from, to) {
+            is_lost |= rng.chance(degradation.lost.into(), MILLION);
+            if rng.chance(degradation.late.into(), MILLION) {
+                delay_us += rng.between(0, degradation.late_us);
+            }
+        }
+        (!is_lost).then_some(delay_us)
     }
 
     /// Schedules the arrival of a message that has its own stream.

@@ -11,6 +11,7 @@ use super::rules::Rule;
 use super::trace_event::{PacketHeaders, TraceEvent};
 use crate::director::Director;
 use crate::director::process::Process;
+use crate::plan::Fault;
 use crate::plan::forwarding::encode_socket;
 
 const S: u64 = 1_000_000;
@@ -123,7 +124,8 @@ impl World {
             );
             return;
         }
-        if self.plan.format < Format::NEWEST && !self.await_newest_format() {
+        let upgrades = self.plan.faults.iter().any(|p| matches!(p.fault, Fault::Upgrade(_)));
+        if upgrades && !self.await_newest_format() {
             return;
         }
         if self.plan.lan.is_some() {

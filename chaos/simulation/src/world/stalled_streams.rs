@@ -94,7 +94,8 @@ mod tests {
     const S: u64 = 1_000_000;
 
     /// Injects these faults and then kills the first of two directors, once for each of four seeds. Returns the number
-    /// of young sessions that could not be registered, and asserts that no other session is lost.
+    /// of young sessions that could not be registered, and asserts that no other session is lost. The directors do not
+    /// wait for commits, which use no stream.
     fn unregistered(faults: &[(u64, u64, Fault)], death_us: u64) -> u64 {
         let two =
             (1..).map(Plan::fault_free).filter(|plan| plan.directors == 2 && plan.founding == 2);
@@ -105,7 +106,8 @@ mod tests {
                 fault: fault.clone(),
             };
             let faults = faults.iter().map(planned).collect();
-            let mut world = World::new(Plan { faults, replicate_after_ms: 20_000, ..plan });
+            let mut world =
+                World::new(Plan { faults, replicate_after_ms: 20_000, ..plan.no_wait() });
             world.begin();
             while world.step(death_us) {}
             world.kill(1, Death::Process);

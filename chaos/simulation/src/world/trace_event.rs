@@ -85,7 +85,7 @@ pub enum TraceEvent {
     Lost(Location, PacketHeaders),
     /// A director dropped a packet.
     Dropped(u32, DropReason, Option<PacketHeaders>),
-    /// A director parked (held back) a packet in order to ask other directors for the packet's session.
+    /// A director parked (held back) a packet in order to query or commit the packet's session.
     Parked(u32, PacketHeaders),
     /// A director transmitted a packet.
     Released(u32, PacketHeaders),
@@ -93,6 +93,8 @@ pub enum TraceEvent {
     Endpoint(Location, String),
     /// A director's claim of a SYN cookie advanced.
     Claim(u32, String),
+    /// A director reports another protection of its new sessions.
+    Protection(u32, String),
     /// A fault begins.
     FaultBegins(Fault),
     /// A fault ends.
@@ -139,6 +141,7 @@ impl fmt::Display for TraceEvent {
                 write!(f, "{location} reports: {description}")
             }
             TraceEvent::Claim(id, step) => write!(f, "director {id} claims the cookie: {step}"),
+            TraceEvent::Protection(id, report) => write!(f, "director {id} reports {report}"),
             TraceEvent::FaultBegins(fault) => write!(f, "FAULT begins: {fault}"),
             TraceEvent::FaultEnds(fault) => write!(f, "FAULT ends: {fault}"),
             TraceEvent::Started(id, incarnation) => {

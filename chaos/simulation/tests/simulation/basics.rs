@@ -27,7 +27,8 @@ fn run_without_faults_loses_nothing() {
 
 #[test]
 fn upgrade_loses_nothing_and_switches_to_newest_data_format() {
-    for (seed, format) in (1..=6).zip([Format::FIRST, Format::FIRST, Format::THIRD].repeat(2)) {
+    let oldest = [Format::FIRST, Format::FIRST, Format::THIRD].repeat(2);
+    for (seed, format) in (1..).zip(oldest.into_iter().chain([Format::TENTH; 2])) {
         let outcome = run::plan(Plan { format, ..Plan::upgraded(seed) });
         assert!(outcome.violation.is_none(), "{}", outcome.report());
         assert_eq!(outcome.coverage.count(CoveragePoint::NewFormat), 1);

@@ -53,10 +53,12 @@ fn fails_without(protection: Without, percent: u64, rules: &[Rule], plan: impl F
 /// Director 2 forwards packets but cannot report that activity to the Raft leaders of the session store. The store
 /// therefore expires live sessions, and director 2 must cancel these expiries. Its data link later fails too, because
 /// its probes of overdue sessions would otherwise keep most of them from expiring.
+///
+/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn without_expiry_cancellation_live_connections_are_reset() {
     let plan = |seed| {
-        let plan = Plan::scheduled(seed, 2, 300, 2_000..16_000);
+        let plan = Plan::scheduled(seed, 2, 300, 2_000..16_000).before_commits();
         Plan { idle_timeout_ms: 4_000, ..plan.during(4_000..15_000, Fault::OneWay(2, 1)) }
     };
     assert_none_fails(SEEDS, plan);
@@ -111,11 +113,13 @@ fn without_new_replica_ids_acknowledged_entries_are_lost() {
     });
 }
 
+/// The directors use `no-wait`, so that only registrations copy a session.
 #[test]
 fn without_witnesses_young_sessions_die_with_their_director() {
     control(Without::Witnesses, 75, &[Rule::YoungSessionSurvives], |seed| {
-        let plan =
-            Plan::scheduled(seed, 3, 90, 13_000..17_000).during(16_000..17_000, Fault::Kill(1));
+        let plan = Plan::scheduled(seed, 3, 90, 13_000..17_000)
+            .no_wait()
+            .during(16_000..17_000, Fault::Kill(1));
         Plan { replicate_after_ms: 20_000, ..plan }
     });
 }
@@ -154,10 +158,13 @@ fn without_eviction_a_syn_flood_keeps_clients_out() {
 
 /// The only director that has a session is partitioned, and the router moves the client to another director. The
 /// authority check keeps the remaining directors from wrongly replying that the session does not exist.
+///
+/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn without_authority_check_clients_of_partitioned_director_are_reset() {
     control(Without::Authority, 50, &[Rule::NoReset], |seed| {
         let plan = Plan::scheduled(seed, 3, 150, 2_000..12_000)
+            .before_commits()
             .during(4_000..11_000, Fault::Partition(vec![1]))
             .rehashing(6_000..8_000, 1_000);
         Plan { resets_unknown: true, ..plan }

@@ -1,5 +1,5 @@
-//! Cuts arbitrary sets of links between directors. The simulation does not relay messages around cut links, so its
-//! invariants must hold without relaying.
+//! Cuts arbitrary sets of links between directors. The simulation relays only the datagrams of commits around cut
+//! links, so its invariants must hold without relaying other messages.
 
 use holdfast_simulation::plan::lan::Wiring;
 use holdfast_simulation::plan::{Fault, Plan};

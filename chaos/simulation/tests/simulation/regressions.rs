@@ -71,13 +71,14 @@ fn schedule_seeds(seeds: u64, plan: impl Fn(u64) -> Plan) -> Passed {
     )
 }
 
-/// Replays the random faults of these seeds, with the settings under which the failure was originally found.
+/// Replays the random faults of these seeds, with the settings under which the failure was originally found. These
+/// include a format without commits.
 #[track_caller]
 fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
     let plan = |seed: &u64| Plan {
         keeps_memory: false,
         client_address: ClientAddress::None,
-        ..draw(*seed)
+        ..draw(*seed).before_commits()
     };
     Passed::run_all(seeds.iter().map(plan), run::plan)
 }
@@ -178,11 +179,14 @@ fn connection_on_reused_port_survives_director_failure() {
 /// Directors had missed the end of a connection, and so kept a stale record that was open, half-closed or closed. They
 /// used that record to forward the SYN, SYN-ACK or data of the next connection from the same port. The new connection
 /// was reset or got no record of its own.
+///
+/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn stale_record_does_not_capture_new_connection_on_same_port() {
     let plan = |directors| {
         move |seed| {
             Plan::scheduled(seed, directors, 450, 13_000..17_000)
+                .before_commits()
                 .during(14_000..17_000, Partition(vec![1]))
                 .during(13_000..17_000, Loss(100_000))
                 .rehashing(13_000..17_000, 250)
@@ -226,10 +230,13 @@ fn split_syns_are_resolved_in_a_cluster_of_mixed_releases() {
 
 /// A session was discarded in favour of a duplicate that had expired or was about to expire, so the client was left
 /// with no session.
+///
+/// The directors use `no-wait`, because commits would prevent the duplicates.
 #[test]
 fn session_is_not_replaced_by_an_expiring_duplicate() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 240, 13_000..14_000)
+            .no_wait()
             .during(13_000..17_500, Loss(500_000))
             .rehashing(13_000..19_000, 500);
         Plan { idle_timeout_ms: 4_000, reuses_ports: false, ..plan }
@@ -239,10 +246,13 @@ fn session_is_not_replaced_by_an_expiring_duplicate() {
 
 /// A partitioned director expired a session that it saw as half-open, although the session was established on another
 /// director. The first director later lacked that session.
+///
+/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn partitioned_director_keeps_stored_half_open_sessions() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 150, 2_000..14_000)
+            .before_commits()
             .during(3_000..6_000, Loss(300_000))
             .during(4_000..13_000, Partition(vec![1]));
         Plan { idle_timeout_ms: 4_000, ..plan }
@@ -252,10 +262,13 @@ fn partitioned_director_keeps_stored_half_open_sessions() {
 
 /// The router moved a connection to another director while the session's registration was on its way to the witnesses.
 /// The witnesses replied to a query that the session did not exist, and the connection was reset.
+///
+/// The directors use `no-wait`, so that only registrations copy a session.
 #[test]
 fn client_is_not_reset_when_query_overtakes_registration() {
     schedule(|seed| {
-        let plan = Plan::scheduled(seed, 4, 150, 26_000..26_050).rehashing(26_000..26_100, 1);
+        let plan =
+            Plan::scheduled(seed, 4, 150, 26_000..26_050).no_wait().rehashing(26_000..26_100, 1);
         let stall = |plan: Plan, to| {
             plan.during(26_000..26_090, Fault::StallStream(4, to, Stream::Control))
         };
@@ -266,10 +279,13 @@ fn client_is_not_reset_when_query_overtakes_registration() {
 
 /// A director had been declared down, although it was only partitioned. The other directors nevertheless replied to
 /// queries that the partitioned director's sessions definitely did not exist.
+///
+/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn sessions_of_partitioned_director_are_not_reported_as_nonexistent() {
     schedule(|seed| {
         Plan::scheduled(seed, 3, 150, 13_000..30_000)
+            .before_commits()
             .during(13_000..30_000, Partition(vec![1]))
             .rehashing(20_000..30_000, 300)
     })
@@ -278,10 +294,13 @@ fn sessions_of_partitioned_director_are_not_reported_as_nonexistent() {
 
 /// A session had expired on one side of a partition, and a director sent a segment to both endpoints to test whether
 /// they were idle. The backend replied first and was reset, although the client was still sending.
+///
+/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn expired_connection_ends_only_when_both_ends_are_idle() {
     let plan = |seed| {
         let plan = Plan::scheduled(seed, 2, 150, 2_000..24_000)
+            .before_commits()
             .during(4_000..23_000, Partition(vec![2]))
             .during(8_000..8_000, Fault::Rehash);
         Plan { idle_timeout_ms: 4_000, resets_unknown: true, ..plan }
@@ -394,10 +413,13 @@ fn session_may_be_lost_when_its_last_witness_dies() {
 
 /// The only Raft voter opened sessions while it was partitioned, and then its disk failed. The simulation wrongly
 /// counted these sessions as safely stored.
+///
+/// The cluster uses format 10, in which new sessions do not wait for the silent partner.
 #[test]
 fn sessions_stored_only_on_a_failed_disk_may_be_lost() {
     schedule(|seed| {
         Plan::scheduled(seed, 2, 150, 2_000..12_000)
+            .before_commits()
             .during(5_000..11_000, Partition(vec![1]))
             .during(5_000..10_000, Fault::FailedWrite(1))
     })
@@ -407,10 +429,13 @@ fn sessions_stored_only_on_a_failed_disk_may_be_lost() {
 
 /// A partitioned director died with sessions that it could not replicate. The simulation wrongly reported this as a
 /// failure of the store.
+///
+/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn sessions_opened_in_a_partition_may_die_with_their_director() {
     schedule(|seed| {
         Plan::scheduled(seed, 3, 150, 2_000..14_000)
+            .before_commits()
             .during(5_000..13_000, Partition(vec![1]))
             .during(7_500..13_000, Kill(1))
     })
@@ -418,10 +443,13 @@ fn sessions_opened_in_a_partition_may_die_with_their_director() {
 }
 
 /// A director died after it had forwarded a SYN-ACK and before it had registered the session.
+///
+/// The directors use `no-wait`, so that only registrations copy a session.
 #[test]
 fn connection_may_die_with_its_director_before_registration() {
     schedule(|seed| {
-        let plan = Plan::scheduled(seed, 3, 150, 14_000..14_008).during(14_005..14_008, Kill(1));
+        let plan =
+            Plan::scheduled(seed, 3, 150, 14_000..14_008).no_wait().during(14_005..14_008, Kill(1));
         let conditions = PacketConditions { min_us: 20, max_us: 40, ..plan.conditions };
         Plan { conditions, reuses_ports: false, ..plan }
     })
@@ -430,10 +458,13 @@ fn connection_may_die_with_its_director_before_registration() {
 
 /// A restarted director was not yet a witness, because the log entry that records its start was stalled. Then the only
 /// other director died.
+///
+/// The directors use `no-wait`, so that only registrations copy a session.
 #[test]
 fn young_sessions_have_no_witness_while_the_log_stalls() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 2, 90, 12_000..20_000)
+            .no_wait()
             .during(12_000..13_000, Kill(2))
             .during(12_000..20_000, Fault::StallStream(1, 2, Stream::Log))
             .during(18_000..19_000, Kill(1));

@@ -51,10 +51,11 @@ fn too_many_live_connections_are_detected() {
     assert_eq!(outcome.violation.map(|violation| violation.rule), Some(Rule::Steady));
 }
 
+/// With `no-wait` and without registrations, a young session has no copy.
 #[test]
 fn lost_young_connections_are_detected() {
     let case = Steady { traffic: Traffic::Pooled, site: Voter, condition: Frozen, size: 1 };
-    let outcome = run::plan(Plan { without: Some(Without::Witnesses), ..case.plan(1) });
+    let outcome = run::plan(Plan { without: Some(Without::Witnesses), ..case.plan(1).no_wait() });
     let rule = outcome.violation.map(|violation| violation.rule);
     assert!(matches!(rule, Some(Rule::WithoutLeader | Rule::NoReset)), "{rule:?}");
 }

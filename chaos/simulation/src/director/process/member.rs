@@ -146,6 +146,7 @@ impl Process {
             cluster: &self.cluster,
             quorum: self.store.has_quorum(),
             majority: self.store.has_majority(&self.cluster),
+            is_isolated: self.young.state().protection().is_isolated,
             caught_up: self.store.caught_up(),
             local_reasons,
             prepared,
@@ -185,6 +186,8 @@ impl Process {
     /// Handles a change in the `View` that the LAN thread publishes.
     pub fn observe_lan(&mut self, now_ms: u64, old: &View, new: &View) {
         self.is_detached = new.is_detached();
+        self.surroundings.convergence_ms =
+            if new.has_successor { announcer::ISOLATION_PAUSE_MS } else { 0 };
         if new.moves_sessions_since(old) {
             self.changed_ms = now_ms;
         }

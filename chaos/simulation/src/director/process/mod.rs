@@ -1,5 +1,6 @@
 //! Simulates a running daemon. It runs the real daemon's decision logic, with simulated I/O.
 
+mod commits;
 mod cookies;
 mod member;
 mod ports;
@@ -27,16 +28,18 @@ use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId, PlannedChange};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
+use holdfast_schema::protection::{Protection, SecondCopy};
 use holdfast_schema::session::{Incarnation, SessionChange, SessionSink};
 use holdfast_state_store::control::format::FormatSwitch;
 use holdfast_state_store::liveness::{Liveness, Timing};
+use holdfast_state_store::witness::Surroundings;
 use ports::Ports;
 use preparation::Preparation;
 use queries::At;
 use scheduling::Exchanges;
 pub use scheduling::SchedulingMessage;
 
-use crate::director::announcer::Announcer;
+use crate::director::announcer::{Announcer, ISOLATION_PAUSE_MS};
 use crate::director::frame::{ROUTER_MAC, backend_mac, mac};
 use crate::director::message::Message;
 use crate::director::packets::{PacketOutcome, PacketPath};
@@ -77,6 +80,8 @@ pub struct Effects {
     pub stage: Option<&'static str>,
     /// The revision, health version and hash of the forwarding tables, if the tables were rebuilt.
     pub tables: Option<(u64, u64, u64)>,
+    /// The protection of new sessions, if it changed.
+    pub protection: Option<Protection>,
     /// The outcomes of misses.
     pub misses: Vec<Miss>,
     /// The events that occurred while claiming SYN cookies.
@@ -127,6 +132,8 @@ pub struct StartParams {
     pub max_sessions: u32,
     /// The value of `max-young-sessions`.
     pub max_copies: u32,
+    /// The value of `second-copy`.
+    pub second_copy: SecondCopy,
     /// The number of blocks of local ports, if the director may not use them all.
     pub port_blocks: Option<u32>,
     /// Whether the fast lane is enabled.
@@ -151,6 +158,7 @@ pub struct StartParams {
 #[derive(Default)]
 struct DueTimes {
     sweep_us: u64,
+    protect_us: u64,
     heartbeat_us: u64,
     summary_us: u64,
     planned_us: u64,
@@ -168,6 +176,8 @@ pub struct Process {
     pub taken_over: usize,
     /// The session table.
     pub table: Arc<SessionTable>,
+    sink: Arc<dyn SessionSink>,
+    surroundings: Surroundings,
     /// Counts of rare notifications from the store.
     pub store_events: Arc<StoreEvents>,
     /// The forwarding tables.
@@ -267,7 +277,8 @@ impl Process {
         let event_counters = counting_sink.events.clone();
         let sink = Arc::new(counting_sink) as Arc<dyn SessionSink>;
         let StartParams { disks, seed, unclean, without, .. } = params;
-        let store = SimStore::start(me, disks.clone(), sink, seed, unclean, without, now_us);
+        let store =
+            SimStore::start(me, disks.clone(), sink.clone(), seed, unclean, without, now_us);
         let known = previous.map(|previous| table.inherited_ports(&previous)).unwrap_or_default();
         let ports =
             Ports::new((me, incarnation), disks, known, params.port_blocks, without, now_ms);
@@ -318,6 +329,12 @@ impl Process {
             tables: Arc::new(tables),
             cluster,
             table,
+            sink,
+            surroundings: Surroundings {
+                second_copy: params.second_copy,
+                voters: Vec::new(),
+                convergence_ms: ISOLATION_PAUSE_MS,
+            },
             store_events: event_counters,
         };
         process.apply_membership(now_ms);
@@ -346,6 +363,7 @@ impl Process {
         if self.packets.parked() > 0 {
             self.poll(now_us, out);
         }
+        self.advance_commits(now_us, out);
         self.take_opened(now_us);
     }
 
@@ -380,7 +398,7 @@ impl Process {
         let store = self.store.next_us().saturating_sub(now_us).max(BUSY_TURN_US / 4);
         let query_us =
             self.resolver.wake_ns().map(|at| at.div_ceil(1_000).saturating_sub(now_us).max(100));
-        let parked = (self.packets.parked() > 0).then_some(BUSY_TURN_US);
+        let parked = (self.parked() > 0).then_some(BUSY_TURN_US);
         let young = self.young.has_pending().then_some(2 * BUSY_TURN_US);
         [query_us, parked, young].into_iter().flatten().fold(max_us.min(store), u64::min)
     }
@@ -397,6 +415,9 @@ impl Process {
         match message {
             Message::Heartbeat { incarnation, sequence, views } => {
                 self.liveness.on_heartbeat(now_ms, from, incarnation, sequence, &views);
+            }
+            Message::Datagram(datagram) => {
+                return self.handle_datagram(now_us, from, datagram, out);
             }
             Message::Request(request) => self.handle_request(now_us, from, request, out),
             Message::Answers { answers, .. } => {
@@ -433,9 +454,10 @@ impl Process {
         self.collect_outputs(now_us, out);
     }
 
-    /// Collects the store's outgoing messages and disk writes.
+    /// Collects the workers' commits, and the store's outgoing messages and disk writes.
     fn collect_outputs(&mut self, now_us: u64, out: &mut Effects) {
         self.answer_confirmed(now_us, out);
+        self.advance_commits(now_us, out);
         self.store.drain_outbox(now_us, &mut out.messages);
         for kind in [DriverKind::Control, DriverKind::Sessions] {
             let outstanding = self.store.outstanding(kind);
@@ -470,6 +492,7 @@ impl Process {
             out.desired_routes = Some(DesiredLevels::default());
         }
         self.last_turn_us = now_us;
+        self.protect(now_us, out);
         self.poll(now_us, out);
         self.take_opened(now_us);
         self.store.turn(now_us, &mut out.messages);
@@ -564,9 +587,9 @@ impl Process {
         self.packets.counters()
     }
 
-    /// Number of parked packets.
+    /// Number of packets that wait for queries or commits.
     pub fn parked(&self) -> u32 {
-        self.packets.parked()
+        self.packets.parked() + self.packets.held()
     }
 
     /// Returns a count and a description for each kind of session state that remains in this process.

@@ -52,6 +52,11 @@ impl SimStore {
         (leader != 0).then_some(DirectorId(leader as u32))
     }
 
+    /// The voters of the control group, as far as this director knows.
+    pub fn control_voters(&self) -> Vec<DirectorId> {
+        self.states[0].conf().voters.iter().map(|replica| DirectorId(*replica as u32)).collect()
+    }
+
     /// Whether the start of this process is recorded in the control group.
     pub fn is_start_recorded(&self) -> bool {
         self.start_recorded
