@@ -58,33 +58,70 @@ fn toggle_shared_bits(mut record: SessionRecord) -> SessionRecord {
     record
 }
 
+/// The previous record of a batch.
+#[derive(Default)]
+pub(super) struct Previous(Image);
+
+/// A record in the compact encoding.
+pub(super) struct Difference {
+    bytes: [u8; GROUPS / 8 + GROUPS * 9],
+    end: usize,
+}
+
+impl Encode for Difference {
+    fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
+        to.writer().write(&self.bytes[..self.end])
+    }
+}
+
+impl Previous {
+    /// Encodes the batch's next record.
+    pub(super) fn advance(&mut self, record: &SessionRecord) -> Result<Difference, EncodeError> {
+        let (mut image, previous) = (Image::default(), &self.0);
+        bincode::encode_into_slice(
+            toggle_shared_bits(record.clone()),
+            image.as_flattened_mut(),
+            CONFIG,
+        )?;
+        let (mut bytes, mut end) = ([0; GROUPS / 8 + GROUPS * 9], GROUPS / 8);
+        for group in (0..GROUPS).filter(|&group| image[group] != previous[group]) {
+            bytes[group / 8] |= 1 << (group % 8);
+            let mask = end;
+            end += 1;
+            for at in (0..8).filter(|&at| image[group][at] != previous[group][at]) {
+                bytes[mask] |= 1 << at;
+                bytes[end] = image[group][at];
+                end += 1;
+            }
+        }
+        self.0 = image;
+        Ok(Difference { bytes, end })
+    }
+
+    /// Decodes the batch's next record.
+    pub(super) fn decode_next<D: Decoder>(
+        &mut self,
+        from: &mut D,
+    ) -> Result<SessionRecord, DecodeError> {
+        let image = &mut self.0;
+        let groups = <[u8; GROUPS / 8]>::decode(from)?;
+        for group in (0..GROUPS).filter(|group| groups[group / 8] >> (group % 8) & 1 != 0) {
+            let mask = u8::decode(from)?;
+            for at in (0..8usize).filter(|at| mask >> at & 1 != 0) {
+                image[group][at] = u8::decode(from)?;
+            }
+        }
+        let (record, _) = bincode::decode_from_slice(image.as_flattened(), CONFIG)?;
+        Ok(toggle_shared_bits(record))
+    }
+}
+
 impl Encode for CompactRegister {
     fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
         let Register { epoch, incarnation, sequence, synced_from, records } = &self.0;
         (epoch, incarnation, sequence, synced_from, records.len() as u32).encode(to)?;
-        let mut previous = Image::default();
-        for record in records {
-            let mut image = Image::default();
-            bincode::encode_into_slice(
-                toggle_shared_bits(record.clone()),
-                image.as_flattened_mut(),
-                CONFIG,
-            )?;
-            let (mut bytes, mut end) = ([0; GROUPS / 8 + GROUPS * 9], GROUPS / 8);
-            for group in (0..GROUPS).filter(|&group| image[group] != previous[group]) {
-                bytes[group / 8] |= 1 << (group % 8);
-                let mask = end;
-                end += 1;
-                for at in (0..8).filter(|&at| image[group][at] != previous[group][at]) {
-                    bytes[mask] |= 1 << at;
-                    bytes[end] = image[group][at];
-                    end += 1;
-                }
-            }
-            to.writer().write(&bytes[..end])?;
-            previous = image;
-        }
-        Ok(())
+        let mut previous = Previous::default();
+        records.iter().try_for_each(|record| previous.advance(record)?.encode(to))
     }
 }
 
@@ -93,17 +130,9 @@ impl<Context> Decode<Context> for CompactRegister {
         let (epoch, incarnation, sequence, synced_from) = Decode::decode(from)?;
         let count = u32::decode(from)?;
         from.claim_container_read::<SessionRecord>(count as usize)?;
-        let (mut image, mut records) = (Image::default(), Vec::new());
+        let (mut previous, mut records) = (Previous::default(), Vec::new());
         for _ in 0..count {
-            let groups = <[u8; GROUPS / 8]>::decode(from)?;
-            for group in (0..GROUPS).filter(|group| groups[group / 8] >> (group % 8) & 1 != 0) {
-                let mask = u8::decode(from)?;
-                for at in (0..8usize).filter(|at| mask >> at & 1 != 0) {
-                    image[group][at] = u8::decode(from)?;
-                }
-            }
-            let (record, _) = bincode::decode_from_slice(image.as_flattened(), CONFIG)?;
-            records.push(toggle_shared_bits(record));
+            records.push(previous.decode_next(from)?);
         }
         Ok(CompactRegister(Register { epoch, incarnation, sequence, synced_from, records }))
     }

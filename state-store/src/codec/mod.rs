@@ -16,6 +16,7 @@
 //!   version (`schema/src/cluster/layout.rs`).
 
 pub mod compact;
+pub mod datagram;
 pub mod disk;
 #[cfg(test)]
 pub(crate) mod frames;
@@ -75,6 +76,8 @@ pub enum Kind {
     Replies = 0x4812,
     /// [`compact::CompactRegister`]
     CompactRegister = 0x4813,
+    /// [`datagram::DatagramFrame`]
+    Datagram = 0x4814,
     /// [`wire::ShardEntry`]
     ShardEntry = 0x4820,
     /// [`wire::ChangeBatch`]
@@ -152,11 +155,15 @@ pub fn encode<T: Framed>(value: &T) -> Vec<u8> {
     let mut out = vec![0; HEADER_BYTES];
     bincode::encode_into_std_write(value, &mut out, CONFIG)
         .expect("encoding into a Vec cannot fail");
-    let length = (out.len() - HEADER_BYTES) as u32;
-    out[0..2].copy_from_slice(&(T::KIND as u16).to_le_bytes());
-    out[2..4].copy_from_slice(&value.layout().to_le_bytes());
-    out[4..8].copy_from_slice(&length.to_le_bytes());
+    write_header(&mut out, T::KIND, value.layout());
     out
+}
+
+fn write_header(frame: &mut [u8], kind: Kind, layout: u16) {
+    let length = (frame.len() - HEADER_BYTES) as u32;
+    frame[0..2].copy_from_slice(&(kind as u16).to_le_bytes());
+    frame[2..4].copy_from_slice(&layout.to_le_bytes());
+    frame[4..8].copy_from_slice(&length.to_le_bytes());
 }
 
 /// Encodes a value without a frame's header, for embedding in another frame.

@@ -1,6 +1,7 @@
 //! The fuzz targets of all crates. See docs/internals/fuzzing.md.
 
 mod databases;
+mod datagrams;
 mod packets;
 #[path = "../../../director/tests/support/mod.rs"]
 mod support;
@@ -44,6 +45,7 @@ targets! {
     scanner: holdfast_proxy::check_scanner, requests, 10_000;
     forwarded: holdfast_proxy::check_trust, forwarded_fields, 2_000;
     databases: databases::check, databases::seeds, 2_000;
+    datagrams: datagrams::check, datagrams::seeds, 1_000;
     import: holdfast_import::properties::check, || files("../../cli/import/src/tests/samples"), 30;
 }
 

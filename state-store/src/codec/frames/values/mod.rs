@@ -61,6 +61,7 @@ fn socket(n: u8) -> SocketAddr {
 mod access;
 pub(crate) mod certificates;
 mod cluster;
+mod datagrams;
 mod extensions;
 mod placement;
 mod revisions;
@@ -98,6 +99,7 @@ impl Samples {
             9 Kind::Lookups => Kind::Lookups,
             9 Kind::Replies => Kind::Replies,
             9 Kind::CompactRegister => Kind::CompactRegister,
+            11 Kind::Datagram => Kind::Datagram,
         }))
     }
 
@@ -126,6 +128,7 @@ impl Samples {
             Kind::JoinAnswer => all(self.join_answers()),
             Kind::Register => one(self.register()),
             Kind::CompactRegister => one(CompactRegister(self.register())),
+            Kind::Datagram => all(self.datagrams()),
             Kind::Registration => {
                 one(Registration { duplicates: self.sessions(), resync: Some(5) })
             }
