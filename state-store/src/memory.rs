@@ -95,6 +95,18 @@ impl Inner {
         nodes.iter().for_each(|node| node.receiver.connected());
     }
 
+    fn loses_message(&self) -> bool {
+        rand::random::<u8>() % 100 < self.loss_percent.load(Ordering::Relaxed)
+    }
+
+    /// Delivers a datagram and its replies on the calling thread.
+    fn send_datagram(&self, from: &Node, to: DirectorId, frame: &[u8]) {
+        if let Some(peer) = self.reach(from, to).filter(|_| !self.loses_message()) {
+            peer.receiver
+                .datagram(from.id, frame, &mut |reply| self.send_datagram(&peer, from.id, reply));
+        }
+    }
+
     /// The destination node, if it is reachable.
     fn reach(&self, from: &Node, to: DirectorId) -> Option<Arc<Node>> {
         if from.closed.load(Ordering::Relaxed) || self.cut.lock().contains(&(from.id, to)) {
@@ -212,7 +224,7 @@ struct MemoryTransport {
 impl Transport for MemoryTransport {
     fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes) {
         let Some(peer) = self.inner.reach(&self.node, to) else { return };
-        if rand::random::<u8>() % 100 < self.inner.loss_percent.load(Ordering::Relaxed) {
+        if self.inner.loses_message() {
             return;
         }
         let from = self.node.id;
@@ -223,6 +235,10 @@ impl Transport for MemoryTransport {
             *queue = deliver(from, peer);
             let _ = queue.try_send(message);
         }
+    }
+
+    fn send_datagram(&self, to: DirectorId, frame: &[u8]) {
+        self.inner.send_datagram(&self.node, to, frame);
     }
 
     fn is_congested(&self, to: DirectorId, class: TrafficClass) -> bool {

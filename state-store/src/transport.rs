@@ -19,6 +19,9 @@ use crate::pki::JoinToken;
 pub trait Transport: Send + Sync {
     /// Sends a message, best effort. Messages on the same `TrafficClass` stay in order.
     fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes);
+    /// Sends a frame of at most [`crate::codec::datagram::MAX_FRAME_BYTES`], which can be lost or reordered. Workers
+    /// call this method, so on a real network it neither allocates nor waits.
+    fn send_datagram(&self, _to: DirectorId, _frame: &[u8]) {}
     /// Sends a periodic message of the class `Control`. The transport may delay it by up to 100 ms, so that it shares a
     /// packet with other messages.
     fn send_periodic(&self, to: DirectorId, message: Bytes) {
@@ -101,6 +104,8 @@ pub trait Receiver: Send + Sync {
     fn try_message(&self, _from: DirectorId, _message: &Bytes) -> bool {
         false
     }
+    /// Handles a frame from [`Transport::send_datagram`]. `reply` sends a frame back in the same way.
+    fn datagram(&self, _from: DirectorId, _frame: &[u8], _reply: &mut dyn FnMut(&[u8])) {}
     /// Reports whether the cluster is *steady*: no member is down, and every member has recent heartbeats from all
     /// others. The heartbeat thread calls this method at every heartbeat.
     fn steady(&self, steady: bool);

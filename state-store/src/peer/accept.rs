@@ -236,10 +236,13 @@ async fn serve(shared: Arc<Shared>, entry: Entry) {
             peer.redial_now();
         }
     }
+    let channel =
+        (purpose == Purpose::Control).then(|| shared.channels.open(peer, connection)).flatten();
     let close_reason = loop {
         tokio::select! {
             stream = connection.accept_uni() => match stream {
                 Ok(stream) => {
+                    channel.as_ref().inspect(|channel| channel.confirm());
                     let task = serve_uni_stream(shared.clone(), entry.clone(), stream);
                     shared.spawn(&shared.peer_runtime, task);
                 }

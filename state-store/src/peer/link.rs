@@ -304,6 +304,8 @@ async fn run(shared: Arc<Shared>, link: Arc<Link>, info: PeerInfo) {
                 add(&shared.metrics.class(link.class.into()).dropped_stale, stale);
                 tracing::info!(peer, class, address = %info.address, "connected to peer");
                 let since = Instant::now();
+                let is_control = link.class == TrafficClass::Control;
+                let _channel = is_control.then(|| shared.channels.open(info.id, &connection));
                 link.publish(connection.clone());
                 let error = serve(&shared, &link, &connection).await;
                 if connection.close_reason().is_some_and(|reason| reports_removal(&reason)) {

@@ -85,6 +85,16 @@ counters! {
         relayed,
         /// Relayed datagrams and probes that were malformed, had no path or found the socket full.
         relay_drops,
+        /// Datagrams sent for the second copies of new sessions, including probes.
+        datagrams_out,
+        /// Datagrams received for the second copies of new sessions, including probes.
+        datagrams_in,
+        /// Datagrams for second copies that were not sent, for lack of a connection, a route or room in the socket.
+        datagrams_unsent,
+        /// Received datagrams for second copies that had an unknown key, or were forged or replayed.
+        datagrams_rejected,
+        /// Received datagrams for second copies that were dropped because their queue was full.
+        datagrams_unhandled,
     }
 }
 

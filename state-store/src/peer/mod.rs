@@ -42,6 +42,8 @@
 //! drops its oldest message. Requests have a deadline. QUIC keep-alives and idle timeouts only tear down dead
 //! connections; [`crate::liveness`] alone decides which directors are alive.
 //!
+//! Datagrams ([`Network::send_datagram`]) share the socket, but bypass QUIC. They can be lost or reordered.
+//!
 //! # Wire format
 //!
 //! The first byte of a stream identifies its kind ([`wire`]). Unidirectional streams carry messages (one long-lived
@@ -51,6 +53,7 @@
 
 mod accept;
 mod acks;
+mod datagram;
 mod dispatch;
 mod error;
 mod heartbeat;
@@ -63,6 +66,7 @@ mod queue;
 mod registry;
 mod relay;
 mod request;
+mod seal;
 mod snapshot;
 mod successor;
 pub(crate) mod tls;
@@ -225,6 +229,8 @@ pub trait Inbound: Send + Sync + 'static {
     fn try_message(&self, _from: DirectorId, _class: TrafficClass, _message: &Bytes) -> bool {
         false
     }
+    /// Handles a datagram on the thread `hf-peers`. Must not block. `reply` sends a frame back at once.
+    fn datagram(&self, _from: DirectorId, _frame: &[u8], _reply: &mut dyn FnMut(&[u8])) {}
     /// Answers a request on the thread `hf-peers`, if that is possible without waiting. Otherwise the request is passed
     /// to [`Inbound::request`].
     fn try_request(&self, _from: DirectorId, _request: &[u8]) -> Option<Bytes> {

@@ -12,10 +12,11 @@ use holdfast_schema::cluster::DirectorId;
 use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::{Mutex, RwLock};
 use quinn::udp::UdpSocketState;
-use quinn::{Endpoint, Runtime, TokioRuntime};
+use quinn::{Endpoint, TokioRuntime};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, watch};
 
+use super::datagram::{self, Channels};
 use super::error::{NetError, close};
 use super::link::Peer;
 use super::metrics::{NetMetrics, add};
@@ -53,6 +54,7 @@ pub(super) struct Shared {
     /// The other members, with their pinned keys and the tasks that send to them.
     pub(super) peers: RwLock<HashMap<DirectorId, Arc<Peer>>>,
     pub(super) registry: Registry,
+    pub(super) channels: Arc<Channels>,
     /// The socket. The reference is weak, so that the socket closes with the endpoint.
     pub(super) relay: Weak<Relay>,
     pub(super) liveness: Mutex<Liveness>,
@@ -215,14 +217,16 @@ impl Network {
             .build()
             .map_err(|e| failed(&e))?;
         let (me, metrics) = (config.identity.director(), Arc::<NetMetrics>::default());
+        let (channels, received) = Channels::new(metrics.clone());
         let relay;
         let endpoint = {
             // The socket is read on the runtime in which the endpoint is created.
             let _guard = runtime.enter();
             let server = Some(tls.server.clone());
             let settings = tls::endpoint(&config.identity);
-            let socket = TokioRuntime.wrap_udp_socket(socket).map_err(|e| failed(&e))?;
-            let socket = Arc::new(Relay::new(me, socket, metrics.clone()));
+            let socket = Relay::new(me, socket, channels.clone(), metrics.clone())
+                .map_err(|e| failed(&e))?;
+            let socket = Arc::new(socket);
             relay = Arc::downgrade(&socket);
             Endpoint::new_with_abstract_socket(settings, server, socket, Arc::new(TokioRuntime))
                 .map_err(|e| failed(&e))?
@@ -239,6 +243,7 @@ impl Network {
             relay,
             peers: RwLock::default(),
             registry: Registry::default(),
+            channels,
             liveness: Mutex::new(Liveness::new(me, config.timing, 0)),
             incarnation: AtomicU64::new(config.incarnation),
             next_director_id: AtomicU32::new(0),
@@ -266,6 +271,7 @@ impl Network {
         });
         shared.spawn(&shared.peer_runtime, accept::run(shared.clone(), endpoint.clone()));
         shared.spawn(&shared.peer_runtime, heartbeat::run(shared.clone()));
+        shared.spawn(&shared.peer_runtime, datagram::run(shared.clone(), received));
         let address = endpoint.local_addr().ok();
         std::thread::Builder::new()
             .name("hf-peers".to_owned())
@@ -375,6 +381,12 @@ impl Network {
     /// it exceeds [`Limits::max_message`] or if the peer is unknown. All drops are counted.
     pub fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes) {
         self.enqueue(to, class, message, SendQueue::push);
+    }
+
+    /// Seals a frame and sends it from the calling thread, best effort. Neither allocates nor waits. The peer must
+    /// support format 11.
+    pub fn send_datagram(&self, to: DirectorId, frame: &[u8]) {
+        datagram::send(&self.shared, to, frame);
     }
 
     /// Queues a periodic message for the control connection. If [`Network::allow_deferral`] permits it, the message

@@ -2,10 +2,13 @@
 //!
 //! QUIC sees the peer's usual address, so its connections continue and stay encrypted from end to end. A relay accepts
 //! datagrams only from members' addresses, and forwards them only to members.
+//!
+//! [Sealed datagrams](super::datagram) take the same paths. They are separated from the datagrams of QUIC here.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io::{self, IoSliceMut};
-use std::net::SocketAddr;
+use std::io::{self, IoSlice, IoSliceMut};
+use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::{AsRawFd, RawFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -13,11 +16,14 @@ use std::time::Instant;
 
 use bytes::Buf;
 use holdfast_schema::cluster::DirectorId;
-use parking_lot::Mutex;
+use nix::sys::socket::{MsgFlags, SockaddrStorage, sendmsg};
+use parking_lot::{Mutex, RwLock};
 use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, UdpPoller};
+use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 
+use super::datagram::Channels;
 use super::metrics::{NetMetrics, add};
+use super::seal;
 use crate::liveness::links::{Broken, Links};
 
 /// The prefix of probes and relayed datagrams. It looks like a QUIC long header with a version that QUIC does not use.
@@ -37,9 +43,6 @@ struct State {
     addresses: BTreeMap<DirectorId, SocketAddr>,
     /// Whether all members support relays.
     is_enabled: bool,
-    /// The peers that are reached through relays, keyed by address. Each value is the peer's ID and the first relay's
-    /// address.
-    detours: BTreeMap<SocketAddr, (DirectorId, SocketAddr)>,
     /// Datagrams from the last received batch that QUIC has not read yet, without their relay headers.
     unread: VecDeque<(RecvMeta, Vec<u8>)>,
 }
@@ -48,18 +51,35 @@ struct State {
 pub(super) struct Relay {
     me: DirectorId,
     socket: Arc<dyn AsyncUdpSocket>,
+    /// The descriptor that `socket` owns.
+    descriptor: RawFd,
+    channels: Arc<Channels>,
     metrics: Arc<NetMetrics>,
     started: Instant,
     state: Mutex<State>,
+    /// The peers that are reached through relays, keyed by address. Each value is the peer's ID and the first relay's
+    /// address.
+    detours: RwLock<BTreeMap<SocketAddr, (DirectorId, SocketAddr)>>,
 }
 
 impl Relay {
+    /// Must be called within the runtime that will read the socket.
     pub(super) fn new(
         me: DirectorId,
-        socket: Arc<dyn AsyncUdpSocket>,
+        socket: UdpSocket,
+        channels: Arc<Channels>,
         metrics: Arc<NetMetrics>,
-    ) -> Relay {
-        Relay { me, socket, metrics, started: Instant::now(), state: Mutex::default() }
+    ) -> io::Result<Relay> {
+        Ok(Relay {
+            me,
+            descriptor: socket.as_raw_fd(),
+            socket: TokioRuntime.wrap_udp_socket(socket)?,
+            channels,
+            metrics,
+            started: Instant::now(),
+            state: Mutex::default(),
+            detours: RwLock::default(),
+        })
     }
 
     fn now_ms(&self) -> u64 {
@@ -83,9 +103,15 @@ impl Relay {
         }
         let (address, broken) = (|id| state.addresses[&id], state.links.broken(now_ms));
         let detours = state.links.detours(now_ms).into_iter();
-        state.detours = detours.map(|(to, relay)| (address(to), (to, address(relay)))).collect();
+        let detours: BTreeMap<_, _> =
+            detours.map(|(to, relay)| (address(to), (to, address(relay)))).collect();
+        // Write only after a change, because sealed datagrams are dropped meanwhile.
+        if *self.detours.read() != detours {
+            *self.detours.write() = detours;
+        }
         for (peer, is_silent) in &broken {
-            self.send(address(*peer), &[MAGIC, &[u8::from(*is_silent)]]);
+            let is_sent = self.send(address(*peer), [MAGIC, &[u8::from(*is_silent)]]);
+            add(&self.metrics.relay_drops, (!is_sent).into());
         }
         broken
     }
@@ -98,22 +124,41 @@ impl Relay {
         self.state.lock().links.failing(self.me, self.now_ms())
     }
 
-    fn send(&self, destination: SocketAddr, parts: &[&[u8]]) {
-        let contents = &parts.concat();
-        let transmit =
-            Transmit { destination, ecn: None, contents, segment_size: None, src_ip: None };
-        add(&self.metrics.relay_drops, self.socket.try_send(&transmit).is_err().into());
+    /// Sends a sealed datagram without allocating or waiting. Returns whether the kernel accepted it.
+    pub(super) fn send_sealed(&self, destination: SocketAddr, datagram: &[u8]) -> bool {
+        let detour = self.detours.try_read().map(|detours| detours.get(&destination).copied());
+        detour.is_some_and(|detour| match detour {
+            Some((to, relay)) => self.send_wrapped(relay, [self.me, to], MAX_RELAYS, datagram),
+            None => self.send(destination, [datagram]),
+        })
+    }
+
+    /// Bypasses quinn's socket, which locks and logs after an error.
+    fn send<const N: usize>(&self, destination: SocketAddr, parts: [&[u8]; N]) -> bool {
+        let (parts, address) = (parts.map(IoSlice::new), SockaddrStorage::from(destination));
+        sendmsg(self.descriptor, &parts, &[], MsgFlags::MSG_DONTWAIT, Some(&address)).is_ok()
     }
 
     fn send_wrapped(
         &self,
         next: SocketAddr,
-        [from, to]: [DirectorId; 2],
+        ends: [DirectorId; 2],
         hops: u8,
         content: &[u8],
-    ) {
+    ) -> bool {
+        let [from, to] = ends.map(|id| id.0.to_be_bytes());
+        let is_sent = self.send(next, [MAGIC, &from, &to, &[hops], content]);
         add(&self.metrics.relayed, 1);
-        self.send(next, &[MAGIC, &from.0.to_be_bytes(), &to.0.to_be_bytes(), &[hops], content]);
+        add(&self.metrics.relay_drops, (!is_sent).into());
+        is_sent
+    }
+
+    /// Queues a datagram that has reached its recipient.
+    fn deliver(&self, state: &mut State, meta: RecvMeta, datagram: &[u8]) {
+        match datagram.starts_with(seal::PREFIX) {
+            true => self.channels.receive(datagram),
+            false => state.unread.push_back((meta, datagram.to_vec())),
+        }
     }
 
     /// Queues or forwards a relayed datagram. Returns `None` if it is dropped.
@@ -121,33 +166,32 @@ impl Relay {
         let [from, to] = [rest.try_get_u32().ok()?, rest.try_get_u32().ok()?].map(DirectorId);
         let (hops, addr) = (rest.try_get_u8().ok()?, *state.addresses.get(&from)?);
         if to == self.me {
-            state.unread.push_back((RecvMeta { addr, ..meta }, rest.to_vec()));
+            self.deliver(state, RecvMeta { addr, ..meta }, rest);
         } else {
             let direct = state.addresses.get(&to)?;
-            let next = state.detours.get(direct).map_or(*direct, |(_, relay)| *relay);
+            let next = self.detours.read().get(direct).map_or(*direct, |(_, relay)| *relay);
             self.send_wrapped(next, [from, to], hops.min(MAX_RELAYS).checked_sub(1)?, rest);
         }
         Some(())
     }
 
-    /// Handles one buffer, in which the kernel may have joined several datagrams. If the buffer contains a probe or a
-    /// relayed datagram, sets `meta.len` to 0 so that QUIC skips the buffer, and queues the plain QUIC datagrams
-    /// separately.
+    /// Handles one buffer, in which the kernel may have joined several datagrams. Unless all of them are plain QUIC
+    /// datagrams, sets `meta.len` to 0 so that QUIC skips the buffer, and queues the plain ones separately.
     fn receive(&self, state: &mut State, meta: &mut RecvMeta, buffer: &[u8]) {
-        let Some((&peer, _)) = state.addresses.iter().find(|(_, at)| **at == meta.addr) else {
-            return;
-        };
+        let peer = state.addresses.iter().find(|(_, at)| **at == meta.addr).map(|(id, _)| *id);
         let (datagrams, now_ms) = (buffer[..meta.len].chunks(meta.stride.max(1)), self.now_ms());
-        state.links.on_datagram(peer, false, now_ms);
-        if !datagrams.clone().any(|datagram| datagram.starts_with(MAGIC)) {
+        if let Some(peer) = peer {
+            state.links.on_datagram(peer, false, now_ms);
+        }
+        if !datagrams.clone().any(|d| d.starts_with(MAGIC) || d.starts_with(seal::PREFIX)) {
             return;
         }
         meta.len = 0;
         for datagram in datagrams {
-            match datagram.strip_prefix(MAGIC) {
-                None => state.unread.push_back((*meta, datagram.to_vec())),
-                Some([is_silent]) => state.links.on_datagram(peer, *is_silent != 0, now_ms),
-                Some(rest) => add(
+            match peer.zip(datagram.strip_prefix(MAGIC)) {
+                None => self.deliver(state, *meta, datagram),
+                Some((peer, [is_silent])) => state.links.on_datagram(peer, *is_silent != 0, now_ms),
+                Some((_, rest)) => add(
                     &self.metrics.relay_drops,
                     self.receive_wrapped(state, *meta, rest).is_none().into(),
                 ),
@@ -162,7 +206,7 @@ impl AsyncUdpSocket for Relay {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let detour = self.state.lock().detours.get(&transmit.destination).copied();
+        let detour = self.detours.read().get(&transmit.destination).copied();
         let Some((to, relay)) = detour else { return self.socket.try_send(transmit) };
         for datagram in transmit.contents.chunks(transmit.segment_size.unwrap_or(usize::MAX)) {
             self.send_wrapped(relay, [self.me, to], MAX_RELAYS, datagram);

@@ -70,6 +70,10 @@ impl Transport for Network {
         Network::send(self, to, class, message);
     }
 
+    fn send_datagram(&self, to: DirectorId, frame: &[u8]) {
+        Network::send_datagram(self, to, frame);
+    }
+
     fn suggest_address(&self, director: DirectorId, address: SocketAddr) {
         Network::suggest_address(self, director, address);
     }
@@ -180,6 +184,10 @@ impl Inbound for Adapter {
 
     fn try_message(&self, from: DirectorId, _class: TrafficClass, message: &Bytes) -> bool {
         self.0.try_message(from, message)
+    }
+
+    fn datagram(&self, from: DirectorId, frame: &[u8], reply: &mut dyn FnMut(&[u8])) {
+        self.0.datagram(from, frame, reply);
     }
 
     fn try_request(&self, from: DirectorId, request: &[u8]) -> Option<Bytes> {

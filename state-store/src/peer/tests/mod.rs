@@ -2,6 +2,7 @@
 //! loopback sockets whose ports the kernel chooses.
 
 mod admission;
+mod datagrams;
 mod delivery;
 mod joining;
 mod lifecycle;
@@ -76,6 +77,7 @@ struct Recorder {
     messages: Mutex<Vec<(DirectorId, TrafficClass, Bytes)>>,
     /// The number of messages that the thread `hf-peers` has handled itself.
     direct: Mutex<usize>,
+    datagrams: Mutex<Vec<(DirectorId, Vec<u8>)>>,
     steady: Mutex<bool>,
     snapshots: Mutex<Vec<Snapshot>>,
     joins: Mutex<Vec<Bytes>>,
@@ -93,6 +95,7 @@ impl Recorder {
         Arc::new(Recorder {
             messages: Mutex::default(),
             direct: Mutex::default(),
+            datagrams: Mutex::default(),
             steady: Mutex::default(),
             snapshots: Mutex::default(),
             joins: Mutex::default(),
@@ -118,6 +121,14 @@ impl Inbound for RecordingHandler {
             *self.0.direct.lock() += 1;
         }
         message.len() == 20
+    }
+
+    /// Answers a frame that begins with `ask` with the rest of that frame.
+    fn datagram(&self, from: DirectorId, frame: &[u8], reply: &mut dyn FnMut(&[u8])) {
+        self.0.datagrams.lock().push((from, frame.to_vec()));
+        if let Some(rest) = frame.strip_prefix(b"ask") {
+            reply(rest);
+        }
     }
 
     fn try_request(&self, _: DirectorId, request: &[u8]) -> Option<Bytes> {

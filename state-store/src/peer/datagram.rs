@@ -1,0 +1,155 @@
+//! Exchanges [sealed](super::seal) datagrams beside QUIC, so that a sender needs neither another thread nor a lock that waits.
+//!
+//! Each control connection has a *channel*, which works in both directions. Its keys are exported from the connection's
+//! TLS session, and it uses the connection's addresses, so it also passes through NAT. Two members normally have two
+//! channels, and either one suffices while the other connection is replaced.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use holdfast_schema::cluster::DirectorId;
+use parking_lot::RwLock;
+use quinn::Connection;
+use tokio::sync::mpsc;
+
+use super::metrics::{NetMetrics, add};
+use super::network::Shared;
+use super::seal::{Keys, MAX_BYTES, SECRET_BYTES};
+
+const _: () = assert!(MAX_BYTES + super::relay::OVERHEAD as usize <= 1_200);
+
+/// The label of the exported keys (RFC 8446 section 7.5).
+const LABEL: &[u8] = b"EXPORTER-holdfast-datagrams";
+
+/// The number of received datagrams that can wait for the handler.
+const MAX_QUEUED: usize = 1_024;
+
+/// The number of datagrams after which heartbeats and the socket get their turn.
+const MAX_TURN: usize = 8;
+
+#[derive(Debug)]
+pub(super) struct Channel {
+    peer: DirectorId,
+    address: SocketAddr,
+    keys: Keys,
+    /// Whether the peer is known to have the keys.
+    is_confirmed: AtomicBool,
+}
+
+/// A datagram that has not been authenticated yet.
+pub(super) type Received = (Weak<Channel>, Vec<u8>);
+
+#[derive(Debug)]
+pub(super) struct Channels {
+    /// The open channels, from the oldest to the newest.
+    open: RwLock<Vec<Arc<Channel>>>,
+    queue: mpsc::Sender<Received>,
+    metrics: Arc<NetMetrics>,
+}
+
+/// Closes its channel when dropped.
+pub(super) struct OpenChannel<'c> {
+    channels: &'c Channels,
+    channel: Arc<Channel>,
+}
+
+impl OpenChannel<'_> {
+    /// Notes that the dialling peer has opened the channel too. It does so before it opens a unidirectional stream.
+    pub(super) fn confirm(&self) {
+        self.channel.is_confirmed.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Drop for OpenChannel<'_> {
+    fn drop(&mut self) {
+        self.channels.open.write().retain(|other| !Arc::ptr_eq(other, &self.channel));
+    }
+}
+
+impl Channels {
+    /// Also returns the queue for [`run`].
+    pub(super) fn new(metrics: Arc<NetMetrics>) -> (Arc<Channels>, mpsc::Receiver<Received>) {
+        let (queue, received) = mpsc::channel(MAX_QUEUED);
+        (Arc::new(Channels { open: RwLock::default(), queue, metrics }), received)
+    }
+
+    /// Opens the channel of an authenticated connection. Call this only once for each connection.
+    pub(super) fn open(
+        &self,
+        peer: DirectorId,
+        connection: &Connection,
+    ) -> Option<OpenChannel<'_>> {
+        let secret = |from_client: bool| {
+            let mut secret = [0u8; SECRET_BYTES];
+            connection.export_keying_material(&mut secret, LABEL, &[u8::from(from_client)]).ok()?;
+            Some(secret)
+        };
+        let is_client = connection.side().is_client();
+        let channel = Arc::new(Channel {
+            peer,
+            address: connection.remote_address(),
+            keys: Keys::new(&secret(is_client)?, &secret(!is_client)?)?,
+            is_confirmed: AtomicBool::new(is_client),
+        });
+        self.open.write().push(channel.clone());
+        Some(OpenChannel { channels: self, channel })
+    }
+
+    /// Queues a datagram from the socket. The caller holds QUIC's locks, so the handler must not run here.
+    pub(super) fn receive(&self, datagram: &[u8]) {
+        let channel =
+            self.open.read().iter().find(|c| c.keys.matches(datagram)).map(Arc::downgrade);
+        let Some(channel) = channel else { return add(&self.metrics.datagrams_rejected, 1) };
+        if self.queue.try_send((channel, datagram.to_vec())).is_err() {
+            add(&self.metrics.datagrams_unhandled, 1);
+        }
+    }
+}
+
+/// Sends a frame on the peer's newest channel, because an older one may belong to a process that has ended.
+pub(super) fn send(shared: &Shared, to: DirectorId, frame: &[u8]) {
+    let (mut buffer, mut sealed) = ([0; MAX_BYTES], None);
+    if let Some(open) = shared.channels.open.try_read()
+        && let Some(channel) =
+            open.iter().rfind(|c| c.peer == to && c.is_confirmed.load(Ordering::Relaxed))
+    {
+        sealed = channel.keys.seal(frame, &mut buffer).zip(Some(channel.address));
+    }
+    transmit(shared, sealed);
+}
+
+fn transmit(shared: &Shared, sealed: Option<(&[u8], SocketAddr)>) {
+    let (metrics, relay) = (&shared.metrics, shared.relay.upgrade());
+    let is_sent =
+        sealed.zip(relay).is_some_and(|((datagram, to), relay)| relay.send_sealed(to, datagram));
+    add(if is_sent { &metrics.datagrams_out } else { &metrics.datagrams_unsent }, 1);
+}
+
+/// Passes the received datagrams to the handler. Runs on the thread that reads the socket, which saves a wake-up.
+pub(super) async fn run(shared: Arc<Shared>, mut received: mpsc::Receiver<Received>) {
+    let mut turn = Vec::with_capacity(MAX_TURN);
+    while received.recv_many(&mut turn, MAX_TURN).await > 0 {
+        for (channel, mut datagram) in turn.drain(..) {
+            if channel
+                .upgrade()
+                .and_then(|channel| handle(&shared, &channel, &mut datagram))
+                .is_none()
+            {
+                add(&shared.metrics.datagrams_rejected, 1);
+            }
+        }
+        if !received.is_empty() {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+fn handle(shared: &Shared, channel: &Channel, datagram: &mut [u8]) -> Option<()> {
+    let frame = channel.keys.open(datagram)?;
+    add(&shared.metrics.datagrams_in, 1);
+    shared.handler.datagram(channel.peer, frame, &mut |reply| {
+        transmit(shared, channel.keys.seal(reply, &mut [0; MAX_BYTES]).zip(Some(channel.address)));
+    });
+    Some(())
+}

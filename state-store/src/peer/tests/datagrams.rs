@@ -1,0 +1,85 @@
+//! Tests sealed datagrams.
+
+use std::net::{Ipv6Addr, UdpSocket};
+use std::sync::atomic::Ordering;
+
+use super::*;
+use crate::codec::datagram::MAX_FRAME_BYTES;
+
+/// Repeats a frame of the largest size until its reply arrives.
+async fn exchange(from: &Node, to: &Node) {
+    let mut frame = [rand::random::<u8>(); MAX_FRAME_BYTES];
+    frame[..3].copy_from_slice(b"ask");
+    let reply = (to.info.id, frame[3..].to_vec());
+    wait_until("the reply", || {
+        from.network.send_datagram(to.info.id, &frame);
+        from.recorder.datagrams.lock().contains(&reply)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn datagrams_are_answered_in_both_families() {
+    let addresses = [LOOPBACK, SocketAddr::from((Ipv6Addr::LOCALHOST, 0))];
+    for listen in addresses.into_iter().filter(|at| at.is_ipv4() || UdpSocket::bind(at).is_ok()) {
+        let ca = TestCa::new();
+        let [a, b] =
+            [1, 2].map(|n| Node::start_with(ca.identity(n), listen, Recorder::new(), |_| {}));
+        introduce(&[&a, &b]);
+        exchange(&a, &b).await;
+        exchange(&b, &a).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_at_unrecorded_address_answers() {
+    let ca = TestCa::new();
+    let [a, b] = [1, 2].map(|n| Node::start(ca.identity(n)));
+    let private = UdpSocket::bind(LOOPBACK).unwrap();
+    a.network.set_members(&[PeerInfo { address: private.local_addr().unwrap(), ..b.info.clone() }]);
+    b.network.set_members(std::slice::from_ref(&a.info));
+    exchange(&a, &b).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn datagrams_follow_a_detour() {
+    let ca = TestCa::new();
+    let [a, b, relay] = [1, 2, 3].map(|n| Node::start(ca.identity(n)));
+    let unread = UdpSocket::bind(LOOPBACK).unwrap();
+    for (node, other) in [(&a, &b), (&b, &a)] {
+        let other = PeerInfo { address: unread.local_addr().unwrap(), ..other.info.clone() };
+        node.network.set_members(&[other, relay.info.clone()]);
+        node.network.allow_relays();
+    }
+    relay.network.set_members(&[a.info.clone(), b.info.clone()]);
+    relay.network.allow_relays();
+    exchange(&a, &b).await;
+    assert!(relay.recorder.datagrams.lock().is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_end_and_return_with_membership() {
+    let (_ca, nodes) = connected(2).await;
+    let (a, b) = (&nodes[0], &nodes[1]);
+    exchange(a, b).await;
+    a.network.set_members(&[]);
+    let unsent = || a.network.metrics().datagrams_unsent.load(Ordering::Relaxed);
+    let before = unsent();
+    wait_until("the end of the keys", || {
+        a.network.send_datagram(b.info.id, b"late");
+        unsent() > before
+    })
+    .await;
+    introduce(&[a, b]);
+    exchange(b, a).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn datagram_without_a_key_is_counted() {
+    let node = Node::start(TestCa::new().identity(1));
+    let datagram = [seal::PREFIX, &[0; 40]].concat();
+    UdpSocket::bind(LOOPBACK).unwrap().send_to(&datagram, node.info.address).unwrap();
+    let metrics = node.network.metrics();
+    wait_until("the rejection", || metrics.datagrams_rejected.load(Ordering::Relaxed) == 1).await;
+    assert!(node.recorder.datagrams.lock().is_empty());
+}
