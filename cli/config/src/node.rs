@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use holdfast_schema::config::keys::{Key, Kind, Section};
 use holdfast_schema::config::{AnnounceMode, XdpMode, limits};
+use holdfast_schema::protection::SecondCopy;
 use holdfast_schema::settings;
 
 use super::{PEER, POLICY};
@@ -22,6 +23,12 @@ settings! {
         /// The rack, room or host that this director shares with others. The copies of a session are spread over as
         /// many domains as possible.
         "failure-domain" failure_domain: Option<String> = None => Kind::Name, absent("the director fails on its own");
+        /// The director that must have a copy of a new connection before it is forwarded. `auto`: one within a round
+        /// trip of 2 ms, in another failure domain if possible; if none is that near, connections do not wait and are
+        /// unprotected. `nearest`: the same, but a distant director if none is near. `other-domain`: one in another
+        /// failure domain if possible, at any distance. `no-wait`: none.
+        #[serde(default)]
+        "second-copy" second_copy: SecondCopy = SecondCopy::Auto => Kind::OneOf(SecondCopy::WORDS);
         /// The interface that carries VIP and LIP traffic.
         "interface" interface: String = String::new() => Kind::Interface, required();
         /// A second interface that carries VIP and LIP traffic, for example towards the backends. Packets leave through

@@ -64,6 +64,12 @@ impl Receiver for Inbox {
         is_quick
     }
 
+    fn datagram(&self, from: DirectorId, frame: &[u8], reply: &mut dyn FnMut(&[u8])) {
+        if let Some(store) = self.store() {
+            store.handle_datagram(from, frame, reply);
+        }
+    }
+
     fn steady(&self, steady: bool) {
         if let Some(member) = self.store().and_then(|store| store.shared.member()) {
             member.set_steady(steady);

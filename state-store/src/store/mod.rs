@@ -2,6 +2,7 @@
 
 mod backup;
 mod command;
+mod commits;
 mod damage;
 mod inbound;
 mod init;
@@ -33,7 +34,7 @@ mod witness;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -86,6 +87,8 @@ struct Shared {
     recovery_lease: parking_lot::Mutex<RecoveryLease>,
     /// The subnets that each director has reported, with its boot count.
     connected: parking_lot::Mutex<BTreeMap<DirectorId, (u64, Vec<Prefix>)>>,
+    /// See [`Store::set_convergence_ms`].
+    convergence_ms: AtomicU64,
     /// Set if the data directory cannot be written.
     offline: Option<offline::Offline>,
 }
@@ -239,6 +242,7 @@ impl Store {
     /// Transfers leadership, records a clean shutdown and stops. In a cluster of two, the votes are transferred too.
     pub async fn shutdown(self) {
         if let (Ok(member), Some(view)) = (self.member(), self.shared.published.view()) {
+            member.stop_accepting_commits(&view.cluster);
             self.record_stop(&member, &view).await;
             member.hand_over(&view).await;
         }

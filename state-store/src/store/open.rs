@@ -74,6 +74,7 @@ impl Store {
             init_lock: tokio::sync::Mutex::new(()),
             validation_lock: tokio::sync::Mutex::new(()),
             recovery_lease: Default::default(),
+            convergence_ms: Default::default(),
             connected: Default::default(),
             offline,
         });

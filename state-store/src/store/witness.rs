@@ -6,7 +6,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::format::Format;
+use holdfast_schema::protection::Protection;
 use holdfast_schema::session::{SessionRecord, SessionSink};
+use parking_lot::Mutex;
 
 use super::Store;
 use super::member::Member;
@@ -19,6 +21,8 @@ use crate::witness::{Registrar, RegistrarStats, Roles, Witness, WitnessStats};
 /// This director's young-session state, as owner and as witness, and the clock that drives it.
 pub struct YoungSessions {
     pub(super) roles: Roles,
+    /// The protection that was last published.
+    pub(super) protection: Mutex<Option<Protection>>,
     started: Instant,
 }
 
@@ -31,6 +35,7 @@ impl YoungSessions {
         let registrar = Registrar::new(me, incarnation, limits.registrations_per_witness);
         YoungSessions {
             roles: Roles::new(registrar, Witness::new(me), None),
+            protection: Mutex::new(None),
             started: Instant::now(),
         }
     }

@@ -2,6 +2,7 @@
 
 mod changes;
 mod cluster;
+mod commits;
 mod crash;
 mod damage;
 mod data;

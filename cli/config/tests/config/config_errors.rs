@@ -321,6 +321,20 @@ fn node_and_cluster_files_are_distinguished() {
 }
 
 #[test]
+fn second_copy_accepts_only_its_keywords() {
+    let parse = |line: &str| {
+        let kind = "kind = \"node\"\n";
+        let text = reference::EXAMPLE_NODE.replace(kind, &format!("{kind}{line}\n"));
+        parse_node(&text, "n.toml").ok().map(|node| node.second_copy.word())
+    };
+    assert_eq!(parse(""), Some("auto"));
+    for word in ["other-domain", "nearest", "no-wait"] {
+        assert_eq!(parse(&format!("second-copy = \"{word}\"")), Some(word));
+    }
+    assert_eq!(parse("second-copy = \"far\""), None);
+}
+
+#[test]
 fn node_file_gets_defaults_and_range_checks() {
     let node = parse_node(reference::EXAMPLE_NODE, "n.toml").unwrap();
     assert_eq!(node.data_dir.to_str(), Some("/var/lib/holdfast"));

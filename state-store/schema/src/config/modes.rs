@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::value::{Setting, Value, keywords};
+use crate::protection::SecondCopy;
 
 /// The protocol with which a director attracts traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -17,6 +18,7 @@ pub enum AnnounceMode {
 }
 
 keywords!(AnnounceMode { Bgp = "bgp", Lan = "lan", });
+keywords!(SecondCopy { Auto = "auto", OtherDomain = "other-domain", Nearest = "nearest", NoWait = "no-wait", });
 
 /// The hook at which packets are handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

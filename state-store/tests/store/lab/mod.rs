@@ -1,5 +1,6 @@
 //! Provides the lab: a test cluster of several stores in one process, connected by an in-memory network.
 
+mod commits;
 mod copies;
 
 use std::collections::{HashMap, HashSet};
@@ -14,6 +15,7 @@ use holdfast_schema::cluster::{
 };
 use holdfast_schema::copies::CopyTable;
 use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::protection::CommitTable;
 use holdfast_schema::session::{
     DirectionState, ForwardingMode, Incarnation, SessionChange, SessionFlags, SessionLookup,
     SessionRecord, SessionSink, SessionUpdate,
@@ -33,6 +35,7 @@ pub struct Table {
     /// The shards whose sessions have been installed. The store may install a shard more than once.
     pub installs: Mutex<HashSet<ShardId>>,
     pub copies: copies::MemoryCopies,
+    pub commits: commits::RecordedCommits,
     cluster: OnceLock<watch::Receiver<Option<Arc<ClusterState>>>>,
 }
 
@@ -90,6 +93,9 @@ impl SessionSink for Table {
     }
     fn copies(&self) -> Option<&dyn CopyTable> {
         Some(&self.copies)
+    }
+    fn commits(&self) -> Option<&dyn CommitTable> {
+        Some(&self.commits)
     }
     fn find(&self, key: &FlowKey) -> SessionLookup {
         let sessions = self.sessions.lock();

@@ -5,9 +5,11 @@
 //!
 //! If a witness may have missed registrations, a *full resync* scans the session table and sends all young sessions
 //! again.
+//!
+//! The thread also probes the peers, to find the witnesses that can acknowledge the workers' commits.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use holdfast_director::core::Count;
 use holdfast_director::session::{SessionTable, YoungScan};
@@ -44,6 +46,10 @@ const BUSY_SESSIONS: usize = MAX_NEW_SESSIONS / 16;
 /// The number of session table slots visited per poll during a full resync.
 const RESYNC_SLOTS: usize = 2_048;
 
+/// The shortest and the longest regular interval between probes. [`HEARTBEAT_MS`] lies in between, so that a dormant
+/// thread wakes once for both.
+const PROBE_INTERVAL: [Duration; 2] = [Duration::from_millis(80), Duration::from_millis(100)];
+
 /// Runs until the daemon stops.
 pub fn run(sessions: &Sessions, misses: &Misses) {
     let (node, Some(forwarder)) = (&sessions.node, sessions.forwarder.get()) else { return };
@@ -53,9 +59,20 @@ pub fn run(sessions: &Sessions, misses: &Misses) {
     let mut registration = Registration::default();
     let (mut more, mut pause) = (false, BUSY_INTERVAL);
     let (mut dormant, mut worked_ms) = (false, mono_ms());
+    if let Some(link) = node.store.commit_link() {
+        forwarder.set_commit_link(link);
+    }
+    let [mut probes_from, mut probes_by] = [Instant::now(); 2];
     while !node.has_begun(Shutdown::Stopping) {
         if !more {
-            std::thread::park_timeout(pause);
+            std::thread::park_timeout(
+                pause.min(probes_by.saturating_duration_since(Instant::now())),
+            );
+        }
+        if Instant::now() >= probes_from {
+            let interval =
+                node.store.protect(node.spec.second_copy).map_or(PROBE_INTERVAL, |due| [due; 2]);
+            [probes_from, probes_by] = interval.map(|after| Instant::now() + after);
         }
         let mut queries = Vec::new();
         more = forwarder.take_queries(MAX_QUERIES, |worker, query| queries.push((worker, query)));

@@ -1,0 +1,129 @@
+//! Connects the commits of new sessions to the transport, and publishes the resulting protection.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use holdfast_schema::cluster::{ClusterState, ControlFormation, DirectorId};
+use holdfast_schema::format::Format;
+use holdfast_schema::protection::{
+    Commit, CommitLink, Datagram, Origin, Protection, SecondCopy, Shortfall,
+};
+use holdfast_schema::session::SessionSink;
+
+use super::Store;
+use super::member::Member;
+use crate::codec;
+use crate::codec::datagram::{DatagramFrame, encode_commits, encode_frames};
+use crate::metrics::count;
+use crate::transport::Transport;
+use crate::witness::Surroundings;
+
+struct Link(Arc<dyn Transport>);
+
+impl std::fmt::Debug for Link {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Link")
+    }
+}
+
+impl CommitLink for Link {
+    fn send(&self, to: DirectorId, origin: Origin, commits: &mut dyn Iterator<Item = &Commit>) {
+        encode_commits(origin, commits, &mut |frame| self.0.send_datagram(to, frame));
+    }
+}
+
+impl Store {
+    /// The link for the workers' commits. `None` until this director is a member.
+    pub fn commit_link(&self) -> Option<Arc<dyn CommitLink>> {
+        Some(Arc::new(Link(self.shared.member()?.transport.clone())))
+    }
+
+    /// The protection of the sessions that open now. It is `None` for a non-member, a tie-breaker, and a director that
+    /// does not forward yet. [`Store::changes`] reports each change.
+    pub fn protection(&self) -> Option<Protection> {
+        let member = self.member().ok()?;
+        *member.young.protection.lock()
+    }
+
+    /// Sets the time that traffic needs to move to another director, or 0 if it cannot move.
+    pub fn set_convergence_ms(&self, convergence_ms: u64) {
+        self.shared.convergence_ms.store(convergence_ms, Ordering::Relaxed);
+    }
+
+    /// Probes the peers and updates the workers' plan. Call this again after the returned time, or else within 100 ms.
+    pub fn protect(&self, second_copy: SecondCopy) -> Option<Duration> {
+        let member = self.shared.member()?;
+        let sink = self.shared.sink.read().clone()?;
+        let convergence_ms = self.shared.convergence_ms.load(Ordering::Relaxed);
+        let surroundings =
+            Surroundings { second_copy, voters: member.control_voters(), convergence_ms };
+        let young = &member.young;
+        for (to, probe) in young.roles.protect(young.now_us(), &surroundings, sink.commits()?) {
+            member.send_datagram(to, probe);
+        }
+        member.publish_protection();
+        young.roles.protect_in_us().map(Duration::from_micros)
+    }
+
+    /// Handles a datagram whatever the local format, because its sender may have applied the switch first.
+    pub(super) fn handle_datagram(
+        &self,
+        from: DirectorId,
+        frame: &[u8],
+        reply: &mut dyn FnMut(&[u8]),
+    ) {
+        let Some(member) = self.shared.member() else { return };
+        let Ok(DatagramFrame(datagram)) = codec::decode(frame) else {
+            return count(&self.shared.metrics.messages_malformed);
+        };
+        let sink = self.shared.sink.read().clone();
+        let (young, table) = (&member.young, sink.as_deref().and_then(SessionSink::commits));
+        match young.roles.on_datagram(young.now_us(), from, datagram, table) {
+            Some(answer) => encode_frames(answer, reply),
+            None if table.is_some() => member.publish_protection(),
+            None => {}
+        }
+    }
+}
+
+impl Member {
+    fn control_voters(&self) -> Vec<DirectorId> {
+        let config = self.control.states[0].replica_config();
+        let mut voters =
+            Vec::from_iter(config.voter_sets().flatten().copied().map(ControlFormation::director));
+        voters.sort();
+        voters.dedup();
+        voters
+    }
+
+    fn send_datagram(&self, to: DirectorId, datagram: Datagram) {
+        encode_frames(datagram, &mut |frame| self.transport.send_datagram(to, frame));
+    }
+
+    fn publish_protection(&self) {
+        // Read under this lock, so that another thread cannot publish an older value afterwards.
+        let mut published = self.young.protection.lock();
+        let current = self.young.roles.protection();
+        if published.replace(current) == Some(current) {
+            return;
+        }
+        drop(published);
+        self.deps.published.notify();
+        tracing::info!(
+            coverage = current.coverage.label(),
+            shortfall = current.shortfall.map(Shortfall::label),
+            isolated = current.is_isolated,
+            "the protection of new connections has changed"
+        );
+    }
+
+    /// Refuses further commits, and notifies the other directors, whose new sessions would otherwise wait for this one.
+    pub(super) fn stop_accepting_commits(&self, cluster: &ClusterState) {
+        self.young.roles.stop_accepting();
+        if cluster.format >= Format::ELEVENTH {
+            let others = cluster.members.keys().filter(|id| **id != self.me);
+            others.for_each(|id| self.send_datagram(*id, Datagram::Stopping));
+        }
+    }
+}
