@@ -246,8 +246,7 @@ impl Samples {
             ca_certificate: "certificate".into(),
             ca_key: "key".into(),
             requests: (70..).map(RequestId).zip(self.outcomes()).collect(),
-            // Format 11 adds nothing to the state, so its samples must match the fixtures of format 10.
-            format: Format(self.0).min(Format::TENTH),
+            format: Format(self.0),
             control: self.control(),
             discovery: self.discovery(),
             proxies: self.proxies(),
