@@ -55,7 +55,7 @@ impl Lab {
     }
 
     /// Like [`Lab::up_with`], but does not wait for the cluster to settle, which saves ten seconds. Until
-    /// [`Lab::settle`] returns, directors may replicate every session at once, and query each other about new flows.
+    /// [`Lab::settle`] returns, directors may deny no session, and query each other about new flows.
     pub fn serving(directors: u32, backends: u32, clients: u32, options: &[&str]) -> Result<Lab> {
         Lab::up_with(directors, backends, clients, &[options, &["--no-settle"]].concat())
     }

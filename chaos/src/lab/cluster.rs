@@ -169,8 +169,7 @@ pub async fn wait_until(plan: &Plan, readiness: Readiness, deadline: Duration) -
 /// How far a cluster has converged since a director started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Readiness {
-    /// The cluster serves traffic, but its planned changes have not ended yet. Until they end, every session is
-    /// replicated at once.
+    /// The cluster serves traffic, but its planned changes have not ended yet. It may not protect new connections yet.
     Serving,
     /// No change is in progress.
     Settled,
@@ -179,7 +178,9 @@ pub enum Readiness {
 impl Readiness {
     /// Fails unless `cluster` has reached at least the readiness level `self`.
     pub fn check(self, cluster: &ClusterStatus) -> Result<()> {
-        let serves = cluster.unsettled.iter().all(|reason| reason.starts_with("a planned change"));
+        let serves = cluster.unsettled.iter().all(|reason| {
+            reason.starts_with("a planned change") || reason.contains("are unprotected")
+        });
         let is_reached = cluster.settled || self == Readiness::Serving && serves;
         ensure!(is_reached, "unsettled: {}", cluster.unsettled.join("; "));
         Ok(())

@@ -107,7 +107,7 @@ fn unreplicated_sessions_survive_daemon_restart() -> Result<()> {
         let options = format!("--protocol {protocol} --replicate-after 1h --idle-timeout 2h");
         lab.listen(&format!("young-{protocol}"), to, server, &options)?;
     }
-    // Wait until the director's join has finished. During a planned change such as a join, every session is
+    // Wait until the director's join has finished. During a planned change such as a join, unprotected sessions are
     // replicated at once, but this test needs sessions that are not replicated.
     director.wait_until_settled(TIMEOUT)?;
     in_netns(lab.client(), || {

@@ -24,7 +24,7 @@ fn connections_of_all_address_family_combinations_survive_director_crash() -> Re
     }
     lab_workload_uses_ipv4_and_ipv6(&lab)?;
 
-    // Wait until planned changes have ended, so that sessions are replicated by age and not at once.
+    // Wait until planned changes have ended, so that the connections open in a stable cluster.
     lab.settle()?;
     let (mut failover, mut exchanges) = (Failover::new(&lab), Vec::new());
     for (name, protocol, front) in &listeners {

@@ -11,6 +11,8 @@ const DATAGRAM_BYTES: usize = 9_000 - 28;
 #[test]
 fn jumbo_frame_flows_survive_director_crash() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &["--mtu", "9000", "--sysctls=debian"])?;
+    // This check uses the time in which the new cluster settles.
+    crate::protection::frozen_witness_delays_no_connection(&lab).context("a frozen witness")?;
     let (client, to, server) = (lab.client(), lab.front(PORT), lab.echo(0, PORT)?);
     for protocol in ["tcp", "udp"] {
         let options = format!("--protocol {protocol} --replicate-after 0");

@@ -126,7 +126,7 @@ fn limits_hold_across_directors_and_spare_failovers() -> Result<()> {
     }
     cluster.wait_until_served()?;
 
-    // Wait until new sessions are no longer replicated at once, to test that the limits also count young sessions.
+    // Wait until no new session can be replicated at once, to test that the limits also count young sessions.
     lab.settle()?;
     // The connections are opened more slowly than the directors exchange their counts.
     let mut held: [Held; 3] = Default::default();

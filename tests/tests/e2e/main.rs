@@ -57,6 +57,7 @@ mod persistence;
 mod port_ranges;
 mod programs;
 mod prometheus;
+mod protection;
 mod proxy_management;
 mod quickstart;
 mod real_clients;

@@ -50,7 +50,7 @@ fn ssh_curl_and_iperf3_survive_director_crash() -> Result<()> {
     lab.add_listener("iperf", lab.front(5201), "")?;
     let mut cluster = Cluster::of(&lab);
     cluster.wait_until_served()?;
-    // Wait until planned changes have ended, so that sessions are replicated by age and not at once.
+    // Wait until planned changes have ended, so that the connections open in a stable cluster.
     lab.settle()?;
 
     let options =

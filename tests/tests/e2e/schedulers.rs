@@ -234,7 +234,7 @@ fn least_connections_counts_whole_cluster_across_director_crash() -> Result<()> 
     let mut held = clients.hold(target, 300)?;
     cluster.holdfast(&add(4))?;
     cluster.wait_until_applied(&[])?;
-    // Wait until planned changes have ended, so that new sessions are not replicated at once. The test checks that the
+    // Wait until planned changes have ended, so that no new session can be replicated early. The test checks that the
     // scheduler counts young sessions too.
     lab.settle()?;
     let next = open_paced(100)?;

@@ -1,0 +1,115 @@
+//! Tests how long new connections wait when a witness fails, and how unprotected connections are reported.
+
+use std::net::{SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use holdfast_tests::numbered::paced;
+use holdfast_tests::prelude::*;
+
+const PORT: u16 = 9_200;
+const CONNECTIONS: u32 = 20;
+
+/// Adds a listener whose sessions have no copies but those of their witnesses.
+fn listen(lab: &Lab, cluster: &Cluster) -> Result<SocketAddr> {
+    let front = lab.front(PORT);
+    lab.listen("young", front, lab.echo(0, PORT)?, "--replicate-after 1h --idle-timeout 2h")?;
+    cluster.wait_until_served().map(|()| front)
+}
+
+fn route(lab: &Lab, front: SocketAddr, via: &Director) -> Result<()> {
+    let command = format!("ip route replace {} via {} metric 1", front.ip(), via.addr);
+    run_in(lab.router(), &command).map(drop)
+}
+
+/// Opens connections independently of each other. Also returns the longest time that `connect()` took.
+fn open(lab: &Lab, front: SocketAddr, per_second: u32) -> Result<(Vec<TcpStream>, Duration)> {
+    let client = lab.client();
+    let opened = concurrently(paced(CONNECTIONS, per_second), |_| {
+        in_netns(client, || {
+            let began = Instant::now();
+            let stream = TcpStream::connect_timeout(&front, TIMEOUT)?;
+            stream.set_read_timeout(Some(TIMEOUT))?;
+            Ok((stream, began.elapsed()))
+        })
+    })?;
+    let (streams, times): (Vec<_>, Vec<_>) = opened.into_iter().unzip();
+    Ok((streams, times.into_iter().max().unwrap_or_default()))
+}
+
+fn echo_all(streams: &[TcpStream]) -> Result<()> {
+    streams.iter().try_for_each(|stream| net::echo(stream, 1))
+}
+
+/// Repeats a trial until its time is within `limit`, because a busy machine can add to any time. An error ends the test.
+fn best_trial(limit: Duration, mut trial: impl FnMut() -> Result<Duration>) -> Result<()> {
+    eventually("a trial has no slow connect()", 2 * TIMEOUT, || match trial() {
+        Ok(slowest) if slowest > limit => bail!("it took {slowest:?}, and the limit is {limit:?}"),
+        result => Ok(result.map(drop)),
+    })?
+}
+
+/// The voter dies, because only then does the survivor also pause for its routes.
+#[test]
+fn survivor_of_a_pair_serves_and_reports_unprotected_connections() -> Result<()> {
+    let lab = Lab::serving(2, 1, 1, &[])?;
+    let mut cluster = Cluster::of(&lab);
+    let front = listen(&lab, &cluster)?;
+    best_trial(Duration::from_millis(1_200), || {
+        cluster.wait_until_protected()?;
+        lab.settle()?;
+        let voter = lab.director(&cluster.leader()?)?;
+        let survivor = lab.directors.iter().find(|d| d.id != voter.id).context("no partner")?;
+        route(&lab, front, voter)?;
+        let (protected, _) = open(&lab, front, 1_000)?;
+        let killed = cluster.kill(&voter.id)?;
+        route(&lab, front, survivor)?;
+        let (unprotected, slowest) = open(&lab, front, 15)?;
+        echo_all(&protected)?;
+        echo_all(&unprotected)?;
+        check_reports(survivor, unprotected.last().context("no connection")?)?;
+
+        cluster.restart(killed)?;
+        cluster.wait_for_value("holdfast_unprotected", &[], 0.0)?;
+        cluster.wait_for_value("holdfast_sessions_unprotected", &[], 0.0)?;
+        route(&lab, front, voter)?;
+        echo_all(&unprotected).map(|()| slowest)
+    })?;
+    drop(cluster);
+    lab.down()
+}
+
+fn check_reports(survivor: &Director, stream: &TcpStream) -> Result<()> {
+    let explain = format!("explain {} {}", stream.local_addr()?, stream.peer_addr()?);
+    eventually("the survivor reports its connections as unprotected", TIMEOUT, || {
+        ensure_contains(survivor.text("status")?, &["sessions UNPROTECTED", "are unprotected: "])?;
+        ensure_contains(survivor.text(&explain)?, &["That connection is unprotected"])?;
+        ensure!(survivor.metric("holdfast_unprotected", &["reason=\"silent\""])? == 1.0);
+        ensure!(survivor.metric("holdfast_sessions_unprotected", &[])? > 0.0);
+        ensure!(survivor.node(&survivor.id)?.unprotected_sessions > 0);
+        Ok(())
+    })
+}
+
+/// Runs in another test's lab of three directors, and leaves all of them serving.
+pub fn frozen_witness_delays_no_connection(lab: &Lab) -> Result<()> {
+    let cluster = Cluster::of(lab);
+    let (front, owner, witness) = (listen(lab, &cluster)?, &lab.directors[0], &lab.directors[2]);
+    let committed = || owner.metric("holdfast_core_events_total", &["event=\"committed\""]);
+    route(lab, front, owner)?;
+    best_trial(Duration::from_millis(50), || {
+        cluster.wait_until_protected()?;
+        owner.wait_until_serving()?;
+        let expected = committed()? + f64::from(CONNECTIONS);
+        signal(witness.daemon, "STOP")?;
+        let opened = open(lab, front, 40);
+        signal(witness.daemon, "CONT")?;
+        let (streams, slowest) = opened?;
+        echo_all(&streams)?;
+        until("the sessions count as committed", TIMEOUT, || Ok(committed()? >= expected))?;
+        Ok(slowest)
+    })?;
+    run_in(lab.router(), &format!("ip route delete {} metric 1", front.ip()))?;
+    witness.wait_until_serving()?;
+    cluster.wait_until_served()?;
+    wait_for_text(&["sessions protected"], TIMEOUT, || owner.text("status"))
+}
