@@ -422,6 +422,30 @@ tests:
         exp_samples:
           - { labels: '{alertname="HoldfastSessionCopies", severity="warning", cluster_id="a"}', value: 1 }
 
+  - name: HoldfastUnprotected
+    interval: 15s
+    input_series:
+      # A brief failure, and then a lasting one whose reason changes.
+      - { series: 'holdfast_unprotected{job="holdfast", instance="d1", reason="silent"}', values: '0 1 1 0x5 1 1 0x10' }
+      - { series: 'holdfast_unprotected{job="holdfast", instance="d1", reason="refused"}', values: '0x10 1 1 0x8' }
+      - { series: 'holdfast_unprotected{job="holdfast", instance="d1", reason="recovering"}', values: '0x12 1x8' }
+      - { series: 'holdfast_unprotected{job="holdfast", instance="d2", reason="old_format"}', values: '1x20' }
+      - { series: 'holdfast_unprotected{job="holdfast", instance="d2", reason="sole_director"}', values: '1x20' }
+      - { series: 'holdfast_unprotected{job="holdfast", instance="d2", reason="sole_domain"}', values: '1x20' }
+      - { series: 'holdfast_unprotected{job="holdfast", instance="d2", reason="distance"}', values: '1x20' }
+      - { series: 'holdfast_unprotected{job="holdfast", instance="d2", reason="no_wait"}', values: '1x20' }
+      - { series: 'holdfast_unprotected{job="holdfast", instance="d2", reason="never_replicated"}', values: '1x20' }
+      - { series: 'holdfast_unprotected{job="holdfast", instance="d2", reason="flood"}', values: '1x20' }
+      - { series: 'holdfast_unprotected{job="holdfast", instance="d3", reason="silent"}', values: '1x20' }
+      - { series: 'holdfast_announcement{job="holdfast", instance="d3", state="withdrawn"}', values: '1x20' }
+    promql_expr_test:
+      - { expr: *firing, eval_time: 30s }
+      - { expr: *firing, eval_time: 3m }
+      - expr: *firing
+        eval_time: 3m15s
+        exp_samples:
+          - { labels: '{alertname="HoldfastUnprotected", severity="warning", instance="d1"}', value: 1 }
+
   - name: HoldfastUnreplicated
     interval: 15s
     input_series:

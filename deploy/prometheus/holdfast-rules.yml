@@ -153,6 +153,21 @@ groups:
         annotations:
           summary: "{{ $value }} Raft groups tolerate fewer failures than intended ({{ $labels.condition }}); `holdfast status` shows the cause."
           runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastsessioncopies
+      - alert: HoldfastUnprotected
+        # The reason is dropped, so that a flapping peer does not restart the delay.
+        expr: |
+          max without (reason) (
+            holdfast_unprotected{reason="silent"}
+            or holdfast_unprotected{reason="refused"}
+            or holdfast_unprotected{reason="recovering"}
+          ) == 1
+          unless on (job, instance) holdfast_announcement{state="withdrawn"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "New connections on {{ $labels.instance }} are unprotected, because no suitable director confirms their copies; `holdfast status` on that director gives the reason and the remedy."
+          runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastunprotected
       - alert: HoldfastUnreplicated
         expr: holdfast_sessions_unreplicated > 0.1 * holdfast_sessions_used and holdfast_sessions_used > 1000
         for: 30s

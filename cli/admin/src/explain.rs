@@ -10,7 +10,7 @@ use holdfast_schema::session::ForwardingMode;
 use serde::{Deserialize, Serialize};
 
 use super::query::percent_encoded;
-use super::{Endpoint, SynStatus};
+use super::{Endpoint, SynStatus, Unprotected};
 
 /// The query string of `GET /v1/explain`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -70,6 +70,9 @@ pub struct Explanation {
     pub directors: Vec<DirectorView>,
     /// The directors whose view is missing or incomplete.
     pub missing: Vec<MissingDirector>,
+    /// The reasons why one failure can break a new connection to the listener.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unprotected: Vec<Unprotected>,
 }
 
 /// A director that did not take part in a request.
@@ -233,6 +236,9 @@ pub struct ViewedSession {
     pub client_seen_ms: Option<u32>,
     /// Whether the session is replicated.
     pub replicated: bool,
+    /// Whether this director opened the session, and no other director has acknowledged a copy.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unprotected: bool,
     /// Whether the session has flow entries in this director's fast lane.
     pub fast_lane: bool,
     /// Whether the session began with a SYN cookie.

@@ -10,7 +10,7 @@ use holdfast_schema::format::Format;
 use holdfast_schema::protection::Protection;
 use serde::{Deserialize, Serialize};
 
-use super::{LanStatus, LeadingDrop, Outage, PendingStatus, ProxyStatus, SynStatus};
+use super::{LanStatus, LeadingDrop, Outage, PendingStatus, ProxyStatus, SynStatus, Unprotected};
 
 /// A director's view of the cluster and of itself.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -148,6 +148,9 @@ pub struct ClusterStatus {
     /// not affect `settled`. Earlier releases do not report this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outages: Option<Vec<Outage>>,
+    /// The connections that one failure can break. Directors of releases up to 0.5.0 report none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unprotected: Vec<Unprotected>,
     /// The BGP peers of the active directors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routers: Vec<super::RouterStatus>,
@@ -158,7 +161,8 @@ pub struct ClusterStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tie_breaker: Option<NodeStatus>,
     /// Whether the cluster is stable: every member is up, has caught up and announces its routes, every Raft group has
-    /// its intended voters, no replica has to move, and no planned change is running.
+    /// its intended voters, no replica has to move, no planned change is running, and no failure leaves new connections
+    /// unprotected.
     pub settled: bool,
     /// Reasons why the cluster is not settled.
     pub unsettled: Vec<String>,

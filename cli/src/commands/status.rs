@@ -14,7 +14,7 @@ use holdfast_schema::config::endpoint_text;
 
 use super::{Context, node, proxy};
 use crate::describe::router_cells;
-use crate::describe::syn_floods;
+use crate::describe::{protection, syn_floods};
 use crate::diff::variant_name;
 use crate::failure::Failure;
 use crate::operations::problems;
@@ -101,7 +101,15 @@ fn text(status: &Status, all_groups: bool) -> String {
     let outages = status.cluster.as_ref().and_then(|c| c.outages.as_deref()).unwrap_or_default();
     let with_remedy = |outage: &Outage| format!("{}\n remedy: {}", outage.message, outage.remedy);
     let mut problems: Vec<String> = outages.iter().map(with_remedy).collect();
-    problems.extend(problems::director_problems(status));
+    problems.extend(problems::director_problems(status).into_iter().map(|text| {
+        match status.cluster.as_ref().and_then(|c| problems::protection_remedy(c, &text)) {
+            Some(remedy) => format!("{text}\n remedy: {remedy}"),
+            None => text,
+        }
+    }));
+    let stated =
+        status.cluster.iter().flat_map(|c| &c.unprotected).filter(|entry| !entry.is_failure);
+    let notes = Vec::from_iter(stated.map(|entry| format!("{entry}\n remedy: {}", entry.remedy)));
     let mut warnings = status.warnings.clone();
     warnings.retain(|warning| outages.iter().all(|outage| outage.to_string() != *warning));
     match &status.cluster {
@@ -124,10 +132,10 @@ fn text(status: &Status, all_groups: bool) -> String {
             warnings.retain(|text| status.lan.is_none() || text != problems::STALE_HEALTH_MESSAGE);
         }
     }
-    if !problems.is_empty() || !warnings.is_empty() {
+    if !problems.is_empty() || !warnings.is_empty() || !notes.is_empty() {
         out.push('\n');
     }
-    for (sign, lines) in [("problem:", problems), ("warning:", warnings)] {
+    for (sign, lines) in [("problem:", problems), ("warning:", warnings), ("   note:", notes)] {
         for line in lines {
             let _ = writeln!(out, "{sign} {line}");
         }
@@ -167,6 +175,9 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
         (_, false) => "OUTAGE, not settled",
     };
     let _ = writeln!(out, "state     {state}");
+    if let Some(summary) = protection::summary(cluster) {
+        let _ = writeln!(out, "sessions  {summary}");
+    }
     if let Some(pending) = &cluster.pending {
         let _ = writeln!(out, "pending   {}", crate::operations::problems::pending_text(pending));
     }

@@ -3,6 +3,7 @@
 pub mod explain;
 pub mod forecast;
 pub mod history;
+pub mod protection;
 pub mod rule;
 pub mod syn_floods;
 

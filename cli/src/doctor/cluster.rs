@@ -155,6 +155,10 @@ pub fn check(status: &Status, mode: Option<AnnounceMode>, report: &mut Report) {
         report.problem(check, &outage.message, &outage.remedy);
     }
     for problem in problems::director_problems(status) {
+        if let Some(remedy) = problems::protection_remedy(cluster, &problem) {
+            report.problem(Check::Cluster, problem, remedy);
+            continue;
+        }
         match problem.starts_with("a planned change") {
             true => report.warning(
                 Check::Cluster,

@@ -43,6 +43,12 @@ pub fn director_problems(status: &Status) -> Vec<String> {
     problems
 }
 
+/// The remedy for one of the [`director_problems`], if that problem is about unprotected connections.
+pub fn protection_remedy<'c>(cluster: &'c ClusterStatus, problem: &str) -> Option<&'c str> {
+    let entry = cluster.unprotected.iter().find(|entry| entry.to_string() == *problem)?;
+    Some(&entry.remedy)
+}
+
 /// Lists the failure domains whose loss would leave Raft groups without a majority.
 pub fn domain_problems(cluster: &ClusterStatus) -> impl Iterator<Item = String> {
     cluster.placement.iter().flat_map(|placement| &placement.majorities).map(|(domain, groups)| {
@@ -156,6 +162,9 @@ pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
     }
     if cluster.placement_of(name).is_some_and(|placed| placed.leaving > 0) {
         return format!("{name} must not be switched off: its replicas are still moving");
+    }
+    if let Some(failure) = cluster.unprotected.iter().find(|entry| entry.is_failure) {
+        return format!("{name} must not be switched off: {} are unprotected", failure.subject);
     }
     // For each Raft group, count how many more voters it could lose once this director is off. The advice is based on
     // the group with the smallest count.

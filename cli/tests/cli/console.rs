@@ -458,3 +458,21 @@ fn flooded_listener_shows_its_defence_and_counts() {
         has(&page, part);
     }
 }
+
+#[test]
+fn overview_shows_unprotected_connections_with_remedy() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
+    for (is_failure, badge) in [(true, ">unprotected<"), (false, ">note<")] {
+        let spec = Mutex::new(json!(fake::example()));
+        let director = FakeDirector::start(move |request| match request.line().as_str() {
+            "GET /v1/status" => ok(&crate::protection::unprotected(is_failure)),
+            _ => older_release(&spec, request),
+        });
+        let page = Console::logged_in(&director).get("/");
+        for part in [badge, "New connections on d1 are unprotected", "Remedy: the action"] {
+            has(&page, part);
+        }
+    }
+}

@@ -16,6 +16,7 @@ mod items;
 mod lan;
 mod persistence;
 mod placement;
+mod protection;
 mod proxy;
 mod recovery;
 mod show;

@@ -3,7 +3,7 @@
 
 use holdfast_schema::flow::FlowKey;
 
-use super::table::SessionTable;
+use super::table::{Lookup, SessionTable};
 use super::{Session, Slot};
 
 impl SessionTable {
@@ -24,5 +24,11 @@ impl SessionTable {
     pub fn has_flow_entries(&self, key: &FlowKey) -> bool {
         let _guest = self.slab.epochs.guest();
         self.is_in_fast_lane(key)
+    }
+
+    /// Like [`Session::is_uncommitted`], for a thread that is not a worker.
+    pub fn has_uncommitted_session(&self, key: &FlowKey) -> bool {
+        let _guest = self.slab.epochs.guest();
+        matches!(self.lookup(key), Lookup::Found(slot, _) if self.session(slot).is_uncommitted())
     }
 }

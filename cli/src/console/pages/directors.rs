@@ -130,6 +130,9 @@ fn director(visit: &Visit, cluster: &ClusterStatus, node: &NodeStatus, index: us
             header {
                 h2.swatch.(colour(index)) { (node.name) }
                 (badge(state))
+                @if cluster.unprotected.iter().any(|entry| entry.is_failure && entry.directors.contains(&node.name)) {
+                    (badge((Tone::Bad, "unprotected")))
+                }
                 @if cluster.leader.as_ref() == Some(&node.name) && node.up { span.muted { "leader" } }
                 .actions {
                     @if node.up { (review_button(label, &url(action, &[("name", &node.name)]), &visit.denial(route))) }

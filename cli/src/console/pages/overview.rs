@@ -9,8 +9,8 @@ use crate::console::html::{Tone, badge, card, count, empty, graph, prose, senten
 use crate::console::problem::Problem;
 use crate::console::view::{BITS_IN, BITS_OUT, OPENED, Point, SESSIONS, View, total};
 use crate::console::visit::Visit;
-use crate::describe::number_text;
-use crate::operations::problems::{DOMAIN_REMEDY, http_errors};
+use crate::describe::{number_text, protection};
+use crate::operations::problems::{DOMAIN_REMEDY, http_errors, protection_remedy};
 
 /// The number of problems that are listed. The rest appear as a count.
 const MAX_PROBLEMS: usize = 12;
@@ -27,6 +27,7 @@ pub async fn page(visit: &Visit) -> Result<Page, Problem> {
         (graph::traffic(view, Some(graph::sessions_by_director(view)), &Point::total))
         @if let Some(spec) = spec { (traffic_path::render(visit, cluster, spec)) }
         (requests::section(visit, |kind, _| kind == "listener"))
+        (protection_notes(cluster))
         #reports {
             (card("Problems", html! {}, problems(view, cluster)))
             (card("Recent events", html! { a href="/events" { "All events" } }, match &view.events {
@@ -39,6 +40,7 @@ pub async fn page(visit: &Visit) -> Result<Page, Problem> {
         (count(cluster.nodes.len(), "director")) ", "
             (count(cluster.listeners.as_ref().map_or(0, Vec::len), "listener"))
         " and " (count(cluster.backends.len(), "backend"))
+        @if let Some(state) = protection::summary(cluster) { ". Sessions: " (state) }
     };
     Ok(Page::new("/", "Overview", Refresh::Live, body).summary(summary))
 }
@@ -87,6 +89,25 @@ fn totals(view: &View, cluster: &ClusterStatus) -> Markup {
     }
 }
 
+/// Lists the connections that are unprotected without a failure. Failures are among the problems.
+fn protection_notes(cluster: &ClusterStatus) -> Markup {
+    let notes = Vec::from_iter(cluster.unprotected.iter().filter(|entry| !entry.is_failure));
+    let list = html! {
+        ul.entries {
+            @for entry in &notes {
+                li {
+                    (badge((Tone::Idle, "note")))
+                    div {
+                        p { (prose(&sentence(&entry.to_string()))) }
+                        p.muted { "Remedy: " (prose(&entry.remedy)) }
+                    }
+                }
+            }
+        }
+    };
+    html! { @if !notes.is_empty() { (card("Unprotected connections", html! {}, list)) } }
+}
+
 /// Suggests a remedy for a problem whose text does not include a remedy.
 fn remedy(cluster: &ClusterStatus, text: &str) -> Option<String> {
     let is_down = |name: &str| text.strip_prefix(name) == Some(" is down");
@@ -104,7 +125,7 @@ fn remedy(cluster: &ClusterStatus, text: &str) -> Option<String> {
         }
         _ if text.contains(" is not ready") => "run `holdfast doctor` on its machine",
         _ if text.starts_with("failure domain ") => DOMAIN_REMEDY,
-        _ => return None,
+        _ => protection_remedy(cluster, text)?,
     };
     Some(remedy.to_owned())
 }

@@ -57,9 +57,13 @@ fn forwarding(explanation: &Explanation) -> Vec<String> {
                 .to_owned(),
         ],
     };
+    paragraphs.extend(unprotected_connection(explanation));
     paragraphs.extend(new_connection(explanation, listener));
     paragraphs.extend(syn_flood(explanation));
     paragraphs.extend(syn_handling(explanation).filter(|_| !is_denied));
+    let unprotected = explanation.unprotected.iter().filter(|_| !is_denied);
+    paragraphs
+        .extend(unprotected.map(|entry| format!("At present, {entry}. Remedy: {}.", entry.remedy)));
     if listener.protocol.is_proxied() {
         let groups = match &listener.groups[..] {
             [] => String::new(),
@@ -71,6 +75,22 @@ fn forwarding(explanation: &Explanation) -> Vec<String> {
         ));
     }
     paragraphs
+}
+
+/// States that the last connection is unprotected, if it is still open and has no confirmed copy.
+fn unprotected_connection(explanation: &Explanation) -> Option<String> {
+    let last = explanation
+        .connections
+        .first()
+        .filter(|c| !matches!(c.state.as_str(), "ended" | "closed" | "reset"))?;
+    let view = explanation
+        .directors
+        .iter()
+        .find(|view| view.sessions.iter().any(|s| s.client == last.client && s.unprotected))?;
+    Some(format!(
+        "That connection is unprotected: no other director has confirmed a copy, so it can be lost with {}.",
+        view.name
+    ))
 }
 
 fn syn_flood(explanation: &Explanation) -> Option<String> {

@@ -365,6 +365,7 @@ pub fn status() -> Status {
             ],
             listeners: None,
             outages: None,
+            unprotected: Vec::new(),
             routers: Vec::new(),
             http: None,
             tie_breaker: None,

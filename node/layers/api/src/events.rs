@@ -152,6 +152,28 @@ fn log(api: &Api, cluster: &ClusterState, mut events: Vec<Event>) {
     }
 }
 
+/// Returns the changes between two lists of this director's unprotected connections.
+fn protection_events(
+    old: &[admin::Unprotected],
+    new: &[admin::Unprotected],
+    time_s: u64,
+) -> Vec<admin::Event> {
+    let event = |entry: &admin::Unprotected, begins: bool| admin::Event {
+        time_s,
+        is_failure: begins && entry.is_failure,
+        text: format!(
+            "{} are {}unprotected",
+            entry.subject,
+            if begins { "" } else { "no longer " }
+        ),
+        reason: begins.then(|| entry.cause.clone()),
+        directors: entry.directors.clone(),
+    };
+    let ended = old.iter().filter(|entry| new.iter().all(|other| other.subject != entry.subject));
+    let begun = new.iter().filter(|entry| old.iter().all(|other| other.cause != entry.cause));
+    ended.map(|entry| event(entry, false)).chain(begun.map(|entry| event(entry, true))).collect()
+}
+
 /// Runs until the daemon stops.
 pub async fn run(api: Api) {
     tokio::select! {
@@ -164,6 +186,7 @@ async fn observe(api: &Api) {
     let (receivers, mut changes) = (Receivers::start(api), api.node.changes());
     let (mut others, mut backends, mut reclaims) = (States::new(), States::new(), BTreeMap::new());
     let mut last_health = Arc::<HealthVersion>::default();
+    let mut unprotected: Option<Vec<admin::Unprotected>> = None;
     let update = |old: &mut States, new| {
         events(&std::mem::replace(old, new), old, &api.node.spec.id, unix_ms() / 1_000)
     };
@@ -194,6 +217,14 @@ async fn observe(api: &Api) {
                 .filter(|event| !matches!(event.subject, "listener" | "outage"))
                 .for_each(|event| receivers.send(api, event));
             log(api, &cluster, new);
+            // A starting director is unprotected until its first probes return, but has no traffic yet.
+            if unprotected.is_some() || api.announcer.status().ready {
+                let old = unprotected.take().unwrap_or_default();
+                let new = unprotected.insert(api.outages.own_unprotected(&cluster));
+                for event in protection_events(&old, new, unix_ms() / 1_000) {
+                    api.events.record(event);
+                }
+            }
         }
         tokio::time::sleep(INTERVAL).await;
         changes.wait(None).await;
@@ -209,6 +240,24 @@ mod tests {
             all.iter().map(|(subject, state)| ((*subject, "x".into()), *state)).collect()
         };
         events(&states(old), &states(new), "d1", 0).into_iter().map(|event| event.text).collect()
+    }
+
+    #[test]
+    fn changed_cause_does_not_end_unprotected_state() {
+        let changes = |old: &[&str], new: &[&str]| {
+            let entry = |cause: &&str| admin::Unprotected {
+                subject: "flows".to_owned(),
+                cause: (*cause).to_owned(),
+                ..Default::default()
+            };
+            let (old, new) =
+                (Vec::from_iter(old.iter().map(entry)), Vec::from_iter(new.iter().map(entry)));
+            Vec::from_iter(protection_events(&old, &new, 0).into_iter().map(|event| event.text))
+        };
+        assert_eq!(changes(&[], &["silent"]), ["flows are unprotected"]);
+        assert!(changes(&["silent"], &["silent"]).is_empty());
+        assert_eq!(changes(&["silent"], &["recovering"]), ["flows are unprotected"]);
+        assert_eq!(changes(&["recovering"], &[]), ["flows are no longer unprotected"]);
     }
 
     #[test]

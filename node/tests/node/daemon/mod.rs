@@ -241,6 +241,10 @@ fn single_director_can_be_initialised_configured_and_restarted() {
         let status = d.try_get("/v1/status").unwrap();
         status["cluster"]["backends"][0]["healthy"] == json!(true)
     });
+    daemon.wait_until("a sole director is reported as unprotected", |d| {
+        let status = d.try_get("/v1/status").unwrap();
+        status["cluster"]["unprotected"][0]["reason"] == json!("sole_director")
+    });
     daemon.wait_until_settled();
     drop(server);
     daemon.wait_until("an unhealthy backend with a reason", |d| {

@@ -32,6 +32,9 @@ pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for another director to report the progress of its drain.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The longest time for which a drain waits for protection. It outlasts the probation of a restarted director.
+const PROTECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The maximum lifetime of a join token, in seconds: one month.
 pub const MAX_TOKEN_LIFETIME_S: u64 = 31 * 86_400;
 
@@ -242,6 +245,19 @@ fn require_serving_director(name: &str, served: Result<(), String>) -> Result<()
     })
 }
 
+/// Delays a drain while a failure leaves new connections unprotected, as it does just after a restart. A lasting failure
+/// does not prevent the drain, because the faulty director may be the one to be drained.
+async fn wait_for_protection(api: &Api, member: &Member) {
+    let may_begin = || {
+        let is_down = api.node.store.peers().iter().any(|peer| peer.id == member.id && !peer.up);
+        let unprotected = api.node.cluster().map(|cluster| api.outages.unprotected(&cluster));
+        is_down || !unprotected.unwrap_or_default().iter().any(|entry| entry.is_failure)
+    };
+    if !api.node.wait_until(PROTECTION_TIMEOUT, may_begin).await {
+        tracing::warn!(director = %member.name, "new connections are still unprotected; the drain waits no longer");
+    }
+}
+
 /// `POST /v1/nodes/NAME/drain`
 pub async fn drain(
     State(api): State<Api>,
@@ -263,6 +279,9 @@ pub async fn drain(
     }
     if !matches!(member.state, MemberState::Draining | MemberState::Drained) {
         quorum::require(&api.node).await?;
+        if force.is_none() {
+            wait_for_protection(&api, &member).await;
+        }
         ensure_others_serve(&api, &member, force.as_deref())?;
         set_state(&api, &member, MemberState::Draining, force).await?;
     }

@@ -45,7 +45,12 @@ pub async fn explain(
     let Query(query) = query.map_err(|e| bad_request(e.body_text(), ""))?;
     let (cluster, _) = require_forwarding(&api)?;
     let flow = complete(&cluster, &query)?;
-    Ok(Json(inspect::explain::explain(&api.inspector, &cluster, flow).await))
+    let mut explanation = inspect::explain::explain(&api.inspector, &cluster, flow).await;
+    if let Some(listener) = &explanation.listener {
+        explanation.unprotected = api.outages.unprotected(&cluster);
+        explanation.unprotected.retain(|entry| entry.affects_listener(&listener.name));
+    }
+    Ok(Json(explanation))
 }
 
 /// Completes a query with the VIP, port and protocol of the only listener that fits.

@@ -305,6 +305,8 @@ fn cluster_status(
     if raft.iter().any(|g| g.joint) {
         reasons.push("a change of voters is in progress".to_owned());
     }
+    let unprotected = api.outages.unprotected(cluster);
+    reasons.extend(unprotected.iter().filter(|entry| entry.is_failure).map(ToString::to_string));
     ClusterStatus {
         id: cluster.cluster_id.clone(),
         format: Some(holdfast_node_cluster::format::status(&api.node, &api.format_hold, cluster)),
@@ -322,6 +324,7 @@ fn cluster_status(
         proxies,
         listeners: Some(listeners),
         outages: Some(outages),
+        unprotected,
         routers: Vec::new(),
         http: api.proxies.reports.traffic(),
         tie_breaker,

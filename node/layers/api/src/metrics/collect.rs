@@ -48,6 +48,7 @@ pub fn scrape(api: &Api) -> Scrape {
     super::scheduling::collect(api, &mut out);
     super::site_certificates::collect(&api.node, &mut out);
     super::placement::collect(api, &mut out);
+    super::protection::collect(api, &mut out);
     super::lan::collect(api, &mut out);
     super::proxies::collect(api, &mut out);
     store(&api.node, &mut out);

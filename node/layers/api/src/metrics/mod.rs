@@ -11,6 +11,7 @@ pub mod names;
 mod owners;
 mod per_service;
 mod placement;
+mod protection;
 mod proxies;
 pub mod reference;
 mod scheduling;

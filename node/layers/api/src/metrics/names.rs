@@ -87,7 +87,7 @@ definitions! {
          a session or a valid cookie that arrived while cookies were sent).";
     counter "holdfast_stateless_syns_total" [listener]
         "SYNs that a listener with dnat or direct server return forwarded without a session during a flood.";
-    counter "holdfast_core_events_total" [event] "Infrequent events in the packet cores.";
+    counter "holdfast_core_events_total" [event] "Events in the packet cores.";
     gauge "holdfast_parked_packets" [] "Packets that are currently held until other directors answer a query.";
     counter "holdfast_misses_total" [result]
         "Queries to other directors about a packet whose session is unknown or possibly stale on this director: \
@@ -109,6 +109,15 @@ definitions! {
         "Open sessions on this director that the store has not acknowledged, including half-open and young sessions \
          but excluding sessions that are never replicated. A flush waits for them. Young sessions also have copies on \
          their witnesses.";
+    gauge "holdfast_unprotected" [reason]
+        "1 if some new connections are unprotected for this reason, so that one failure can break them. Failures: silent, \
+         refused, recovering. The cluster's layout: old_format, sole_director, sole_domain, distance. Settings: no_wait, \
+         never_replicated, cookies_always. Floods: syn_flood, flood, copies_evicted.";
+    gauge "holdfast_sessions_unprotected" []
+        "Open sessions that began on this director without a second copy, and are not replicated yet. Sessions that are \
+         never replicated do not count.";
+    gauge "holdfast_isolated" []
+        "1 if this director has lost the majority of the voters, and therefore offers its traffic to the others.";
     counter "holdfast_young_registrations_total" [event]
         "Registrations of young sessions with witnesses. As the sender: `sent`, `dropped` (the queue for a witness \
          was full), `held` (sending was paused because the link to a witness was congested), `tellings` (full resyncs \

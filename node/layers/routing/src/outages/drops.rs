@@ -52,7 +52,11 @@ const FAULTS: [(&str, &str); 9] = [
 
 /// The drop reasons that mean that clients' packets are lost, but that also occur briefly in normal operation. Each
 /// group of reasons is paired with its remedy.
-const HARMFUL: [(&[&str], &str); 6] = [
+const HARMFUL: [(&[&str], &str); 7] = [
+    (
+        &["commit_queue_full", "commit_timeout"],
+        "check the network between the directors, and the load of the other directors",
+    ),
     (&["cookie_handshake"], "check the backends of the listeners that use SYN cookies"),
     (
         &["no_backend"],
@@ -201,11 +205,17 @@ impl Drops {
     /// Returns an outage if new connections are shed in several rounds. Their share of the packets is irrelevant,
     /// because a shed connection has only one packet.
     fn shedding(&self) -> Option<Finding> {
-        let reason = holdfast_node_traffic::forward::KernelDrop::Overload.label();
-        let remedy = remedy(reason).filter(|_| self.persists(reason, 1))?;
-        let message =
-            format!("the workers are overloaded, so new connections are dropped as `{reason}`");
-        Some(Finding::new(OutageKind::Drops, message, remedy))
+        let causes = [
+            (
+                holdfast_node_traffic::forward::KernelDrop::Overload.label(),
+                "the workers are overloaded",
+            ),
+            (DropReason::CommitQueueFull.label(), "second copies are acknowledged too slowly"),
+            (DropReason::CommitTimeout.label(), "second copies are not acknowledged"),
+        ];
+        let (reason, cause) = causes.into_iter().find(|(reason, _)| self.persists(reason, 1))?;
+        let message = format!("{cause}, so new connections are dropped as `{reason}`");
+        Some(Finding::new(OutageKind::Drops, message, remedy(reason)?))
     }
 
     /// Returns an outage if the most frequent drop reason accounts for more than half of all packets, and the drops
@@ -292,6 +302,16 @@ mod tests {
         assert!(finding.message.contains("new connections") && finding.remedy.contains("workers"));
         rounds.extend([(100_000, 0); WINDOW_ROUNDS]);
         assert_eq!(drops_after("xdp_overload", &rounds).finding(), None);
+    }
+
+    #[test]
+    fn commit_drops_are_an_outage_only_if_they_last() {
+        for reason in ["commit_queue_full", "commit_timeout"] {
+            assert_eq!(drops_after(reason, &[(2_000, 2_000); 2]).finding(), None);
+            let finding =
+                drops_after(reason, &[(100_000, 10); MIN_ROUNDS_WITH_DROPS]).finding().unwrap();
+            assert!(finding.kind == "drops" && finding.message.contains(reason));
+        }
     }
 
     #[test]

@@ -4,9 +4,9 @@
 //! Any director can [merge](report::merge) the reports into a list of the cluster's outages. All delays are measured in
 //! rounds instead of elapsed time, so a director that was stalled does not mistake its own pause for an outage.
 //!
-//! [`delivery`], [`drops`], [`redirects`], [`sessions`], [`unanswered`], [`syn_floods`], `cookie_failures` and
-//! [`report`] make the decisions and do no I/O. [`packet`] encodes the ICMP probes that test delivery through the
-//! routers, `socket` sends the probes, and [`watch`] is the thread that runs the rounds.
+//! [`delivery`], [`drops`], [`redirects`], [`sessions`], [`unanswered`], [`syn_floods`], [`unprotected`],
+//! `cookie_failures` and [`report`] make the decisions and do no I/O. [`packet`] encodes the ICMP probes that test
+//! delivery through the routers, `socket` sends the probes, and [`watch`] is the thread that runs the rounds.
 
 mod cookie_failures;
 pub mod delivery;
@@ -23,4 +23,5 @@ pub mod sessions;
 mod socket;
 pub mod syn_floods;
 pub mod unanswered;
+pub mod unprotected;
 pub mod watch;

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::syn_floods::{self, Syns};
 use super::unanswered::{self, Pair, Suspect};
+use super::unprotected::FloodEffects;
 
 /// The number of rounds before a changed MTU is compared with the other directors' MTUs. The delay gives an operator
 /// time to change all directors.
@@ -57,6 +58,8 @@ pub struct Report {
     pub answered: BTreeSet<(Pair, u32)>,
     /// The listeners that are under a SYN flood or have used a defence.
     pub syns: Syns,
+    /// The recent effects of floods on second copies.
+    pub floods: FloodEffects,
     /// The director's routers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub routers: Vec<RouterStatus>,

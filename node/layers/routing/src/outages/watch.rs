@@ -8,7 +8,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use holdfast_admin::{Announcement, LeadingDrop, Outage, OutageKind, SynDefence};
+use holdfast_admin::{Announcement, LeadingDrop, Outage, OutageKind, SynDefence, Unprotected};
+use holdfast_director::core::Count;
 use holdfast_director::counter_slots::{PairTotals, Sender, Totals};
 use holdfast_node_backends::health::service::Health;
 use holdfast_node_cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
@@ -23,6 +24,7 @@ use holdfast_schema::cluster::{
     BackendId, ClusterState, DirectorId, ListenerId, MemberState, is_owned,
 };
 use holdfast_schema::config::{BackendSpec, GroupSpec, HealthSpec, ListenerSpec};
+use holdfast_schema::copies::CopyTable;
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
@@ -40,6 +42,7 @@ use super::sessions::Sessions;
 use super::socket::Prober;
 use super::syn_floods::{self, Syns};
 use super::unanswered::{Counts, Pair, Rule, Tracker};
+use super::unprotected::{self, RecentRise, Reported};
 
 const ROUND: Duration = Duration::from_secs(1);
 
@@ -96,6 +99,37 @@ impl Outages {
         report::merge(cluster, &named.collect::<Vec<_>>())
     }
 
+    /// The unprotected connections of the cluster, as far as the reachable directors report them.
+    pub fn unprotected(&self, cluster: &ClusterState) -> Vec<Unprotected> {
+        let peers = self.node.store.peers();
+        let is_up = |id| self.node.me() == Some(id) || peers.iter().any(|p| p.id == id && p.up);
+        let up = cluster.members.keys().filter(|id| is_up(**id));
+        let reported = Vec::from_iter(up.filter_map(|id| self.reported(cluster, *id)));
+        [unprotected::of_directors(cluster, &reported), unprotected::of_listeners(cluster)].concat()
+    }
+
+    /// The connections that this director's own state leaves unprotected.
+    pub fn own_unprotected(&self, cluster: &ClusterState) -> Vec<Unprotected> {
+        let reported = self.node.me().and_then(|me| self.reported(cluster, me));
+        unprotected::of_directors(cluster, reported.as_slice())
+    }
+
+    fn reported<'c>(&self, cluster: &'c ClusterState, id: DirectorId) -> Option<Reported<'c>> {
+        let node = &self.node;
+        let (protection, summary) = match node.me() == Some(id) {
+            true => (node.store.protection(), node.summaries.own.load_full()),
+            false => node.summaries.get(id).map(|summary| (summary.protection, summary))?,
+        };
+        let floods = self.received.lock().get(&id).map(|(report, _)| report.floods);
+        Some(Reported {
+            member: cluster.members.get(&id)?,
+            protection: protection?,
+            announcement: summary.announcement,
+            defending_listeners: summary.defending_listeners.clone(),
+            floods: floods.unwrap_or_default(),
+        })
+    }
+
     /// The most frequent reason for dropped packets on this director.
     pub fn leading_drop(&self) -> Option<LeadingDrop> {
         self.leading_drop.lock().clone()
@@ -109,7 +143,7 @@ pub fn run(outages: &Outages) {
         Ok(prober) => watch.prober = Some(prober),
         Err(error) => tracing::warn!(%error, "cannot open the sockets for delivery probes"),
     }
-    let mut known = Vec::new();
+    let mut known = (Vec::new(), Vec::new());
     while !node.has_begun(Shutdown::Withdrawing) {
         let deadline = Instant::now() + ROUND;
         if let (Some(cluster), Some(me)) = (node.cluster(), node.me()) {
@@ -118,8 +152,9 @@ pub fn run(outages: &Outages) {
             broadcast::send(node, &Message::Outages(report));
             let merged = outages.merged(&cluster);
             watch.log_floods(syn_floods::flooded(&cluster, &merged.syns));
-            if merged.outages != known {
-                known.clone_from(&merged.outages);
+            let current = (merged.outages.clone(), outages.own_unprotected(&cluster));
+            if current != known {
+                known = current;
                 node.notify();
             }
             watch.log(merged.outages);
@@ -141,6 +176,8 @@ struct Watch {
     redirects: Redirects,
     mtu_age: MtuAge,
     drops: Drops,
+    opened_in_flood: RecentRise,
+    evicted_copies: RecentRise,
     shortages: Shortages,
     sessions: Sessions,
     tracker: Tracker,
@@ -237,7 +274,11 @@ impl Watch {
                 .flat_map(|report| report.syns.values())
                 .any(|syns| syns.flood_rate.is_some() && syns.defence.is_active());
             self.drops.record(Sample { expects_backscatter, ..Sample::from_counters(&counters) });
+            report.floods.skips_commits =
+                self.opened_in_flood.record(counters.packets.count(Count::OpenedInFlood));
         }
+        report.floods.evicts_copies =
+            self.evicted_copies.record(forwarder.sessions().copy_stats().evicted);
         *outages.leading_drop.lock() = self.drops.leading();
         report.findings.extend(self.drops.finding().filter(|_| serving));
         if active {

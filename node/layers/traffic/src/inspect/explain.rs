@@ -70,6 +70,7 @@ pub async fn explain(
         omitted_connections,
         directors,
         missing,
+        unprotected: Vec::new(),
     }
 }
 
@@ -210,6 +211,7 @@ mod tests {
             age_ms,
             client_seen_ms,
             replicated,
+            unprotected: false,
             fast_lane,
             syn_cookie: false,
         }

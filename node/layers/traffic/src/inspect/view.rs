@@ -99,6 +99,7 @@ pub(super) fn of(inspector: &Inspector, flow: &ExplainedFlow) -> Result<Director
     };
     let session = |held: &Held| ViewedSession {
         fast_lane: forwarder.sessions().has_flow_entries(&held.0.key),
+        unprotected: forwarder.sessions().has_uncommitted_session(&held.0.key),
         ..viewed_session(&cluster, held)
     };
     let connection = |opened: &Opened| ExplainedConnection {
@@ -164,6 +165,7 @@ pub(super) fn viewed_session(
         age_ms: record.created_age_ms,
         client_seen_ms: *seen_ms,
         replicated: *replicated,
+        unprotected: false,
         fast_lane: false,
         syn_cookie: record.flags.has(SessionFlags::SYN_COOKIE),
     }

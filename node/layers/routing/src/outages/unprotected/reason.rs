@@ -1,0 +1,133 @@
+//! Defines the reasons why connections are unprotected, and their texts for operators.
+
+use holdfast_admin::Unprotected;
+use holdfast_schema::cluster::name_list;
+use holdfast_schema::protection::{Coverage, Shortfall};
+
+holdfast_schema::labels! {
+    /// The reason why some connections lack a second copy, even if a witness is available.
+    pub(super) enum Exemption {
+        NeverReplicated "never_replicated" "A listener disables replication.";
+        CookiesAlways "cookies_always" "A listener always uses SYN cookies.";
+        SynFlood "syn_flood" "A flooded listener's SYNs get cookies, or are forwarded by hash.";
+        Flood "flood" "New sessions are tentative, or too many sessions are half-open.";
+        CopiesEvicted "copies_evicted" "A witness evicts half-open copies.";
+    }
+}
+
+/// The labels of all reasons.
+pub fn labels() -> impl Iterator<Item = &'static str> {
+    Shortfall::LABELS.iter().chain(Exemption::LABELS).map(|(label, _)| *label)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Reason {
+    Shortfall(Coverage, Shortfall),
+    Exemption(Exemption),
+}
+
+impl Reason {
+    /// Whether something is broken. The other reasons can last in a healthy cluster, so they must not block an upgrade.
+    pub(super) fn is_failure(self) -> bool {
+        matches!(
+            self,
+            Reason::Shortfall(_, Shortfall::Silent | Shortfall::Refused | Shortfall::Recovering)
+        )
+    }
+
+    pub(super) fn describe(self, directors: Vec<String>, listeners: Vec<String>) -> Unprotected {
+        let names = |all: &[String]| name_list(all.iter().map(String::as_str));
+        let (label, (subject, cause, remedy)) = match self {
+            Reason::Shortfall(coverage, shortfall) => {
+                (shortfall.label(), shortfall_texts(coverage, shortfall, &names(&directors)))
+            }
+            Reason::Exemption(exemption) => {
+                let noun = if listeners.len() == 1 { "listener" } else { "listeners" };
+                let listeners = format!("{noun} {}", names(&listeners));
+                (exemption.label(), exemption_texts(exemption, &names(&directors), &listeners))
+            }
+        };
+        let (reason, remedy) = (label.to_owned(), remedy.to_owned());
+        Unprotected { reason, is_failure: false, directors, listeners, subject, cause, remedy }
+    }
+}
+
+/// The subject, the cause and the remedy.
+type Texts = (String, String, &'static str);
+
+fn shortfall_texts(coverage: Coverage, shortfall: Shortfall, directors: &str) -> Texts {
+    let (extent, peer) = match coverage {
+        Coverage::Nothing => ("", "other director"),
+        Coverage::Director | Coverage::Domain => (
+            "they survive the loss of their director, but not of its failure domain, because ",
+            "director in another domain",
+        ),
+    };
+    let (cause, remedy) = match shortfall {
+        Shortfall::OldFormat => (
+            "the cluster has not switched to format 11".to_owned(),
+            "upgrade all directors, and run `holdfast cluster release-format` if the format is held",
+        ),
+        Shortfall::SoleDirector => (
+            "the cluster has only one director".to_owned(),
+            "add a director with `holdfast node add NAME`",
+        ),
+        Shortfall::SoleDomain => (
+            "all directors are in that domain".to_owned(),
+            "add a director with another `failure-domain`",
+        ),
+        Shortfall::NoWait => (
+            "`second-copy` is \"no-wait\"".to_owned(),
+            "remove that key from the node file, and restart the daemon",
+        ),
+        Shortfall::Distance => (
+            format!("no {peer} responds within 2 ms"),
+            "set `second-copy = \"other-domain\"` in the node file, if new connections may wait for that round trip",
+        ),
+        Shortfall::Silent => (
+            format!("no {peer} responds"),
+            "start the directors that are down, or repair the network between the directors",
+        ),
+        Shortfall::Refused => (
+            format!("no {peer} accepts copies"),
+            "unless the other directors are stopping, check their load, `max-young-sessions` and `max-sessions`",
+        ),
+        Shortfall::Recovering => (
+            format!("no {peer} has been reliable for long enough since the last failure"),
+            "wait; if this lasts over a minute, look for packet loss between the directors, or for an overloaded one",
+        ),
+    };
+    (format!("new connections on {directors}"), format!("{extent}{cause}"), remedy)
+}
+
+fn exemption_texts(exemption: Exemption, directors: &str, listeners: &str) -> Texts {
+    match exemption {
+        Exemption::NeverReplicated => (
+            format!("connections of {listeners}"),
+            "`replicate-after` is \"never\"".to_owned(),
+            "set it to a duration, if these connections must survive their director",
+        ),
+        Exemption::CookiesAlways => (
+            format!("unfinished handshakes of {listeners}"),
+            "`syn-cookies` is \"always\"".to_owned(),
+            "set it to \"auto\"",
+        ),
+        Exemption::SynFlood => (
+            format!("unfinished handshakes of flooded listeners on {directors}"),
+            format!("SYNs for {listeners} open no session during the flood"),
+            "filter the flood upstream, or wait until it ends",
+        ),
+        Exemption::Flood => (
+            format!("unfinished handshakes and new flows on {directors}"),
+            "they are so many that they count as a flood, and do not wait for a second copy"
+                .to_owned(),
+            "filter the flood upstream; if the clients are real, check that the backends answer, and raise \
+             `max-sessions` or add directors",
+        ),
+        Exemption::CopiesEvicted => (
+            format!("unfinished handshakes with copies on {directors}"),
+            "the room for half-open copies is full, so the oldest are evicted".to_owned(),
+            "filter the flood upstream, or raise `max-young-sessions`",
+        ),
+    }
+}
