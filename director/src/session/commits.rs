@@ -95,6 +95,19 @@ impl SessionTable {
         self.commits.unprotected.load(Ordering::Relaxed).try_into().unwrap_or(0)
     }
 
+    /// Frees a session whose first packet was dropped, so that its backend is not blamed for the missing answer. A
+    /// reopened session stays, because its backend already has the connection.
+    pub(crate) fn abandon(&self, slot: Slot) {
+        let record = self.record(slot);
+        let bits = record.get(word::STATE);
+        if let Some(version) = record.live_version()
+            && state::awaits_commit(bits)
+            && bits & state::REOPENED == 0
+        {
+            self.free(slot, version, Wait::No);
+        }
+    }
+
     /// Replaces an uncommitted session with the one that preceded it. This director becomes the owner of a half-open
     /// one, and must commit that change.
     pub(crate) fn give_way(&self, slot: Slot, first: &SessionRecord, now_ms: u64) {

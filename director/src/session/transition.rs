@@ -98,7 +98,8 @@ impl Transition {
             Transition::FlagsSet(flags) => bits | u64::from(flags.0),
             Transition::QueryAnswered(flags) => bits | u64::from(flags.0) | state::QUERIED,
             Transition::Stored(flags) => {
-                let bits = Transition::Committed(true).apply(bits);
+                // A packet keeps waiting for its witness, because a pair's voter stores sessions by itself.
+                let bits = Transition::Committed(!state::awaits_commit(bits)).apply(bits);
                 bits & !(state::EXPIRY_BITS | state::INHERITED) | u64::from(flags.0) | state::ACKED
             }
             Transition::Committed(_) if bits & state::DEAD != 0 => bits,

@@ -125,6 +125,17 @@ fn split_syn_reaches_one_backend_from_one_port() {
 }
 
 #[test]
+fn survivor_uses_its_own_copy_of_a_split_syn() {
+    let (mut first, mut survivor) = (director(ME), director(OTHER));
+    hold(&mut first, &syn(1));
+    let original = complete(&mut first, &survivor);
+    survivor.table.set_plan(&Plan { mode: Mode::Forward, ..Plan::OFF });
+    survivor.sent(&syn(2));
+    hold(&mut survivor, &syn(1));
+    assert_eq!(advance(&mut survivor), (original, vec![]));
+}
+
+#[test]
 fn first_datagrams_keep_their_order() {
     let (mut lab, witness) = (director(ME), director(OTHER));
     for n in 0..3 {
@@ -186,5 +197,6 @@ fn syn_beyond_the_queue_is_dropped_and_its_retransmission_waits() {
     assert_eq!(lab.process_one(&syn(300)).0, Verdict::Drop(DropReason::CommitQueueFull));
     lab.core.discard_waiting(DropReason::Stale);
     advance(&mut lab);
+    assert_eq!(lab.table.stats().sessions, 0);
     hold(&mut lab, &syn(300));
 }

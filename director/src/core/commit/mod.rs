@@ -105,7 +105,16 @@ impl Core {
             || self.udp_replies(ctx, key, slot).is_some();
         if !is_exempt {
             session.mark_uncommitted();
-            if !self.commits.must_wait(&session) {
+            let is_preceded = || {
+                let commit = Commit {
+                    ticket: 0,
+                    replaces: replaces || self.commits.has_given_way,
+                    record: session.describe(ctx.now_ms),
+                };
+                self.table.preceding_copy(&commit).is_some()
+            };
+            let gives_way = mode == Mode::Forward && session.awaits_commit() && is_preceded();
+            if !self.commits.must_wait(&session) && !gives_way {
                 let count = if mode == Mode::Forward {
                     Count::OpenedUnprotected
                 } else {
@@ -145,6 +154,9 @@ impl Core {
             || !commits.queue.has_room(is_first, frame.len())
             || commits.unsent.len() + commits.sent.len() >= self.config.held_packets as usize
         {
+            if is_first {
+                self.table.abandon(slot);
+            }
             return self.drop(DropReason::CommitQueueFull);
         }
         let incarnation = self.table.session(slot).incarnation();
@@ -187,6 +199,9 @@ impl Core {
             if now_ns >= held.since_ns + MAX_HOLD_NS {
                 self.discard_held(ticket, DropReason::CommitTimeout, release);
             } else if self.commits.plan.mode == Mode::Forward && !self.commits.is_paused {
+                if self.prepare_commit(ctx, ticket, release).is_none() {
+                    continue;
+                }
                 let is_cookie = self.session_of(&held).is_some_and(|s| s.cookie().is_some());
                 self.counters.add(Count::OpenedUnprotected, (held.is_first || is_cookie).into());
                 self.queue_registration(held.slot);
@@ -207,6 +222,25 @@ impl Core {
         let session =
             self.table.verify(held.slot, Side::Client, &self.table.session(held.slot).key());
         session.filter(|session| session.incarnation() == held.incarnation)
+    }
+
+    /// Returns a packet's commit, unless this director can decide it alone. In that case the packet is released.
+    fn prepare_commit(
+        &mut self,
+        ctx: &BatchContext<'_>,
+        ticket: u32,
+        release: &mut Release<'_>,
+    ) -> Option<Commit> {
+        let held = self.commits.queue.get(ticket)?;
+        let Some(session) = self.session_of(&held).filter(Session::awaits_commit) else {
+            self.release_held(ctx, ticket, release);
+            return None;
+        };
+        let commit =
+            Commit { ticket, replaces: held.replaces, record: session.describe(ctx.now_ms) };
+        let Some(first) = self.table.preceding_copy(&commit) else { return Some(commit) };
+        self.apply_verdict(ctx, ticket, &CommitVerdict::Preceded(first), release);
+        None
     }
 
     fn apply_verdict(
@@ -263,6 +297,10 @@ impl Core {
     }
 
     fn discard_held(&mut self, ticket: u32, reason: DropReason, release: &mut Release<'_>) {
+        let first = self.commits.queue.get(ticket).filter(|held| held.is_first);
+        first
+            .and_then(|held| self.session_of(&held))
+            .inspect(|session| self.table.abandon(session.slot()));
         self.take_held(ticket, release, &mut |core, _| core.drop(reason));
     }
 

@@ -1,13 +1,12 @@
 //! Sends a worker's commits: at once if none is outstanding, and otherwise in batches. Unacknowledged ones are repeated.
 
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::protection::{Commit, CommitVerdict, Mode, Origin};
+use holdfast_schema::protection::{Commit, Mode, Origin};
 use holdfast_schema::witness::WITNESSES;
 
 use super::Committer;
 use crate::core::counters::Count;
 use crate::core::{BATCH, BatchContext, Core, Release};
-use crate::session::Session;
 
 /// While commits are outstanding, the next batch waits for this time. A distant witness thus has several batches in flight.
 const BATCH_INTERVAL_NS: u64 = 1_000_000;
@@ -93,17 +92,9 @@ impl Core {
         release: &mut Release<'_>,
     ) -> Option<[Option<DirectorId>; WITNESSES]> {
         let held = self.commits.queue.get(ticket)?;
-        let Some(session) = self.session_of(&held).filter(Session::awaits_commit) else {
-            self.release_held(ctx, ticket, release);
-            return None;
-        };
-        let witnesses = *self.commits.plan.witnesses.get(session.bucket().index())?;
-        let commit =
-            Commit { ticket, replaces: held.replaces, record: session.describe(ctx.now_ms) };
-        if let Some(first) = self.table.preceding_copy(&commit) {
-            self.apply_verdict(ctx, ticket, &CommitVerdict::Preceded(first), release);
-            return None;
-        }
+        let commit = self.prepare_commit(ctx, ticket, release)?;
+        let witnesses =
+            *self.commits.plan.witnesses.get(self.table.session(held.slot).bucket().index())?;
         let commits = &mut self.commits;
         let times_limit =
             u64::from(OVERDUE.0).min(OVERDUE.1 / 1_000_000 / commits.plan.repeat_ms.max(1));

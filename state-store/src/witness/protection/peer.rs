@@ -15,9 +15,9 @@ const SILENCE_PROBES: u32 = 8;
 /// A later reply is ignored, because two such round trips would come close to a client's retransmission.
 const MAX_ROUND_TRIP_US: u64 = 400_000;
 
-/// A peer becomes near with one round trip below the first limit, and distant with a run of them above the second.
-const NEAR_US: (u64, u64) = (1_500, 2_000);
-const DISTANT_REPLIES: u32 = 20;
+/// A peer is near unless this many successive round trips exceed the limit. Load delays only some of them.
+const NEAR_US: u64 = 2_000;
+const DISTANT_REPLIES: u32 = 100;
 
 /// How long a refusal lasts.
 const REFUSAL_US: u64 = 1_000_000;
@@ -61,9 +61,8 @@ impl Peer {
         };
         (self.unanswered, self.silent_since_us, self.accepts) = (0, None, accepts);
         self.round_trip_us = Some(self.round_trip_us.map_or(sample, |old| (7 * old + sample) / 8));
-        self.slow_replies =
-            if sample > NEAR_US.1 { self.slow_replies.saturating_add(1) } else { 0 };
-        self.is_near = sample <= NEAR_US.0 || self.is_near && self.slow_replies < DISTANT_REPLIES;
+        self.slow_replies = if sample > NEAR_US { self.slow_replies.saturating_add(1) } else { 0 };
+        self.is_near = sample <= NEAR_US || self.is_near && self.slow_replies < DISTANT_REPLIES;
     }
 
     pub(super) fn on_refusal(&mut self, now_us: u64) {
