@@ -98,15 +98,15 @@ mod tests {
     fn crash_hits_connections_and_losses_are_shown() {
         let mut demo = Demo::run(None);
         assert!(demo.passed() && (10..demo.open).contains(&demo.hit), "{demo}");
-        demo.outcome.permitted_losses = LossCounts::for_test(Cause::Orphaned, Loss::Reset, 2);
+        demo.outcome.permitted_losses = LossCounts::for_test(Cause::Unprotected, Loss::Reset, 2);
         let text = demo.to_string();
         assert!(text.starts_with("SIMULATED") && text.lines().count() <= 10, "{text}");
         assert!(text.contains("\n2 lost to") && text.contains("PASS (simulated): 2 of"), "{text}");
     }
 
     #[test]
-    fn demo_fails_without_replication() {
-        let demo = Demo::run(Some(Without::Replication));
+    fn demo_fails_without_commits() {
+        let demo = Demo::run(Some(Without::Commits));
         assert!(!demo.passed() && demo.to_string().contains("FAIL (simulated) at"), "{demo}");
     }
 }

@@ -233,7 +233,7 @@ mod tests {
         assert_eq!(tally(Some(Rule::NoReset), &[]), (1, 1, false));
         assert_eq!(tally(None, &[7]), (1, 0, false));
         let mut permitted_losses = Tally::default();
-        let many = LossCounts::for_test(Cause::Orphaned, Loss::Reset, 1_000);
+        let many = LossCounts::for_test(Cause::Unprotected, Loss::Reset, 1_000);
         permitted_losses.add(Outcome { permitted_losses: many, ..outcome(7, None) });
         assert!(!permitted_losses.passed() && permitted_losses.report().contains("OVER BUDGET"));
     }

@@ -33,6 +33,8 @@ pub enum Without {
     Replication,
     /// Sessions are not registered with witnesses, the directors that keep a copy until a session is replicated.
     Witnesses,
+    /// A director acknowledges its own commits instead of sending them, and still reports its sessions as protected.
+    Commits,
     /// Duplicate sessions, which a retransmitted SYN opens on a second director, are not detected.
     DuplicateDetection,
     /// Every "no such session" answer is treated as authoritative.
@@ -73,9 +75,10 @@ pub enum Without {
 
 impl Without {
     /// All mechanisms that can be disabled.
-    pub const ALL: [Without; 19] = [
+    pub const ALL: [Without; 20] = [
         Without::Replication,
         Without::Witnesses,
+        Without::Commits,
         Without::DuplicateDetection,
         Without::Authority,
         Without::ExpiryCancellation,
@@ -100,6 +103,7 @@ impl Without {
         match self {
             Without::Replication => "replication",
             Without::Witnesses => "tier1",
+            Without::Commits => "commits",
             Without::DuplicateDetection => "twins",
             Without::SequenceCheck => "numbers",
             Without::FastLaneRemoval => "leaving",
@@ -207,6 +211,8 @@ pub struct Plan {
     pub connections: u32,
     /// Whether some clients open another connection from the same port right after a close.
     pub reuses_ports: bool,
+    /// Whether every TCP client is silent for three quarters of the idle timeout before its only request.
+    pub idle_clients: bool,
     /// Whether the run has three extra connections whose sequence numbers advance past 4 GiB: one from the client to
     /// the backend, one from the backend to the client, and one in both directions.
     pub huge_transfers: bool,
@@ -394,6 +400,7 @@ impl Plan {
             drift_ppm: rng.below(300) as u32,
             connections: rng.between(60, 120) as u32,
             reuses_ports: true,
+            idle_clients: false,
             huge_transfers: false,
             clients_from_us: 2 * S,
             heal_us: rng.between(30, 40) * S,

@@ -140,16 +140,13 @@ impl Steady {
         if self.traffic == Traffic::KeepAlive { 5 * S } else { 0 }
     }
 
-    /// The period whose new connections may be delayed or lost.
+    /// The period whose new connections may be delayed.
     pub fn failover_us(self) -> Range<u64> {
-        let duration_us = match self.condition {
-            Condition::Healthy => return 0..0,
-            // A director accepts connections for 4.5 s after it has lost contact, and cannot pass them on.
-            Condition::CutOff => 5 * S,
-            _ => 2 * S,
-        };
-        // The latest sessions have not reached a witness.
-        FAILURE_US - 20 * MS..FAILURE_US + duration_us
+        match self.condition {
+            Condition::Healthy => 0..0,
+            // The latest handshakes are still under way.
+            _ => FAILURE_US - 20 * MS..FAILURE_US + 2 * S,
+        }
     }
 
     fn fault(self) -> Option<Fault> {

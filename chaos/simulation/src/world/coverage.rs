@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use holdfast_director::core::{Count, DropReason};
+
 use crate::director::process::Process;
 
 /// A rare code path. The seeds of a soak run (a run of many seeds) must together reach each required path.
@@ -196,11 +198,27 @@ pub enum CoveragePoint {
     ShardWithoutMajority,
     /// A director dropped a packet because it could reach no replica of the packet's shard.
     CutOffFromShard,
+    /// A client connected with a copy of its session in another failure domain.
+    CopyInOtherDomain,
+    /// A client connected through a director that had witnesses only in its own failure domain.
+    CopyInSameDomain,
+    /// A client connected, and its session was reported as unprotected.
+    ConnectedUnprotected,
+    /// An unacknowledged commit was sent again.
+    CommitRepeated,
+    /// The verdict on a commit took a detour around a broken link.
+    CommitRelayed,
+    /// A witness answered a commit with the flow's earlier session.
+    CommitPreceded,
+    /// A held packet was dropped, because no witness acknowledged its session.
+    CommitTimedOut,
+    /// A director died as the only one to know that a handshake had completed.
+    OnlyHalfOpenCopiesLeft,
 }
 
 impl CoveragePoint {
     /// All coverage points.
-    pub const ALL: [CoveragePoint; 89] = [
+    pub const ALL: [CoveragePoint; 97] = [
         CoveragePoint::MissFound,
         CoveragePoint::MissDenied,
         CoveragePoint::AuthorityWithheld,
@@ -290,6 +308,14 @@ impl CoveragePoint {
         CoveragePoint::FailureInMove,
         CoveragePoint::ShardWithoutMajority,
         CoveragePoint::CutOffFromShard,
+        CoveragePoint::CopyInOtherDomain,
+        CoveragePoint::CopyInSameDomain,
+        CoveragePoint::ConnectedUnprotected,
+        CoveragePoint::CommitRepeated,
+        CoveragePoint::CommitRelayed,
+        CoveragePoint::CommitPreceded,
+        CoveragePoint::CommitTimedOut,
+        CoveragePoint::OnlyHalfOpenCopiesLeft,
     ];
 
     /// Coverage points that a few hundred seeds may miss. Regression tests reach them.
@@ -309,6 +335,9 @@ impl CoveragePoint {
         CoveragePoint::RetransmittedSynFound,
         CoveragePoint::ClientReleased,
         CoveragePoint::RevisionSuperseded,
+        CoveragePoint::CopyInSameDomain,
+        CoveragePoint::CommitPreceded,
+        CoveragePoint::OnlyHalfOpenCopiesLeft,
     ];
 
     /// Coverage points that barely one seed in ten thousand reaches. Regression or unit tests must cover them.
@@ -361,7 +390,9 @@ impl Coverage {
 
     /// Adds the counters of a process. Called when the process dies or the run ends.
     pub(super) fn collect(&mut self, process: &Process) {
-        let stats = process.table.stats();
+        let (stats, counters) = (process.table.stats(), process.counters());
+        self.reach(CoveragePoint::CommitRepeated, counters.count(Count::CommitsRepeated));
+        self.reach(CoveragePoint::CommitTimedOut, counters.dropped(DropReason::CommitTimeout));
         self.reach(CoveragePoint::Adopted, stats.adopted);
         self.reach(CoveragePoint::ExpiryCancelled, stats.expiries_cancelled);
         self.reach(CoveragePoint::Superseded, stats.superseded);

@@ -3,6 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_schema::protection::{CommitVerdict, Datagram};
+
+use super::coverage::CoveragePoint;
 use super::{Event, World};
 use crate::director::message::Message;
 use crate::rng::Rng;
@@ -26,6 +29,15 @@ impl Datagrams {
 impl World {
     pub(super) fn send_datagram(&mut self, from: u32, to: u32, message: Message) {
         if let Some(delay_us) = self.route_datagram(from, to) {
+            if let Message::Datagram(Datagram::Verdicts(_, verdicts)) = &message {
+                let preceded =
+                    verdicts.iter().any(|(_, v)| matches!(v, CommitVerdict::Preceded(_)));
+                self.coverage.reach(CoveragePoint::CommitPreceded, preceded.into());
+                self.coverage.reach(
+                    CoveragePoint::CommitRelayed,
+                    u64::from(!self.peers.is_connected(from, to)),
+                );
+            }
             self.queue.after(delay_us, Event::Message(from, to, message));
         }
     }

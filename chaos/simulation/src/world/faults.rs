@@ -195,6 +195,7 @@ impl World {
     }
 
     pub(super) fn kill(&mut self, id: u32, death: Death) {
+        self.note_dying_holder(id);
         let machine = death == Death::Machine;
         let boot_count = self.director(id).boot_count;
         let Some(process) = self.director(id).process.take() else { return };

@@ -14,6 +14,7 @@ use super::wraps::Wraps;
 use super::{Event, World};
 use crate::director::frame;
 use crate::endpoint::dialogue::Volume;
+use crate::endpoint::plan::Kind;
 use crate::endpoint::segment::Flags;
 use crate::endpoint::{
     self, Backend, BackendConfig, Client, ClientPlan, ConnectionId, EventKind, PlanParams, Target,
@@ -76,6 +77,12 @@ impl Hosts {
             if let Some(steady) = plan.steady {
                 drawn.connections = steady.connections(plan, n, &mut rng);
                 drawn.stall_timeout_us = steady.keep_alive_us() + super::steady::STALL_US;
+            }
+            for connection in &mut drawn.connections {
+                if plan.idle_clients && connection.kind != Kind::Udp {
+                    let pause_us = u64::from(plan.idle_timeout_ms) * 750;
+                    (connection.pause_us, connection.dialogue.requests) = ((pause_us, pause_us), 1);
+                }
             }
             drawn.awaits_greeting = plan.greetings;
             if plan.huge_transfers {
@@ -171,7 +178,9 @@ impl World {
         if let Some(flow) = connected.map(|event| forwarding::encode_socket(event.local)) {
             self.note_handshake(flow, packet);
             self.note_served();
-            self.losses.connected_us.insert(flow, now_us);
+            if !self.has_cookie(flow) {
+                self.check_second_copy(flow);
+            }
         }
         self.handle_client_output(n, out, events);
     }
@@ -227,6 +236,10 @@ impl World {
             self.check_backend_connection(n, packet);
             self.note_accepted_client(n, packet);
             self.losses.accepted.extend(self.flow_of(packet));
+            // The client of a SYN cookie connects before any session exists.
+            if let Some(flow) = self.flow_of(packet).filter(|flow| self.has_cookie(*flow)) {
+                self.check_second_copy(flow);
+            }
         }
         self.handle_backend_output(n, out);
     }
@@ -298,6 +311,7 @@ impl World {
         {
             self.losses.begin(flow, event.connection);
             self.paths.begin(flow);
+            self.protected.begin(flow);
             if !self.sockets_used.insert(flow) {
                 self.sockets_reused.insert(flow);
                 let lingers = self.has_lingering_session(flow);

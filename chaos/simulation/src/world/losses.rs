@@ -1,15 +1,16 @@
 //! Tracks permitted losses: their causes, the affected connections, and their counts.
 //!
-//! The loss of a connection is permitted if its session existed on only one director, which could not pass it on. The
-//! permission ends when other directors can obtain the session again. It never extends to a wrong backend, corrupt
-//! data, or a reset while some director has the session.
+//! The loss of a connection is permitted if all holders of its session have failed, and its
+//! protection (`world/protection`) does not cover that failure. The permission ends when other directors can obtain the
+//! session again. It never extends to a wrong backend, corrupt data, or a reset while some director has the session.
 //!
 //! A client is *unserved* while the router has no director for its packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 pub use holdfast_losses::{Cause, Loss};
-use holdfast_schema::session::{SessionRecord, SessionSink};
+use holdfast_schema::protection::Coverage;
+use holdfast_schema::session::SessionRecord;
 
 use super::World;
 use super::coverage::CoveragePoint;
@@ -22,9 +23,7 @@ use crate::plan::forwarding;
 /// After this many microseconds without contact, the other directors may have declared a director down.
 const DECLARED_DOWN_US: u64 = 900_000;
 
-/// The time, in microseconds, that a session may take to reach a witness. `CATCH_UP_US` is the time that a previously
-/// unreachable witness may take to catch up through a full resync.
-const REGISTRATION_US: u64 = 500_000;
+/// The time, in microseconds, that a previously unreachable witness may take to catch up through a full resync.
 const CATCH_UP_US: u64 = 3_000_000;
 
 /// The time, in microseconds, that a client may take to retry once its session is reachable again.
@@ -85,8 +84,6 @@ pub(super) struct LossTracker {
     /// For each client, the last time at which a director dropped one of its segments during a SYN flood because the
     /// session was unknown. The time is in microseconds.
     unanswered: BTreeMap<FlowId, (u64, Cause)>,
-    /// For each client, the time at which its connection received its first reply, in microseconds.
-    pub(super) connected_us: BTreeMap<FlowId, u64>,
     /// The clients whose handshake a backend has completed.
     pub(super) accepted: BTreeSet<FlowId>,
     /// The clients whose half-open sessions were evicted by a flood.
@@ -151,7 +148,6 @@ impl LossTracker {
         self.causes.remove(&flow);
         self.unserved.remove(&flow);
         self.unanswered.remove(&flow);
-        self.connected_us.remove(&flow);
         self.accepted.remove(&flow);
         self.evicted.remove(&flow);
         self.lost.remove(&flow);
@@ -237,6 +233,7 @@ pub(super) fn is_open(record: &SessionRecord) -> bool {
 impl World {
     /// Updates the record of which directors can reach each other. Call this after any event that may affect a link.
     pub(super) fn update_links(&mut self) {
+        self.note_unusable_peers();
         let now_us = self.queue.now_us();
         for a in 1..=self.plan.directors {
             for b in (1..=self.plan.directors).filter(|b| *b != a) {
@@ -255,46 +252,8 @@ impl World {
         [director.frozen_since, director.cut_since].into_iter().flatten().min()
     }
 
-    /// Whether a witness of the session has been reachable for long enough for director `id` to send it the session.
-    fn could_register(&self, id: u32, record: &SessionRecord) -> bool {
-        let now_us = self.queue.now_us();
-        let director = &self.directors[id as usize - 1];
-        let Some(process) = director.process.as_deref() else { return false };
-        let cluster = process.cluster();
-        let bucket = holdfast_state_store::witness::bucket_of(cluster, &record.key);
-        let local_ms = director.clock.local_us(now_us) / 1_000;
-        let witnesses = process.young.witnesses_of(local_ms, bucket);
-        let age_us = u64::from(record.created_age_ms) * 1_000;
-        let was_reachable = |witness: u32| {
-            let since_us = self.losses.reachable_since_us.get(&(id, witness));
-            let for_us = since_us.map_or(0, |since| now_us - since);
-            age_us > REGISTRATION_US && for_us > age_us.min(CATCH_UP_US)
-        };
-        witnesses
-            .iter()
-            .filter(|witness| witness.0 != id)
-            .take(2)
-            .any(|witness| was_reachable(witness.0))
-    }
-
-    /// Whether the session is held by another director that is alive and has not been isolated for long.
-    fn known_by_others(&self, id: u32, record: &SessionRecord) -> bool {
-        let now_us = self.queue.now_us();
-        let is_isolated =
-            |d: &Director| self.isolated_since(d).is_some_and(|at| now_us > at + DECLARED_DOWN_US);
-        let others = self.directors.iter().filter(|d| d.id != id && !d.dead && !is_isolated(d));
-        let mut processes = others.filter_map(|d| d.process.as_deref());
-        processes.any(|process| {
-            let same = process.table.find(&record.key).session();
-            same.is_some_and(|same| same.incarnation == record.incarnation)
-                || process.young.has_session(record)
-        })
-    }
-
-    /// Permits the loss of the stranded sessions of director `id`. A session is stranded if three conditions hold: only
-    /// this director has the session, the director could reach none of the session's witnesses, and the director has
-    /// been frozen or cut off from the majority for so long that the others continue without it. Such a session works
-    /// while the router sends its packets to this director, but is unknown on every other director.
+    /// Finds the stranded sessions of director `id`, and permits their loss unless their protection covers it. A session
+    /// is stranded if all its holders have been frozen or cut off for so long that the others continue without them.
     pub(super) fn permit_stranded(&mut self, id: u32) {
         let now_us = self.queue.now_us();
         let director = &self.directors[id as usize - 1];
@@ -306,19 +265,25 @@ impl World {
         {
             return;
         }
-        let Some(process) = director.process.as_deref() else { return };
-        let mut records = Vec::new();
-        process.table.for_each(director.clock.local_us(now_us) / 1_000, |record, _| {
-            if is_open(record) {
-                records.push(record.clone());
-            }
-        });
         self.losses.scanned_us.insert(id, now_us);
         self.note_half_open(id);
-        for record in records {
-            let flow = client(&record);
-            if !self.could_register(id, &record) && !self.known_by_others(id, &record) {
-                self.losses.permit(flow, Cause::Stranded);
+        for flow in self.hosts.sockets().into_iter().map(forwarding::encode_socket) {
+            let holders = self.holders(flow);
+            if !holders.contains(&id) {
+                continue;
+            }
+            if frozen || !self.peers.is_fully_connected() {
+                self.note_failed_holder(id, flow);
+            }
+            let is_isolated = |holder: &u32| {
+                let since_us = self.isolated_since(&self.directors[*holder as usize - 1]);
+                since_us.is_some_and(|at_us| now_us >= at_us + DECLARED_DOWN_US)
+            };
+            // Directors without a quorum may still reach each other.
+            let is_unreachable = holders.len() == 1
+                || self.processes().any(|(other, _)| !self.reaches_any(other, &holders));
+            if is_unreachable && holders.iter().all(is_isolated) {
+                self.permit_uncovered(flow, &holders);
             }
         }
     }
@@ -366,7 +331,8 @@ impl World {
         loss: Loss,
     ) -> bool {
         if self.plan.steady.is_some() {
-            return self.arrivals.in_failover.contains(&flow);
+            return self.arrivals.in_failover.contains(&flow)
+                && self.guarantee(flow) == Coverage::Nothing;
         }
         let at_client = matches!(location, Location::Client(_));
         if !at_client
@@ -407,12 +373,12 @@ mod tests {
     #[test]
     fn reset_is_permitted_only_for_unknown_session() {
         let mut tracker = LossTracker::default();
-        tracker.permit(7, Cause::Stranded);
+        tracker.permit(7, Cause::Unprotected);
         assert!(!check_loss(&mut tracker, Loss::Reset, true));
         assert!(check_loss(&mut tracker, Loss::Reset, false));
         // The other end's loss is permitted too, but is not counted again.
         assert!(check_loss(&mut tracker, Loss::Reset, true));
-        assert_eq!(tracker.counts.0, [((Cause::Stranded, Loss::Reset), 1)].into());
+        assert_eq!(tracker.counts.0, [((Cause::Unprotected, Loss::Reset), 1)].into());
         tracker.begin(7, None);
         assert!(
             !check_loss(&mut tracker, Loss::Reset, false),
@@ -437,7 +403,7 @@ mod tests {
             "the client has not lost the connection"
         );
         tracker.note_late_reset(7, Some(first), false);
-        tracker.permit(7, Cause::Stranded);
+        tracker.permit(7, Cause::Unprotected);
         tracker.note_late_reset(7, Some(first), true);
         assert_eq!(tracker.is_earlier_loss_permitted(7, Some(first)), Some(false));
         tracker.note_late_reset(7, Some(first), false);
@@ -483,10 +449,10 @@ mod tests {
     fn permit_if_first_keeps_existing_cause() {
         let mut tracker = LossTracker::default();
         assert!(tracker.permit_if_first(7, Cause::Unserved) && tracker.is_permitted(7));
-        tracker.permit(7, Cause::Orphaned);
+        tracker.permit(7, Cause::BothCopiesLost);
         assert!(!tracker.permit_if_first(7, Cause::Unserved));
         assert!(check_loss(&mut tracker, Loss::TimedOut, false));
-        assert_eq!(tracker.counts.0, [((Cause::Orphaned, Loss::TimedOut), 1)].into());
+        assert_eq!(tracker.counts.0, [((Cause::BothCopiesLost, Loss::TimedOut), 1)].into());
         tracker.begin(7, None);
         assert!(
             !check_loss(&mut tracker, Loss::TimedOut, false),

@@ -23,6 +23,7 @@ mod persistence;
 mod phases;
 mod placement;
 mod privacy;
+mod protection;
 mod queue;
 mod readiness;
 mod replays;
@@ -156,6 +157,9 @@ pub struct World {
     healed: bool,
     /// Tracks permitted losses.
     losses: LossTracker,
+    /// The protection of each connection.
+    protected: protection::Connections,
+    reports: protection::Reports,
     /// Checks that packets go to the right backend.
     oracle: Oracle,
     privacy: privacy::Privacy,
@@ -246,6 +250,8 @@ impl World {
             draining: Vec::new(),
             healed: false,
             losses: LossTracker::default(),
+            protected: protection::Connections::default(),
+            reports: protection::Reports::default(),
             privacy: privacy::Privacy::default(),
             arrivals: steady::Arrivals::default(),
             oracle: Oracle::new(&plan),
@@ -527,7 +533,7 @@ impl World {
             self.note_claim(id, claim);
         }
         if let Some(protection) = effects.protection {
-            self.record_event(None, TraceEvent::Protection(id, format!("{protection:?}")));
+            self.note_report(id, protection);
         }
         for sent in effects.sent {
             self.handle_outcome(id, sent);

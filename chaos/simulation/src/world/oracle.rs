@@ -421,8 +421,7 @@ impl World {
                 let draining = &self.draining;
                 let previous =
                     self.oracle.flows.get(&flow).filter(|previous| **previous != backend);
-                let is_free =
-                    previous.is_some_and(|from| self.may_reschedule(id, flow, before, *from));
+                let is_free = previous.is_some() && self.may_reschedule(id, flow, before);
                 let may_move =
                     |a: u32, b: u32| is_free || draining.contains(&a) || draining.contains(&b);
                 self.oracle.datagram(flow, backend, may_move)

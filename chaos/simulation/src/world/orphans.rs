@@ -5,14 +5,12 @@
 //! rules are checked against the state of the other directors when the director dies, not when the client notices the
 //! loss.
 //!
-//! The client is permitted to lose its connection in these cases:
-//!
-//! - The session was too young to be replicated.
-//! - The session's director was cut off from the quorum until it died.
-//! - Stalled streams between the directors kept the session from reaching any of its witnesses.
-//! - The cluster or the session's shard had no majority, and the only copy was lost with a machine or a disk.
+//! These rules also bind unprotected sessions. Whether the client may lose its connection depends on its
+//! [protection](super::protection), unless the session's shard has lost its majority.
 //!
 //! A lost session does not count as a loss if its client has already ended the connection.
+
+use std::collections::BTreeSet;
 
 use holdfast_schema::session::{
     ForwardingMode, SessionFlags, SessionLookup, SessionRecord, SessionSink,
@@ -122,9 +120,11 @@ impl World {
             if closing && (acknowledged || long || young) {
                 continue; // Directors that saw both ends close may already have removed the session.
             }
-            let cause =
-                if acknowledged && shard_failed { Cause::ShardLost } else { Cause::Orphaned };
-            self.losses.permit(flow, cause);
+            if acknowledged && shard_failed {
+                self.losses.permit(flow, Cause::ShardLost);
+            } else {
+                self.permit_uncovered(flow, &BTreeSet::new());
+            }
             if closing || !record.flags.established() {
                 continue; // The latest state change was still in flight, or no guarantee covers the session.
             }
@@ -136,7 +136,7 @@ impl World {
                 (true, ..) => Rule::Acknowledged,
                 (false, true, _) => Rule::LongSessionSurvives,
                 (false, false, true) => Rule::YoungSessionSurvives,
-                // The loss is permitted: the session was too young, or its witnesses were unavailable.
+                // No registration was due. Only a commit can have protected the session.
                 (false, false, false) => continue,
             };
             let description = format!(
@@ -229,12 +229,12 @@ mod tests {
     use super::*;
     use crate::plan::Plan;
 
-    /// Runs three directors without faults. Returns the world and the clients whose sessions are replicated.
+    /// Runs three directors with `no-wait`. Returns the world and the clients whose sessions are replicated.
     fn world_with_replicated_sessions() -> (World, Vec<u64>) {
         let seed = (1..)
             .find(|seed| Plan::fault_free(*seed).founding == 3)
             .expect("some seed has three directors");
-        let mut world = World::new(Plan::fault_free(seed));
+        let mut world = World::new(Plan::fault_free(seed).no_wait());
         world.begin();
         while world.step(12_000_000) {}
         let mut flows = Vec::new();

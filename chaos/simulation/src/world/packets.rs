@@ -190,6 +190,9 @@ impl World {
         let waited = self.check_outcome(id, &outcome);
         let before = waited.as_deref().or(outcome.original.as_deref());
         let flow = before.and_then(|before| self.flow_of(before));
+        if let Some((flow, before)) = flow.zip(before) {
+            self.note_protection(id, flow, before, &outcome);
+        }
         match (&outcome.packet, flow, before) {
             (Some(packet), Some(flow), Some(before)) => {
                 self.note_issued(id, flow, before, packet);

@@ -197,6 +197,11 @@ impl Peers {
         self.passes(a, b) && self.passes(b, a)
     }
 
+    /// Whether the connection between two directors works, and is not degraded.
+    pub fn is_sound(&self, a: u32, b: u32) -> bool {
+        self.is_connected(a, b) && self.between(a, b).next().is_none()
+    }
+
     fn is_stalled(&self, from: u32, to: u32, stream: Stream) -> bool {
         self.stalled_streams.values().any(|stalled| *stalled == (from, to, stream))
     }

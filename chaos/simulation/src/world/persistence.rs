@@ -25,7 +25,7 @@ use super::trace::FlowId;
 use crate::director::{Director, frame};
 use crate::plan::{Fault, cluster, forwarding};
 
-/// The time, in microseconds, that a new entry or session may take to reach the other directors in a calm cluster.
+/// The time, in microseconds, that a new entry may take to reach the other directors in a calm cluster.
 const SPREAD_US: u64 = 100_000;
 
 /// A promise ends this many microseconds before the timeout, because directors prolong entries only periodically.
@@ -157,28 +157,15 @@ impl World {
         }
     }
 
-    /// Whether a UDP flow may leave the backend `from`, although no backend was drained. Unless a fixed hash chooses
-    /// the backend, a director that cannot find the flow's session may choose another backend. That is permitted while
-    /// the cluster is not calm (see the `calm` module), and while director `id` is cut off from the shard. It is also
-    /// permitted unless the flow has an open session older than `SPREAD_US` on some director.
-    pub(super) fn may_reschedule(&self, id: u32, flow: FlowId, packet: &[u8], from: u32) -> bool {
+    /// Whether a UDP flow may change its backend, although no backend was drained. That requires another session, and a
+    /// choice that is not a fixed hash.
+    pub(super) fn may_reschedule(&self, id: u32, flow: FlowId, packet: &[u8]) -> bool {
         let (now_us, scheduling) = (self.queue.now_us(), &self.plan.scheduling);
         let is_change =
             |fault: &Fault| matches!(fault, Fault::Reschedule(..) | Fault::Reweight(..));
         let is_fixed = matches!(scheduling.udp, Scheduler::Maglev | Scheduler::SourceHash)
             && scheduling.persistence.is_none()
             && !self.plan.faults.iter().any(|p| p.at_us <= now_us && is_change(&p.fault));
-        let Some(key) = flow_key(packet).filter(|_| !is_fixed) else { return false };
-        let can_be_found = |record: SessionRecord| {
-            forwarding::backend_of(&record) == from
-                && is_open(&record)
-                && u64::from(record.created_age_ms) * 1_000 > SPREAD_US
-        };
-        self.oracle.has_moved(flow)
-            || Cause::UdpWithoutCopy.applies_if(self.is_cut_off_from_shard(id, packet))
-            || Cause::UdpRescheduled.applies_if(
-                self.calm.calm_until(now_us) == now_us
-                    || !self.directors.iter().filter_map(|d| session(d, &key)).any(can_be_found),
-            )
+        !is_fixed && self.may_open_again(id, flow, packet)
     }
 }

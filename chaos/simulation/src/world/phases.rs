@@ -81,6 +81,7 @@ impl World {
             let next_us = (self.queue.now_us() + CHECK_INTERVAL_US).min(until_us);
             while self.violations.is_empty() && self.step(next_us) {}
             self.revoke_permitted_losses();
+            self.note_unusable_peers();
             self.check_placement();
             if !self.violations.is_empty() || done(self) {
                 return true;

@@ -35,6 +35,10 @@ pub enum Rule {
     /// A young (not yet replicated) session is registered with its witnesses, the directors that keep a copy of it.
     /// This is the best-effort level of session protection (tier 1).
     YoungSessionSurvives,
+    /// Once a client has connected, two directors have its session, unless it was reported as unprotected.
+    SecondCopy,
+    /// Only the lack of a usable peer, the operator's choice or an old format lowers a director's protection.
+    Justified,
     /// A client with a live persistence entry keeps its backend, unless that backend has released its clients.
     Persistence,
     /// After all clients have left, no session state remains.
@@ -89,6 +93,8 @@ impl fmt::Display for Rule {
             Rule::NoReset => "rule 11: a live connection is never reset",
             Rule::LongSessionSurvives => "tier 2: a long session survives its director",
             Rule::YoungSessionSurvives => "tier 1: a young session survives its director",
+            Rule::SecondCopy => "protection: a connected client keeps one session, with two copies",
+            Rule::Justified => "protection: a director with a usable peer protects its sessions",
             Rule::Persistence => "persistence: a client with a live entry keeps its backend",
             Rule::Conservation => "conservation: no state remains after all clients have left",
             Rule::Liveness => "liveness: when faults have healed, everything converges",

@@ -7,7 +7,7 @@
 //! start. If that entry is delayed, the director is declared down and receives no more registrations. The simulation
 //! permits the loss of a young session after a stall of these two streams, but of no other.
 //!
-//! The loss of a young session is permitted if stalled streams affect all its witnesses. Each stream must have stalled
+//! An unprotected session may lack a copy if stalled streams affect all its witnesses. Each stream must have stalled
 //! before the registration was due. The stream must also still be stalled, or have resumed too recently for the
 //! registration to have arrived.
 

@@ -57,8 +57,6 @@ impl World {
     }
 
     fn may_be_evicted(&self, flow: FlowId, packet: &[u8]) -> bool {
-        let has_cookie =
-            self.oracle.latest(flow).is_some_and(|isn| self.cookies.of(flow, isn).is_some());
-        !has_cookie && Packet::parse(packet).is_ok_and(|ip| ip.protocol == TCP)
+        !self.has_cookie(flow) && Packet::parse(packet).is_ok_and(|ip| ip.protocol == TCP)
     }
 }

@@ -5,12 +5,13 @@
 //! if the witness dies. That loss is permitted, unless the witness was in contact with a quorum for long enough to hand
 //! the sessions over.
 
+use std::collections::BTreeSet;
+
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{SessionLookup, SessionRecord, SessionSink};
 
 use super::World;
 use super::coverage::CoveragePoint;
-use super::losses::Cause;
 use super::orphans::{PROMOTION_MS, may_be_connected};
 use super::rules::Rule;
 use crate::plan::forwarding;
@@ -62,7 +63,7 @@ impl World {
             self.coverage.reach(CoveragePoint::LastWitnessDied, 1);
             let handover_ms = handover_ms(ended_us, &contact_periods);
             if handover_ms <= PROMOTION_MS.into() {
-                self.losses.permit(flow, Cause::Orphaned);
+                self.permit_uncovered(flow, &BTreeSet::new());
             } else if record.flags.established() && quorum_ms > PROMOTION_MS.into() {
                 let description = format!(
                     "witness {id} died after it had {handover_ms} ms to hand over {} (age {} ms)",

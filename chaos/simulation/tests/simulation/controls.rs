@@ -124,6 +124,14 @@ fn without_witnesses_young_sessions_die_with_their_director() {
     });
 }
 
+/// A registration is slower than the SYN-ACK, so the check needs no fault.
+#[test]
+fn without_commits_clients_connect_before_the_second_copy() {
+    control(Without::Commits, 100, &[Rule::SecondCopy], |seed| {
+        Plan::scheduled(seed, 3, 30, 3_000..5_000)
+    });
+}
+
 /// Director 3 is upgraded last. It is also restarted before its upgrade, so that an upgraded director is the leader
 /// while director 3 still runs the old software release.
 #[test]

@@ -5,6 +5,7 @@ mod command;
 mod controls;
 mod links;
 mod placement;
+mod protection;
 mod regressions;
 mod scheduling;
 mod steady;

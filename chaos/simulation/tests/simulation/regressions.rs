@@ -408,7 +408,7 @@ fn session_may_be_lost_when_its_last_witness_dies() {
         Plan { replicate_after_ms: 20_000, ..plan }
     })
     .reach(&[CoveragePoint::LastWitnessDied])
-    .permit_loss(Cause::Orphaned);
+    .permit_loss(Cause::BothCopiesLost);
 }
 
 /// The only Raft voter opened sessions while it was partitioned, and then its disk failed. The simulation wrongly
@@ -424,7 +424,7 @@ fn sessions_stored_only_on_a_failed_disk_may_be_lost() {
             .during(5_000..10_000, Fault::FailedWrite(1))
     })
     .reach(&[CoveragePoint::WriteFailed])
-    .permit_loss(Cause::Orphaned);
+    .permit_loss(Cause::Unprotected);
 }
 
 /// A partitioned director died with sessions that it could not replicate. The simulation wrongly reported this as a
@@ -439,7 +439,7 @@ fn sessions_opened_in_a_partition_may_die_with_their_director() {
             .during(5_000..13_000, Partition(vec![1]))
             .during(7_500..13_000, Kill(1))
     })
-    .permit_loss(Cause::Orphaned);
+    .permit_loss(Cause::Unprotected);
 }
 
 /// A director died after it had forwarded a SYN-ACK and before it had registered the session.
@@ -453,7 +453,7 @@ fn connection_may_die_with_its_director_before_registration() {
         let conditions = PacketConditions { min_us: 20, max_us: 40, ..plan.conditions };
         Plan { conditions, reuses_ports: false, ..plan }
     })
-    .permit_loss(Cause::Orphaned);
+    .permit_loss(Cause::Unprotected);
 }
 
 /// A restarted director was not yet a witness, because the log entry that records its start was stalled. Then the only

@@ -1,10 +1,11 @@
 //! Drives the commits of new sessions: the probes of the peers, the workers' batches, and the witness's verdicts.
 
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::protection::{Datagram, Protection};
+use holdfast_schema::protection::{CommitTable, CommitVerdict, Datagram, Protection};
 
 use super::{Effects, Process, TURN_US};
 use crate::director::message::Message;
+use crate::plan::Without;
 
 /// The regular probes are sent in the first turn after this time, and thus within 100 ms.
 const PROBE_INTERVAL_US: u64 = 100_000 - TURN_US;
@@ -56,7 +57,13 @@ impl Process {
             &self.tables,
             now_us * 1_000,
             |sent| out.sent.push(sent),
-            |to, datagram| out.messages.push((to, Message::Datagram(datagram))),
+            |to, datagram| match datagram {
+                Datagram::Commits(origin, commits) if self.without == Some(Without::Commits) => {
+                    let verdicts = commits.iter().map(|c| (c.ticket, CommitVerdict::Stored));
+                    self.table.deliver(origin, verdicts.collect());
+                }
+                datagram => out.messages.push((to, Message::Datagram(datagram))),
+            },
         );
         if was_holding {
             self.take_opened(now_us);
