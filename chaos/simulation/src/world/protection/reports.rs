@@ -25,7 +25,7 @@ const RELAPSE_US: u64 = 3 * S + S / 100;
 const DETECTION_US: u64 = 2 * S;
 
 /// A peer with at most this round trip must count as near.
-const NEAR_US: u64 = 1_500;
+const NEAR_US: u64 = 2_000;
 
 /// The time for which a flood's sessions, and then their copies, can outlast it.
 const AFTER_FLOOD_US: u64 = 2 * HALF_OPEN_LINGER_MS as u64 * 1_000;
