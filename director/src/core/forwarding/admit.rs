@@ -86,8 +86,16 @@ impl Core {
         let session = self.table.session(found.0);
         let (flags, expiring) = session.flags_and_expiring();
         let ending = flags.ending() || expiring;
+        // With `dnat`, a director may receive only the replies. Reopening a session counts as seeing its SYN.
+        let saw_only_syn = flags.established()
+            && session.seq_numbers(Side::Client).is_some_and(|(_, ack)| ack == 0);
+        let misses_syns = session.mode() == ForwardingMode::Dnat
+            && (saw_only_syn || session.local_idle_ms(Side::Client, now_ms) == u64::MAX);
         !session.is_detached()
-            && (ending || session.had_foreign_syn() || self.is_remotely_learned(now_ms, found))
+            && (ending
+                || misses_syns
+                || session.had_foreign_syn()
+                || self.is_remotely_learned(now_ms, found))
     }
 
     /// Checks a segment or datagram against the state of its session.

@@ -141,7 +141,7 @@ fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<Ba
         (Side::Backend, true) => session.incarnation().isn,
         // No director knows the backend's numbers, but almost every number lies outside the client's window.
         (Side::Client, _) if !flags.is_verified() && idle.expected == [None; 2] => {
-            !session.incarnation().isn
+            session.incarnation().isn.wrapping_add(1 << 31)
         }
         _ => unanswered.map(|cookie| cookie.delta).or(later(idle.expected))?.wrapping_sub(1),
     };
