@@ -53,6 +53,7 @@ impl World {
     /// Records a change of the protection that director `id` reports.
     pub(in crate::world) fn note_report(&mut self, id: u32, protection: Protection) {
         self.record_event(None, TraceEvent::Protection(id, format!("{protection:?}")));
+        self.note_unusable_peers();
         let now_us = self.now_us();
         let history = self.reports.directors.entry(id).or_default();
         let before = history.coverage.replace(protection.coverage);
@@ -66,7 +67,7 @@ impl World {
         }
     }
 
-    /// Records the peers that are unusable now. Call this when a fault begins, and twice a second.
+    /// Records the peers that are unusable now. Call this when a fault begins or a report changes, and twice a second.
     pub(in crate::world) fn note_unusable_peers(&mut self) {
         let (now_us, is_attacked) = (self.now_us(), self.is_attacked());
         for id in 1..=self.plan.directors {
