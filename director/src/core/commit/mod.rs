@@ -308,6 +308,8 @@ impl Core {
         while let Some((ticket, _)) = self.commits.queue.oldest() {
             self.discard_held(ticket, reason, &mut |_, _| {});
         }
+        self.commits.unsent.clear();
+        self.commits.sent.clear();
     }
 
     fn take_held(

@@ -88,10 +88,12 @@ impl Step<'_> {
             || may_be_open && self.now >= registered + REPEAT_MS;
         let has_ended =
             self.now >= registered + GRACE_MS && (sender == Sender::Omitted || self.now >= idle_at);
-        if is_orphan && self.inherit(record) || has_ended {
+        // A half-open copy stays, because its session expires if the probes do not reach the client.
+        let is_inherited = is_orphan && self.inherit(record);
+        if is_inherited && is_open || has_ended {
             self.free(slot, version);
             0
-        } else if is_orphan || may_be_open {
+        } else if (is_orphan || may_be_open) && !is_inherited {
             self.now + REPEAT_MS
         } else if self.now < registered + GRACE_MS {
             registered + GRACE_MS

@@ -73,7 +73,8 @@ impl Quota {
     /// Updates the gauges after a state word has changed from `old` to `new`.
     #[inline]
     pub(in crate::session) fn update(&self, record: Record<'_>, old: u64, new: u64) {
-        const ORPHAN: u64 = state::INHERITED | state::UNREPLICATED;
+        const ORPHAN: u64 =
+            state::INHERITED | state::UNREPLICATED | SessionFlags::ESTABLISHED.0 as u64;
         for (bits, change) in [(old, -1), (new, 1)] {
             let gauge = match bits & (state::COPY | state::DEAD) {
                 state::COPY if state::may_finish(bits) => &self.finished,
