@@ -28,6 +28,8 @@ const MIN_FORGED_DISTANCE: u32 = 1 << 20;
 /// packets were lost.
 const MIN_ESTABLISHED_US: u64 = 1_000_000;
 
+const FORGED_DATA: &[u8] = b"anything";
+
 /// The state of all attackers.
 pub(super) struct Attackers {
     rng: Rng,
@@ -53,9 +55,15 @@ impl Attackers {
             && matches!(fingerprint(packet), Fingerprint::Segment(seq, ..) if self.forged.contains(&seq))
     }
 
-    /// Whether an endpoint's event was caused by a forged segment.
-    pub(super) fn caused(&self, event: &EventKind) -> bool {
-        matches!(event, EventKind::Misrouted(stray) if self.forged.contains(&stray.seq))
+    /// Whether an endpoint's event was caused by a forged segment. With direct server return, a director cannot check
+    /// such a segment against the backend's numbers, so its next probe of the client may acknowledge the segment.
+    pub(super) fn caused(&self, event: &EventKind, mode: ForwardingMode) -> bool {
+        let EventKind::Misrouted(stray) = event else { return false };
+        let acknowledges = |len: usize| self.forged.contains(&stray.ack.wrapping_sub(len as u32));
+        self.forged.contains(&stray.seq)
+            || mode.is_direct()
+                && (stray.flags, stray.data) == (Flags::ACK, 0)
+                && (0..=FORGED_DATA.len()).any(acknowledges)
     }
 }
 
@@ -126,7 +134,7 @@ impl World {
         let client = *rng.pick(&candidates)?;
         let (seq, ack) = (rng.draw() as u32, rng.draw() as u32);
         let kinds: [(Flags, &[u8]); 4] = [
-            (Flags::ACK.with(Flags::PSH), b"anything"),
+            (Flags::ACK.with(Flags::PSH), FORGED_DATA),
             (Flags::ACK.with(Flags::FIN), &[]),
             (Flags::RST, &[]),
             (Flags::RST.with(Flags::ACK), &[]),

@@ -297,7 +297,7 @@ impl World {
         // by hash, including the attacker's ACKs.
         let is_stray = matches!(event.kind, EventKind::Misrouted(_))
             && cluster::is_attacker(forwarding::canonical_ip(event.remote.ip()));
-        if is_stray || self.attackers.caused(&event.kind) {
+        if is_stray || self.attackers.caused(&event.kind, self.plan.forwarding.mode) {
             return;
         }
         // A SYN on an existing connection is harmless and has two possible causes. If two directors saw the client's
