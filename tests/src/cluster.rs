@@ -137,7 +137,7 @@ impl<'a> Cluster<'a> {
         self.wait_until_routed(self.lab.spare_vips[0])
     }
 
-    /// Waits until every session of a listener is replicated, so that it survives its director.
+    /// Waits until every session of a listener is replicated.
     pub fn wait_until_replicated(&self, listener: &str) -> Result<()> {
         // Check both the session list and the gauge. The list may be truncated, and the gauge may not count new
         // sessions yet.

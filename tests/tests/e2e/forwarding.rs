@@ -11,8 +11,7 @@ use holdfast_tests::prelude::*;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Listener options that replicate sessions immediately, so that even a new session survives the failure of its
-/// director.
+/// Listener options that replicate sessions immediately.
 const REPLICATE_IMMEDIATELY: &str = "--replicate-after 0";
 /// Gives the backends both address families and a strict reverse-path filter. Every forwarding mode must work with that
 /// filter.

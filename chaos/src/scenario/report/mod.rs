@@ -153,7 +153,7 @@ pub struct FaultReport {
     pub happened: u64,
     /// The counts by connection age, summed over all seeds.
     pub ages: Vec<AgeReport>,
-    /// The number of connections that had to survive the fault, summed over all cohorts.
+    /// The number of eligible connections, summed over all cohorts.
     pub eligible: u64,
     /// The number of eligible connections that were lost.
     pub lost: u64,

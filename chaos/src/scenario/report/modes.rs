@@ -1,4 +1,4 @@
-//! Counts the *eligible* connections, which are required to survive a step, by forwarding mode.
+//! Counts the *eligible* connections by forwarding mode.
 
 use serde::{Deserialize, Serialize};
 
