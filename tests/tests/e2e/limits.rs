@@ -101,6 +101,8 @@ fn limits_hold_across_directors_and_spare_failovers() -> Result<()> {
     let servers = [Server::start(&lab, 1, 9000)?, Server::start(&lab, 2, 9000)?];
     let (b1, b2, vip) = (servers[0].address, servers[1].address, IpAddr::from(VIP));
     let listener = |options: String| format!("listener add {options} --vip {vip}");
+    // The counts are exact before and after the replication, but not during it.
+    let limited = |options: String| listener(options + " --replicate-after 10s");
     for command in [
         "group add default".to_owned(),
         format!("backend add default b1 {b1}"),
@@ -110,11 +112,11 @@ fn limits_hold_across_directors_and_spare_failovers() -> Result<()> {
         "group add refusing --health none".to_owned(),
         format!("backend add refusing b1 {b1}"),
         format!("backend add refusing b2 {}:9", b2.ip()),
-        listener(format!("total --port 80 --max-connections {LIMIT}")),
-        listener(format!(
+        limited(format!("total --port 80 --max-connections {LIMIT}")),
+        limited(format!(
             "per-client --port 81 --max-connections-per-client {LIMIT} --client-prefix 24"
         )),
-        listener("backends --port 82 --group small".into()),
+        limited("backends --port 82 --group small".into()),
         listener(format!("rate --port 83 --max-new-connections {RATE}")),
         listener(format!(
             "client-rate --port 84 --max-new-connections-per-client {RATE} --client-prefix 24"
