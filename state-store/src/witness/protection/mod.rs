@@ -156,8 +156,9 @@ impl Protector {
     fn observe_majority(&mut self, now_us: u64, loses_coverage: bool) {
         // Peers that were cut off together are found silent at slightly different times. The later ones must not let
         // this director serve unprotected sessions meanwhile.
+        let is_strict = loses_coverage || self.plan.mode == Mode::Pause;
         let counts =
-            |peer: &Peer| if loses_coverage { peer.is_current(now_us) } else { peer.responds() };
+            |peer: &Peer| if is_strict { peer.is_current(now_us) } else { peer.responds() };
         let voters = &self.surroundings.voters;
         let reached =
             voters.iter().filter(|id| **id == self.me || self.peers.get(id).is_some_and(counts));
@@ -176,7 +177,13 @@ impl Protector {
             Coverage::Director => Coverage::Domain,
             Coverage::Nothing => Coverage::Director,
         };
-        let mut suitable = self.suitable(better).map(|(_, peer)| peer);
+        // Distant directors must not hide the failure of a near one.
+        let has_near = self
+            .peers
+            .iter()
+            .any(|(id, peer)| peer.is_near && self.directors.get(id) >= Some(&better));
+        let mut suitable =
+            self.suitable(better).map(|(_, peer)| peer).filter(|peer| peer.is_near || !has_near);
         Some(match () {
             () if self.directors.is_empty() => Shortfall::SoleDirector,
             () if self.directors.values().all(|gives| *gives < better) => Shortfall::SoleDomain,
@@ -193,7 +200,9 @@ impl Protector {
         let moved_us = self.isolated_since_us.map(|since| since + convergence_ms * 1_000);
         let moved_us = moved_us.filter(|_| convergence_ms > 0 && second_copy != SecondCopy::NoWait);
         let (mode, witnesses) = match self.coverage.state {
-            _ if moved_us.is_some_and(|at| now_us < at) => (Mode::Pause, Vec::new()),
+            _ if moved_us.is_some_and(|at| now_us < at) && !self.has_majority.possible() => {
+                (Mode::Pause, Vec::new())
+            }
             Coverage::Nothing => (Mode::Forward, Vec::new()),
             coverage => (Mode::Commit, self.witnesses(now_us, coverage)),
         };

@@ -24,6 +24,10 @@ impl<T: Copy + Ord> Probation<T> {
         Probation { state, possible: (state, 0), failed_us: None, recovered_us: None, length_us: 0 }
     }
 
+    pub(super) fn possible(&self) -> T {
+        self.possible.0
+    }
+
     pub(super) fn observe(&mut self, now_us: u64, possible: T) {
         if possible < self.possible.0 {
             self.failed_us = Some(now_us);

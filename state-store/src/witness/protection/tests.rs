@@ -156,3 +156,19 @@ fn setting_selects_the_witnesses_of_distant_sites() {
         assert_eq!(bench.state(), (coverage, shortfall, false), "{setting:?}");
     }
 }
+
+#[test]
+fn failure_of_the_near_director_is_not_reported_as_distance() {
+    let mut bench = Bench::new("aab", &[1, 2, 3], SecondCopy::Auto);
+    bench.run(1_000, &[NEAR, FAR]);
+    bench.run(1_000, &[None, FAR]);
+    assert_eq!(bench.state(), (Coverage::Nothing, Some(Shortfall::Silent), false));
+}
+
+#[test]
+fn pause_ends_when_the_peers_return() {
+    let mut bench = Bench::steady("abc", &[1, 2, 3]);
+    bench.surroundings.convergence_ms = 5_000;
+    assert_eq!(bench.modes(500, &[None, None]), [Mode::Pause]);
+    assert_eq!(bench.modes(200, &[NEAR, NEAR]), [Mode::Forward]);
+}
