@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use arc_swap::ArcSwap;
 use holdfast_admin::Announcement;
@@ -114,6 +115,13 @@ impl Summary {
         *self != Summary { owned, unprotected_sessions, cookie_clock, ..other.clone() }
     }
 
+    /// Whether this director could take traffic, but has lowered its routes after an isolation.
+    pub fn stands_by(&self) -> bool {
+        self.ready
+            && self.announcement == Some(Announcement::Worse)
+            && self.protection.is_some_and(|protection| protection.is_isolated)
+    }
+
     /// Returns the reason why this director cannot take traffic, or `None` if it is ready and BIRD announces its VIPs.
     pub fn unavailable_reason(&self) -> Option<String> {
         if !self.ready {
@@ -149,6 +157,8 @@ pub fn announcement_problem(announcement: Option<Announcement>, lan: bool) -> &'
 pub struct Summaries {
     /// The summary that this director has broadcast last.
     pub own: ArcSwap<Summary>,
+    /// Whether this director is isolated, and has offered its LIPs to the others.
+    pub offers_lips: AtomicBool,
     received: Mutex<BTreeMap<DirectorId, (Arc<Summary>, u64)>>,
 }
 

@@ -8,6 +8,7 @@
 use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -174,8 +175,11 @@ impl Sender {
     fn receiving_forwarder(&self) -> Option<&Forwarder> {
         let (node, forwarder) = (&self.node, self.forwarder.get()?);
         let state = node.cluster()?.members.get(&node.me()?)?.state;
-        let keeps_lips =
-            || !node.store.has_majority() && !forwarder.tables().lacks_lease(mono_ms());
+        let keeps_lips = || {
+            !node.store.has_majority()
+                && !node.summaries.offers_lips.load(Ordering::Relaxed)
+                && !forwarder.tables().lacks_lease(mono_ms())
+        };
         let receives = receives_replies(&node.summaries.own.load(), state, keeps_lips);
         (receives && node.denial_is_authoritative()).then_some(forwarder)
     }

@@ -219,7 +219,10 @@ impl Shell {
         if let Some(guard) = &self.shared.guard {
             // Make the guard ignore missing heartbeats while no other director serves. Let this exemption expire after
             // `SUMMARY_LIFETIME_MS`, because a hung daemon could not revoke it when another director begins to serve.
-            guard.set_last_for(if inputs.others_serve.is_err() { SUMMARY_LIFETIME_MS } else { 0 });
+            let stands_by = |id| self.node.summaries.get(id).is_some_and(|other| other.stands_by());
+            let is_last =
+                inputs.others_serve.is_err() && !self.node.live_others().into_iter().any(stands_by);
+            guard.set_last_for(if is_last { SUMMARY_LIFETIME_MS } else { 0 });
         }
         // The state machine does not request a guard in two cases where a guard is still needed. The first is after a
         // failed attempt to start the guard. The second is when this director is the cluster's only member and has kept
@@ -233,6 +236,10 @@ impl Shell {
             self.node.record_change();
         }
         self.last_desired = out.desired;
+        self.node
+            .summaries
+            .offers_lips
+            .store(out.desired.lips == Level::Offered, Ordering::Relaxed);
         self.apply_routes(out.desired, &withheld).await;
         for request in &out.requests {
             self.propose(*request);
