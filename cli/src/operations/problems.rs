@@ -163,7 +163,9 @@ pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
     if cluster.placement_of(name).is_some_and(|placed| placed.leaving > 0) {
         return format!("{name} must not be switched off: its replicas are still moving");
     }
-    if let Some(failure) = cluster.unprotected.iter().find(|entry| entry.is_failure) {
+    // A lasting failure is no obstacle, because its repair may need this director to be off.
+    let mut failures = cluster.unprotected.iter().filter(|entry| entry.is_failure);
+    if let Some(failure) = failures.find(|entry| entry.reason == "recovering") {
         return format!("{name} must not be switched off: {} are unprotected", failure.subject);
     }
     // For each Raft group, count how many more voters it could lose once this director is off. The advice is based on

@@ -265,7 +265,7 @@ pub async fn drain(
     request: Result<Json<DrainRequest>, JsonRejection>,
 ) -> Result<(StatusCode, Json<DrainStatus>), ApiError> {
     let request = body(request)?;
-    let (member, force) = (member(&api, &name)?, request.force.clone());
+    let member = member(&api, &name)?;
     if api.node.cluster().is_some_and(|cluster| !cluster.members.contains_key(&member.id)) {
         let message = format!("{name} is a tie-breaker, and forwards nothing");
         return Err(ApiError::new(
@@ -274,9 +274,19 @@ pub async fn drain(
             "it may be stopped while both directors are up",
         ));
     }
-    if force.is_none() {
+    if request.force.is_none() {
         proxies::require_others_than(&api, &member)?;
     }
+    // The drain must begin even if the client disconnects while it waits for protection.
+    let begun = tokio::spawn(begin_drain(api.clone(), member, request)).await;
+    begun.map_err(|error| {
+        ApiError::new(ErrorCode::Internal, error.to_string(), "repeat the drain")
+    })??;
+    Ok((StatusCode::ACCEPTED, Json(progress(&api, &name).await?)))
+}
+
+async fn begin_drain(api: Api, member: Member, request: DrainRequest) -> Result<(), ApiError> {
+    let force = request.force.clone();
     if !matches!(member.state, MemberState::Draining | MemberState::Drained) {
         quorum::require(&api.node).await?;
         if force.is_none() {
@@ -285,8 +295,7 @@ pub async fn drain(
         ensure_others_serve(&api, &member, force.as_deref())?;
         set_state(&api, &member, MemberState::Draining, force).await?;
     }
-    proxies::drain_with(&api, &member, &request).await?;
-    Ok((StatusCode::ACCEPTED, Json(progress(&api, &name).await?)))
+    proxies::drain_with(&api, &member, &request).await
 }
 
 /// `GET /v1/nodes/NAME/drain`
