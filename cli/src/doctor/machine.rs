@@ -339,6 +339,15 @@ fn bird(facts: &Facts, subject: &Subject, report: &mut Report) {
             "run `holdfast setup` on all directors",
         );
     }
+    // Release 0.5.0 wrote this line.
+    let lacks_isolation = facts.bird_config.contains("if krt_metric >= 200 then lengthen();");
+    if lacks_isolation && subject.mode == Some(AnnounceMode::Bgp) {
+        report.warning(
+            Check::Bgp,
+            "bird.conf has no longer AS path for an isolated director, so other racks may keep sending it replies",
+            "run `holdfast setup` on all directors",
+        );
+    }
     let rules = facts.bird_config.lines().filter(|line| line.starts_with("  if proto = \"served"));
     if facts.bird_config.contains("`holdfast setup`")
         && subject.policy_rules.as_ref().is_some_and(|wanted| wanted.lines().ne(rules))
