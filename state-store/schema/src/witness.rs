@@ -5,6 +5,7 @@
 //! the buckets for which that member is selected. A session's witnesses are the first two directors in its bucket's
 //! ranking, skipping the owner, because a copy on the owner would add no redundancy. A director that looks for a
 //! session does not know the owner, so it queries the first three directors, which always include both witnesses.
+//! A commit can go to a director of lower rank, which only a query's further round reaches.
 
 use crate::bucket::Bucket;
 use crate::cluster::{ClusterState, DirectorId};

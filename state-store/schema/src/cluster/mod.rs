@@ -328,8 +328,8 @@ pub struct JoinSlot {
     pub expires_at_s: u64,
 }
 
-/// A director's join, drain or undrain. While such a change is in progress, all directors replicate every session
-/// immediately.
+/// A director's join, drain or undrain. While such a change is in progress, all directors immediately replicate the
+/// sessions that no witness has acknowledged.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct PlannedChange {
     /// ID of the change.

@@ -69,7 +69,7 @@ settings! {
         /// only the destination MAC address is rewritten. `dsr-tunnel`: the whole packet is sent through a tunnel. In
         /// both `dsr` modes, backends reply directly to clients. See docs/concepts/forwarding.md.
         "mode" mode: ForwardingMode = ForwardingMode::FullNat => Kind::OneOf(ForwardingMode::WORDS);
-        /// The age at which an established session is replicated, so that it survives its director. 0 replicates
+        /// The age at which an established session is replicated in the store. 0 replicates
         /// immediately. `"never"` disables replication, which suits DNS-like UDP; such sessions end when their director
         /// is drained or fails.
         "replicate-after" replicate_after: ReplicateAfter = ReplicateAfter::Millis(3_000)
