@@ -136,6 +136,14 @@ impl Core {
             if !duplicate_session::belongs_to_handshake(known, isn, segment) {
                 return Ok(()); // The sequence numbers belong to an earlier connection and must not be recorded.
             }
+            if mode == ForwardingMode::Dnat
+                && is_connected
+                && !segment.flags.has(TcpFlags::SYN)
+                && session.seq_numbers(Side::Client).is_some_and(|(_, ack)| ack == segment.seq)
+            {
+                // The client has acknowledged this backend's number, which the sender of a forged SYN cannot know.
+                after = after.with(SessionFlags::BACKEND_ANSWERED).with(SessionFlags::ESTABLISHED);
+            }
             // This may answer the probe of another director, which needs the backend's number to admit the client.
             if mode == ForwardingMode::FullNat
                 && session.local_idle_ms(Side::Client, ctx.now_ms) == u64::MAX

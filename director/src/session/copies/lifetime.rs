@@ -5,7 +5,7 @@
 #![forbid(unsafe_code)]
 
 use holdfast_schema::copies::{BatchId, RESYNC_INTERVAL_MS};
-use holdfast_schema::session::HALF_OPEN_LINGER_MS;
+use holdfast_schema::session::{HALF_OPEN_LINGER_MS, SessionRecord, SessionSink};
 
 use crate::session::lifecycle::sweep::{REPEAT_MS, Step};
 use crate::session::lifecycle::tentative::is_udp;
@@ -106,7 +106,18 @@ impl Step<'_> {
     /// send its queries to other witnesses. Returns false if the copy is still needed.
     fn inherit(&mut self, copy: Record<'_>) -> bool {
         let table = self.table;
-        let slot = match table.install(&copy.describe(self.now), self.now - TIME_BASE_MS) {
+        let described = copy.describe(self.now);
+        // Of two handshakes with one SYN, only the client's next segment can select the right one.
+        let is_duplicate = |own: SessionRecord| {
+            own.incarnation != described.incarnation
+                && own.incarnation.isn == described.incarnation.isn
+        };
+        if !described.flags.established()
+            && table.find(&described.key).session().is_some_and(is_duplicate)
+        {
+            return false;
+        }
+        let slot = match table.install(&described, self.now - TIME_BASE_MS) {
             Ok(slot) => slot,
             // An unverified successor may stem from a forged SYN.
             Err(OpenError::Exists(successor)) => {

@@ -5,6 +5,7 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{HALF_OPEN_LINGER_MS, SessionFlags, TIME_WAIT_LINGER_MS};
 
 use super::idle_expiry::{PROBE_INTERVAL_MS, PROBES_PER_SECOND, Probe};
+use super::split_handshake;
 use super::sweep::Step;
 use crate::session::storage::record::{TIME_BASE_MS, state, word};
 use crate::session::{Side, Slot};
@@ -94,6 +95,22 @@ impl Step<'_> {
         let age_ms = self.table.session(slot).age_ms(self.now - TIME_BASE_MS);
         if age_ms < HALF_OPEN_LINGER_MS.into() && self.probe_budget.take(1) {
             self.probes.push(Probe::unexpired(slot, version, [true, false]));
+        }
+    }
+
+    /// Probes the backend of a `dnat` handshake that its replication has not completed, because the director that saw
+    /// the SYN-ACK may have failed.
+    pub(in crate::session) fn probe_unconfirmed_backend(&mut self, slot: Slot, version: u64) {
+        let session = self.table.session(slot);
+        let ages =
+            split_handshake::SHARE_AFTER_MS + PROBE_INTERVAL_MS..u64::from(HALF_OPEN_LINGER_MS) / 2;
+        if split_handshake::is_unconfirmed(&session)
+            && ages.contains(&session.age_ms(self.now - TIME_BASE_MS))
+            && !self.flooded
+            && self.probe_budget.is_half_full()
+            && self.probe_budget.take(1)
+        {
+            self.probes.push(Probe::unexpired(slot, version, [false, true]));
         }
     }
 

@@ -29,6 +29,14 @@ pub(super) fn awaits_syn_ack(session: &Session<'_>) -> bool {
         && session.seq_numbers(Side::Client).is_some_and(|(end, ack)| end == after_syn && ack != 0)
 }
 
+/// Whether this director has forwarded the client's ACK, and no director has reported the backend's SYN-ACK.
+pub(super) fn is_unconfirmed(session: &Session<'_>) -> bool {
+    may_be_split(session)
+        && session.record.last_local_packet() != 0
+        && !session.flags().has(SessionFlags::BACKEND_ANSWERED)
+        && session.seq_numbers(Side::Client).is_some_and(|(_, ack)| ack != 0)
+}
+
 /// Whether the client has acknowledged exactly the backend's SYN-ACK, which the sender of a forged SYN cannot do.
 pub(super) fn is_complete(session: &Session<'_>) -> bool {
     let numbers = session.seq_numbers(Side::Client).zip(session.seq_numbers(Side::Backend));

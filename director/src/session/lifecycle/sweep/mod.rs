@@ -312,6 +312,7 @@ impl Step<'_> {
         }
         if self.is_probing_pass {
             self.probe_client_of_draining_backend(slot, version, bits);
+            self.probe_unconfirmed_backend(slot, version);
         }
         if self.forwarding.has_fences() {
             self.end_if_fenced(slot, version, bits);

@@ -111,6 +111,7 @@ impl Step<'_> {
         self.awaits_adoption(self.table.record(slot), bits)
             || state::is_unconnected_cookie(bits)
             || state::is_inherited_handshake(bits)
+            || !self.flooded && super::split_handshake::is_unconfirmed(&self.table.session(slot))
             || self.forwarding.may_end_sessions(self.table.session(slot).backend())
     }
 }
