@@ -259,6 +259,9 @@ fn without_port_ledger_clients_receive_foreign_data() {
         Plan { backends: 1, lips: 1, ..plan }
     };
     assert_none_fails(4, plan);
-    let failed = failures(4, |seed| Plan { without: Some(Without::PortLedger), ..plan(seed) });
+    // From format 11, all three directors are isolated and lower their routes, which makes the collisions rare.
+    let unprotected =
+        |seed| Plan { without: Some(Without::PortLedger), ..plan(seed).before_commits() };
+    let failed = failures(4, unprotected);
     assert!(failed.flat_map(|run| run.violation).any(|broken| broken.rule == Rule::OwnData));
 }

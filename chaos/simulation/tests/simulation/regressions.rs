@@ -385,10 +385,13 @@ fn start_on_a_full_disk_is_retried() {
 
 /// A partitioned director died with the record of a connection that had ended. The simulation wrongly reported a lost
 /// session.
+///
+/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn record_that_outlives_its_connection_is_not_a_loss() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 90, 2_000..16_000)
+            .before_commits()
             .during(5_000..15_000, Partition(vec![1]))
             .during(14_900..16_000, Kill(1));
         Plan { idle_timeout_ms: 30_000, ..plan }
