@@ -174,9 +174,11 @@ impl Core {
             }
         }
         let may_belong = may_belong_to_session(&session, ctx.now_ms, segment);
-        if !(has_result || may_belong && (session.was_queried() || ctx.waited.is_some())) {
+        if !(has_result || may_belong && session.was_queried()) {
             let query = MissQuery { ack: Some(segment.ack), ..self.lookup_of(ctx, key, meta) };
-            match self.query_as(ctx, frame, (key, query), Priority::Optional) {
+            // A number near the backend's is hardly forged, but a duplicate's backend may have chosen it by chance.
+            let priority = if near_local { Priority::Established } else { Priority::Optional };
+            match self.query_as(ctx, frame, (key, query), priority) {
                 Ok(()) => return Verdict::Parked,
                 Err(reason) if !may_belong => return self.drop(reason),
                 Err(_) => {}

@@ -4,7 +4,7 @@
 
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{
-    DirectionState, Incarnation, SessionFlags, SessionRecord, supersedes,
+    DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord, supersedes,
 };
 
 use crate::session::Slot;
@@ -348,7 +348,10 @@ impl SessionTable {
             bits |= state::ACKED;
             record.put(word::REPORTED, u64::from(remote.flags.0));
         } else {
-            bits |= state::QUERIED;
+            // Only a query with the client's acknowledgement number can reveal a duplicate of such a handshake.
+            if remote.mode != ForwardingMode::FullNat || remote.flags.established() {
+                bits |= state::QUERIED;
+            }
             record.put(word::REPORTED, if expiring { reported_idle_bits(remote) } else { 0 });
         }
         if remote.owner == self.me {
