@@ -17,6 +17,7 @@ use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::open::OpenError;
+use super::split_handshake;
 use crate::session::stats::count;
 use crate::session::storage::duplicate_queues::HalfOpenReset;
 use crate::session::storage::index::Wait;
@@ -58,6 +59,8 @@ struct Candidate {
     protocol: Protocol,
     last_packet: u64,
     is_tentative: bool,
+    /// Whether the client has acknowledged a SYN-ACK that passed through another director.
+    may_be_connected: bool,
 }
 
 /// Chooses the session to evict for a new session of `protocol`. Tentative sessions, which may belong to a flood, are
@@ -79,7 +82,7 @@ fn victim(
             .iter()
             .copied()
             .chain([candidate])
-            .min_by_key(|c| (!c.is_tentative, c.last_packet));
+            .min_by_key(|c| (c.may_be_connected, !c.is_tentative, c.last_packet));
         let ranked = groups.iter().filter_map(|(count, oldest)| oldest.map(|c| (*count, c)));
         chosen = ranked.max_by_key(|(count, c)| (c.is_tentative, *count)).map(|(_, c)| c);
         let is_stale =
@@ -185,6 +188,8 @@ impl SessionTable {
                 version,
                 protocol,
                 is_tentative: bits & state::TENTATIVE != 0,
+                may_be_connected: protocol == Protocol::Tcp
+                    && split_handshake::is_unconfirmed(&self.session(slot)),
                 last_packet: record.latest_observation(word::CLIENT).0,
             }
         })
@@ -260,6 +265,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn handshake_with_an_ack_is_evicted_last() {
+        let candidates = (0..20).map(|n| Candidate {
+            slot: Slot(n),
+            version: 0,
+            protocol: Protocol::Tcp,
+            last_packet: n.into(),
+            is_tentative: false,
+            may_be_connected: n < 3,
+        });
+        assert_eq!(victim(Protocol::Tcp, 100, candidates).map(|c| c.slot), Some(Slot(3)));
+    }
+
+    #[test]
     fn flood_of_one_protocol_spares_the_other() {
         for (real, flood) in [(Protocol::Tcp, Protocol::Udp), (Protocol::Udp, Protocol::Tcp)] {
             for new in [real, flood] {
@@ -269,6 +287,7 @@ mod tests {
                     protocol: if n == 0 { real } else { flood },
                     last_packet: n.into(),
                     is_tentative: false,
+                    may_be_connected: false,
                 });
                 assert_eq!(victim(new, 100, candidates).map(|c| c.slot), Some(Slot(1)));
             }
