@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use holdfast_node_routing::announce::desired::METRIC_BEST;
 use holdfast_node_routing::announce::machine::Stage;
+use holdfast_node_routing::announce::steps::DrainStep;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{Incarnation, SessionLookup, SessionSink};
 
@@ -64,7 +65,10 @@ impl World {
 
     /// Checks that a director announces the VIP with the best metric only in a stage in which it may attract traffic.
     pub(super) fn check_announcement(&mut self, id: u32, metric: Option<u32>, stage: &Stage) {
-        if attracts(metric) && !may_attract(stage) {
+        // A director serves until its drain hands the traffic over, so the end of an isolation restores its routes.
+        let still_serves = matches!(stage, Stage::Draining(drain)
+            if matches!(drain.current_step(), DrainStep::Waiting | DrainStep::Flushing | DrainStep::MovingVotes));
+        if attracts(metric) && !may_attract(stage) && !(still_serves && self.has_reconnected(id)) {
             let description = format!(
                 "director {id} announces the VIP with the best metric in stage {}",
                 stage.name()

@@ -39,6 +39,8 @@ struct History {
     coverage: Option<Coverage>,
     recovered_us: u64,
     probation_us: u64,
+    is_isolated: bool,
+    reconnected_us: Option<u64>,
 }
 
 /// The history of the directors' reports, and of the links between them.
@@ -56,6 +58,11 @@ impl World {
         self.note_unusable_peers();
         let now_us = self.now_us();
         let history = self.reports.directors.entry(id).or_default();
+        if std::mem::replace(&mut history.is_isolated, protection.is_isolated)
+            && !protection.is_isolated
+        {
+            history.reconnected_us = Some(now_us);
+        }
         let before = history.coverage.replace(protection.coverage);
         if before < history.coverage {
             history.recovered_us = now_us;
@@ -65,6 +72,12 @@ impl World {
             history.probation_us =
                 (factor * history.probation_us).clamp(PROBATION_US.0, PROBATION_US.1);
         }
+    }
+
+    /// Whether the isolation of director `id` has just ended.
+    pub(in crate::world) fn has_reconnected(&self, id: u32) -> bool {
+        let at_us = self.reports.directors.get(&id).and_then(|history| history.reconnected_us);
+        at_us.is_some_and(|at_us| self.now_us() < at_us + DETECTION_US)
     }
 
     /// Records the peers that are unusable now. Call this when a fault begins or a report changes, and twice a second.
