@@ -391,6 +391,13 @@ impl World {
                 {
                     sent.backend.is_none_or(|backend| !self.oracle.syns.contains(&(backend, seq)))
                 }
+                // A director completes a cookie's backend handshake with its own ACK, which carries the PROXY header.
+                Fingerprint::Segment(seq, _, flags, data)
+                    if Flags(flags) == Flags::ACK && self.oracle.parked.is_header(data) =>
+                {
+                    let client = self.client_of_segment(id, packet);
+                    client.and_then(|flow| self.cookies.of(flow, seq.wrapping_sub(1))).is_none()
+                }
                 Fingerprint::Segment(_, _, flags, data) => {
                     !data.is_empty() || Flags(flags).has(Flags::SYN) || Flags(flags).has(Flags::FIN)
                 }

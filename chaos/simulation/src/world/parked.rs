@@ -95,6 +95,11 @@ impl ParkedPackets {
         ParkedPackets { header, ..ParkedPackets::default() }
     }
 
+    /// Whether a segment's data are only a PROXY header.
+    pub(super) fn is_header(&self, data: &[u8]) -> bool {
+        self.header == Some(data.len() as u32) && data.starts_with(b"\r\n\r\n\0\r\nQUIT\n")
+    }
+
     /// Records an offset that directors may add to a backend's sequence numbers.
     pub(super) fn add_splice(&mut self, difference: u32) {
         self.splices.insert(difference);
