@@ -167,14 +167,14 @@ impl World {
     }
 
     /// Permits the loss of the connections whose cookies were claimed by director `id`. Skips a connection if another
-    /// director has its session. Call this when director `id` dies or freezes.
-    pub(super) fn permit_unregistered(&mut self, id: u32) {
+    /// director has its session. Call this when director `id` dies, freezes or is cut off.
+    pub(super) fn permit_claimed(&mut self, id: u32, cause: Cause) {
         let open: BTreeSet<_> =
             self.hosts.sockets().into_iter().map(forwarding::encode_socket).collect();
         for (flow, _) in self.cookies.claimants.iter().filter(|(_, by)| *by == id) {
             let has_session = |d: &Director| d.id != id && self.is_known_at(d, *flow, |_| true);
             if open.contains(flow) && !self.directors.iter().any(has_session) {
-                self.losses.permit_if_first(*flow, Cause::Unregistered);
+                self.losses.permit_if_first(*flow, cause);
             }
         }
     }

@@ -11,6 +11,7 @@ use holdfast_schema::format::Format;
 use holdfast_schema::session::SessionRecord;
 
 use super::coverage::CoveragePoint;
+use super::losses::Cause;
 use super::orphans::Death;
 use super::peers::{Degradation, InFlight};
 use super::trace_event::TraceEvent;
@@ -243,7 +244,7 @@ impl World {
         self.note_lost_majorities(&process);
         self.check_death(id, death, known, &process);
         self.check_witness_death(id, witnessed);
-        self.permit_unregistered(id);
+        self.permit_claimed(id, Cause::Unregistered);
         self.working.remove(&id);
         let disks = self.director(id).disks.clone();
         match machine {
@@ -271,7 +272,7 @@ impl World {
         director.frozen_since = Some(now_us);
         let boot_count = director.boot_count;
         self.queue.after(GUARD_TIMEOUT_US, Event::GuardCheck(id, boot_count));
-        self.permit_unregistered(id);
+        self.permit_claimed(id, Cause::Unregistered);
     }
 
     /// Withdraws the routes of a frozen process once the guard has waited too long for the process's heartbeat.

@@ -267,6 +267,9 @@ impl World {
         }
         self.losses.scanned_us.insert(id, now_us);
         self.note_half_open(id);
+        if !self.peers.is_fully_connected() {
+            self.permit_claimed(id, Cause::Unarbitrated);
+        }
         for flow in self.hosts.sockets().into_iter().map(forwarding::encode_socket) {
             let holders = self.holders(flow);
             if !holders.contains(&id) {
