@@ -84,7 +84,11 @@ impl Roles {
                 }
                 table?.deliver(origin, verdicts);
             }
-            Datagram::Stopping => self.on_refusal(now_us, from, table?),
+            Datagram::Stopping => {
+                let protector = &mut self.protector.lock();
+                protector.on_stop(now_us, from);
+                self.publish_plan(now_us, protector, table?);
+            }
         }
         None
     }

@@ -119,6 +119,16 @@ impl Protector {
         self.peers.entry(from).and_modify(|peer| peer.on_refusal(now_us));
     }
 
+    /// Handles a peer's orderly stop. That causes no pause, so the peer needs no probation when it returns.
+    pub fn on_stop(&mut self, now_us: u64, from: DirectorId) {
+        let before = self.coverage.state;
+        self.on_refusal(now_us, from);
+        self.decide(now_us);
+        if self.coverage.state < before {
+            self.coverage.waive();
+        }
+    }
+
     /// The directors whose copies would give at least this coverage.
     fn suitable(&self, coverage: Coverage) -> impl Iterator<Item = (DirectorId, &Peer)> + Clone {
         let suits = move |id| self.directors.get(id) >= Some(&coverage) && !self.down.contains(id);
@@ -187,6 +197,13 @@ impl Protector {
         Some(match () {
             () if self.directors.is_empty() => Shortfall::SoleDirector,
             () if self.directors.values().all(|gives| *gives < better) => Shortfall::SoleDomain,
+            // A full witness has room again for a moment whenever a copy ends.
+            () if possible >= better
+                && self.shortfall == Some(Shortfall::Refused)
+                && !self.coverage.is_steady(now_us) =>
+            {
+                Shortfall::Refused
+            }
             () if possible >= better => Shortfall::Recovering,
             () if !suitable.clone().any(Peer::responds) => Shortfall::Silent,
             () if !suitable.any(|peer| peer.is_usable(now_us)) => Shortfall::Refused,

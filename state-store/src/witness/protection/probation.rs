@@ -28,6 +28,16 @@ impl<T: Copy + Ord> Probation<T> {
         self.possible.0
     }
 
+    /// Whether the best possible state has lasted for longer than a relapse would take.
+    pub(super) fn is_steady(&self, now_us: u64) -> bool {
+        now_us >= self.possible.1 + RELAPSE_US
+    }
+
+    /// Waives the probation that has just begun.
+    pub(super) fn waive(&mut self) {
+        self.length_us = 0;
+    }
+
     pub(super) fn observe(&mut self, now_us: u64, possible: T) {
         if possible < self.possible.0 {
             self.failed_us = Some(now_us);

@@ -172,3 +172,23 @@ fn pause_ends_when_the_peers_return() {
     assert_eq!(bench.modes(500, &[None, None]), [Mode::Pause]);
     assert_eq!(bench.modes(200, &[NEAR, NEAR]), [Mode::Forward]);
 }
+
+#[test]
+fn orderly_restarts_need_no_probation() {
+    let mut bench = Bench::steady("ab", &[1]);
+    for _ in 0..3 {
+        bench.protector.on_stop(bench.now_ms * 1_000, DirectorId(2));
+        bench.run(2_000, &[None]);
+        assert_eq!(bench.modes(1_200, &[NEAR]), [Mode::Commit]);
+    }
+}
+
+#[test]
+fn full_partner_is_reported_steadily() {
+    let mut bench = Bench::steady("ab", &[1]);
+    for _ in 0..3 {
+        bench.protector.on_refusal(bench.now_ms * 1_000, DirectorId(2));
+        bench.run(2_000, &[NEAR]);
+        assert_eq!(bench.state().1, Some(Shortfall::Refused));
+    }
+}
