@@ -183,6 +183,9 @@ pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
         Some(0) => format!(
             "{name} may be switched off; until it is back, the loss of another director leaves no majority"
         ),
+        _ if cluster.nodes.iter().filter(others).count() == 1 => {
+            format!("{name} may be switched off; until it is back, new connections are unprotected")
+        }
         _ => format!("{name} may be switched off"),
     }
 }

@@ -55,7 +55,13 @@ fn drain_shows_progress_until_finished() {
     let result = fake.run(&["node", "drain", "d2"]);
     assert_eq!(result.code, 0, "{result:?}");
     assert!(result.out.starts_with("d2 is drained ("), "{}", result.out);
-    assert!(result.out.ends_with("\nd2 may be switched off\n"), "{}", result.out);
+    assert!(
+        result.out.ends_with(
+            "\nd2 may be switched off; until it is back, new connections are unprotected\n"
+        ),
+        "{}",
+        result.out
+    );
     assert_eq!(
         result.err,
         "\

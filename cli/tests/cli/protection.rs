@@ -62,11 +62,12 @@ fn only_a_failure_fails_the_check() {
 }
 
 #[test]
-fn drained_director_stays_on_during_a_failure() {
-    for (is_failure, advice) in
-        [(true, "d2 must not be switched off"), (false, "d2 may be switched off")]
+fn drained_director_stays_on_until_protection_returns() {
+    for (reason, advice) in
+        [("recovering", "d2 must not be switched off"), ("refused", "d2 may be switched off")]
     {
-        let mut status = unprotected(is_failure);
+        let mut status = unprotected(true);
+        status["cluster"]["unprotected"][0]["reason"] = json!(reason);
         status["cluster"]["nodes"][1]["up"] = json!(true);
         status["cluster"]["nodes"][1]["state"] =
             json!(holdfast_schema::cluster::MemberState::Drained);
