@@ -26,9 +26,9 @@ impl SessionTable {
         self.is_in_fast_lane(key)
     }
 
-    /// Like [`Session::is_uncommitted`], for a thread that is not a worker.
+    /// Whether a session [is uncommitted](Session::is_uncommitted), although its client may be connected.
     pub fn has_uncommitted_session(&self, key: &FlowKey) -> bool {
         let _guest = self.slab.epochs.guest();
-        matches!(self.lookup(key), Lookup::Found(slot, _) if self.session(slot).is_uncommitted())
+        matches!(self.lookup(key), Lookup::Found(slot, _) if self.session(slot).is_uncommitted() && !self.session(slot).awaits_commit())
     }
 }
