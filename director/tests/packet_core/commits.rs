@@ -109,6 +109,17 @@ fn commits_are_batched_behind_an_outstanding_one_and_repeated() {
 }
 
 #[test]
+fn worker_that_is_behind_collects_commits_for_longer() {
+    let mut lab = director(ME);
+    lab.core.note_received(0, holdfast_director::core::BATCH);
+    for (port, ms, commits) in [(1, 2, 1), (2, 1, 0), (3, 1, 2)] {
+        hold(&mut lab, &syn(port));
+        lab.advance_ms(ms);
+        assert_eq!(advance(&mut lab).1.len(), commits);
+    }
+}
+
+#[test]
 fn split_syn_reaches_one_backend_from_one_port() {
     for is_witness in [false, true] {
         let (mut first, mut second, third) = (director(ME), director(OTHER), director(THIRD));

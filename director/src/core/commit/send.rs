@@ -11,6 +11,9 @@ use crate::core::{BATCH, BatchContext, Core, Release};
 /// While commits are outstanding, the next batch waits for this time. A distant witness thus has several batches in flight.
 const BATCH_INTERVAL_NS: u64 = 1_000_000;
 
+/// A worker that is behind collects commits for this time, because each datagram and its reply cost more than a commit.
+const BEHIND_INTERVAL_NS: u64 = 2_000_000;
+
 /// A witness is reported if it leaves this many transmissions unanswered, over at least this time. A silent witness has
 /// been replaced by then, so this one answers probes but cannot store the session.
 const OVERDUE: (u32, u64) = (8, 750_000_000);
@@ -58,7 +61,13 @@ impl Core {
     ) {
         let commits = &mut self.commits;
         commits.prune();
-        let is_early = !commits.sent.is_empty() && ctx.now_ns < commits.sent_ns + BATCH_INTERVAL_NS;
+        let interval_ns = match () {
+            () if commits.unsent.len() >= BATCH => 0,
+            () if self.backlog_since_ns.is_some() => BEHIND_INTERVAL_NS,
+            () if commits.sent.is_empty() => 0,
+            () => BATCH_INTERVAL_NS,
+        };
+        let is_early = interval_ns > 0 && ctx.now_ns < commits.sent_ns + interval_ns;
         if commits.plan.mode != Mode::Commit
             || commits.is_paused
             || is_early
