@@ -66,9 +66,15 @@ impl World {
     /// Checks that a director announces the VIP with the best metric only in a stage in which it may attract traffic.
     pub(super) fn check_announcement(&mut self, id: u32, metric: Option<u32>, stage: &Stage) {
         // A director serves until its drain hands the traffic over, so the end of an isolation restores its routes.
-        let still_serves = matches!(stage, Stage::Draining(drain)
-            if matches!(drain.current_step(), DrainStep::Waiting | DrainStep::Flushing | DrainStep::MovingVotes));
-        if attracts(metric) && !may_attract(stage) && !(still_serves && self.has_reconnected(id)) {
+        let has_handed_over = match stage {
+            Stage::Draining(drain) => !matches!(
+                drain.current_step(),
+                DrainStep::Waiting | DrainStep::Flushing | DrainStep::MovingVotes
+            ),
+            other => *other == Stage::Drained,
+        };
+        let restores = self.restores_routes(id, attracts(metric)) && !has_handed_over;
+        if attracts(metric) && !may_attract(stage) && !restores {
             let description = format!(
                 "director {id} announces the VIP with the best metric in stage {}",
                 stage.name()

@@ -41,6 +41,8 @@ struct History {
     probation_us: u64,
     is_isolated: bool,
     reconnected_us: Option<u64>,
+    /// Whether the last announcement outside an isolation had the best metric.
+    attracted: bool,
 }
 
 /// The history of the directors' reports, and of the links between them.
@@ -74,10 +76,13 @@ impl World {
         }
     }
 
-    /// Whether the isolation of director `id` has just ended.
-    pub(in crate::world) fn has_reconnected(&self, id: u32) -> bool {
-        let at_us = self.reports.directors.get(&id).and_then(|history| history.reconnected_us);
-        at_us.is_some_and(|at_us| self.now_us() < at_us + DETECTION_US)
+    /// Records an announcement. Returns whether an isolation has just ended, before which the director attracted traffic.
+    pub(in crate::world) fn restores_routes(&mut self, id: u32, attracts: bool) -> bool {
+        let now_us = self.now_us();
+        let history = self.reports.directors.entry(id).or_default();
+        !history.is_isolated
+            && std::mem::replace(&mut history.attracted, attracts)
+            && history.reconnected_us.is_some_and(|at_us| now_us < at_us + DETECTION_US)
     }
 
     /// Records the peers that are unusable now. Call this when a fault begins or a report changes, and twice a second.
