@@ -11,9 +11,10 @@ use holdfast_schema::protection::{Commit, CommitTable, CommitVerdict, Origin, Pl
 use holdfast_schema::session::{SessionFlags, SessionRecord};
 use parking_lot::RwLock;
 
+use super::lifecycle::tentative::is_udp;
 use super::stats::count;
 use super::storage::index::Wait;
-use super::storage::record::{TIME_BASE_MS, state, word};
+use super::storage::record::{Record, TIME_BASE_MS, state, word};
 use super::table::SessionTable;
 use super::transition::Transition;
 use super::{Session, Slot};
@@ -41,6 +42,8 @@ pub(crate) struct Commits {
     /// The number of packets that all workers hold.
     pub(crate) held: AtomicI64,
     unprotected: AtomicI64,
+    /// The number of UDP flows in the pool of half-open sessions.
+    half_open_flows: AtomicI64,
 }
 
 impl Commits {
@@ -52,6 +55,7 @@ impl Commits {
             overdue: ArrayQueue::new(MAX_OVERDUE),
             held: AtomicI64::new(0),
             unprotected: AtomicI64::new(0),
+            half_open_flows: AtomicI64::new(0),
         }
     }
 
@@ -64,9 +68,13 @@ impl Commits {
         Some(*plan)
     }
 
-    /// Updates the number of unprotected sessions after a state word has changed.
+    /// Updates the counts after a state word has changed.
     #[inline]
-    pub(super) fn update(&self, old: u64, new: u64) {
+    pub(super) fn update(&self, record: Record<'_>, old: u64, new: u64) {
+        let in_pool = |bits| i64::from(bits & (state::HALF_OPEN | state::DEAD) == state::HALF_OPEN);
+        if in_pool(old) != in_pool(new) && is_udp(record) {
+            self.half_open_flows.fetch_add(in_pool(new) - in_pool(old), Ordering::Relaxed);
+        }
         let counts =
             |bits| i64::from(state::is_uncommitted(bits) && SessionFlags(bits as u16).is_ongoing());
         if counts(old) != counts(new) {
@@ -139,10 +147,14 @@ impl Session<'_> {
         state::awaits_commit(self.record.get(word::STATE))
     }
 
-    /// Whether the session may belong to a flood. The packets that wait for commits do not count as one.
+    /// Whether the session may belong to a flood. The packets that wait for commits do not count as one, and a
+    /// flood of datagrams does not count for TCP.
     pub(crate) fn is_in_flood(&self) -> bool {
-        let held = self.table.commits.held.load(Ordering::Relaxed).try_into().unwrap_or(0);
-        self.record.get(word::STATE) & state::TENTATIVE != 0 || self.table.is_flooded_without(held)
+        let Commits { held, half_open_flows, .. } = &self.table.commits;
+        let flows = if is_udp(self.record) { 0 } else { half_open_flows.load(Ordering::Relaxed) };
+        let others = (held.load(Ordering::Relaxed) + flows).try_into().unwrap_or(0);
+        self.record.get(word::STATE) & state::TENTATIVE != 0
+            || self.table.is_flooded_without(others)
     }
 
     /// Whether the session's listener disables replication.

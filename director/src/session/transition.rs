@@ -254,7 +254,7 @@ impl SessionTable {
             self.slab.mark_maybe_young(record);
         }
         self.copies.quota.update(record, old, new);
-        self.commits.update(old, new);
+        self.commits.update(record, old, new);
         self.save_close(record, old, new);
         self.count_unreplicated(old, new);
         self.forgeable.update(record, old, new);
@@ -279,6 +279,7 @@ impl SessionTable {
         self.slab.mark_changed(record);
         self.slab.mark_maybe_young(record);
         self.copies.quota.update(record, 0, bits);
+        self.commits.update(record, 0, bits);
         self.count_unreplicated(0, bits);
         self.forgeable.update(record, 0, bits);
         self.one_query.update(record, 0, bits);

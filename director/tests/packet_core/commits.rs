@@ -211,3 +211,15 @@ fn syn_beyond_the_queue_is_dropped_and_its_retransmission_waits() {
     assert_eq!(lab.table.stats().sessions, 0);
     hold(&mut lab, &syn(300));
 }
+
+#[test]
+fn syns_still_wait_during_a_flood_of_datagrams() {
+    let mut lab = director(ME);
+    lab.table.set_plan(&Plan { mode: Mode::Forward, ..PLAN });
+    for port in 1..1_200 {
+        lab.process_one(&Packet::udp(at(CLIENT, port), at(VIP, DNS)).bytes());
+    }
+    assert!(lab.table.is_flooded());
+    lab.table.set_plan(&PLAN);
+    hold(&mut lab, &syn(1));
+}
