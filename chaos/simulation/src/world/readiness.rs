@@ -36,6 +36,7 @@ impl World {
                 self.stored_at_join.insert(id, stored);
             }
             "announcing-vips" => {
+                self.note_attracting(id);
                 let Some(stored) = self.stored_at_join.remove(&id) else { return };
                 let (lacking, ended) = self.find_missing_session(id, &stored);
                 self.coverage.reach(CoveragePoint::LackedOnlyEndedSessions, ended);

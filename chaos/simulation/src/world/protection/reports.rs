@@ -40,7 +40,8 @@ struct History {
     recovered_us: u64,
     probation_us: u64,
     is_isolated: bool,
-    reconnected_us: Option<u64>,
+    /// When the director last began to announce its VIPs, or ended an isolation.
+    raised_us: Option<u64>,
     /// Whether the last announcement outside an isolation had the best metric.
     attracted: bool,
 }
@@ -63,7 +64,7 @@ impl World {
         if std::mem::replace(&mut history.is_isolated, protection.is_isolated)
             && !protection.is_isolated
         {
-            history.reconnected_us = Some(now_us);
+            history.raised_us = Some(now_us);
         }
         let before = history.coverage.replace(protection.coverage);
         if before < history.coverage {
@@ -76,13 +77,20 @@ impl World {
         }
     }
 
-    /// Records an announcement. Returns whether an isolation has just ended, before which the director attracted traffic.
+    /// Records that a director has asked for the best metric, which reaches the router a moment later.
+    pub(in crate::world) fn note_attracting(&mut self, id: u32) {
+        let now_us = self.now_us();
+        let history = self.reports.directors.entry(id).or_default();
+        (history.attracted, history.raised_us) = (true, Some(now_us));
+    }
+
+    /// Records an announcement. Returns whether the director has just raised its routes, and was entitled to attract traffic.
     pub(in crate::world) fn restores_routes(&mut self, id: u32, attracts: bool) -> bool {
         let now_us = self.now_us();
         let history = self.reports.directors.entry(id).or_default();
         !history.is_isolated
             && std::mem::replace(&mut history.attracted, attracts)
-            && history.reconnected_us.is_some_and(|at_us| now_us < at_us + DETECTION_US)
+            && history.raised_us.is_some_and(|at_us| now_us < at_us + DETECTION_US)
     }
 
     /// Records the peers that are unusable now. Call this when a fault begins or a report changes, and twice a second.
