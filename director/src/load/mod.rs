@@ -168,6 +168,8 @@ struct Item {
     owner: AtomicU64,
     /// For a listener, the value of [`Load::client_bits`].
     client_bits: AtomicU32,
+    /// For a backend, one more than the highest counter that was passed to [`Load::note_overbooked`].
+    overbooked_until: AtomicU64,
     cell: Cell,
 }
 
@@ -257,6 +259,20 @@ impl Load {
     /// The number of a backend's sessions in the whole cluster.
     pub fn backend_sessions(&self, id: BackendId, counted: Counted) -> u32 {
         self.cell(Subject::Backend(id)).map_or(0, |cell| cell.sessions(counted))
+    }
+
+    /// Records that this director has *overbooked* a backend: its session with this incarnation counter has raised the
+    /// backend's open sessions above the limit.
+    pub(crate) fn note_overbooked(&self, id: BackendId, counter: u64) {
+        if let Some(item) = self.item(Subject::Backend(id)) {
+            item.overbooked_until.fetch_max(counter.saturating_add(1), Relaxed);
+        }
+    }
+
+    /// Whether this director's session with this incarnation counter, or a later one, has overbooked the backend.
+    pub(crate) fn is_overbooked_since(&self, id: BackendId, counter: u64) -> bool {
+        self.item(Subject::Backend(id))
+            .is_some_and(|item| counter < item.overbooked_until.load(Relaxed))
     }
 
     /// One more than the number of leading bits of an [`Addr`] that identify a client of this listener, or 0 if the

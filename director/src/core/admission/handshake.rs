@@ -79,8 +79,37 @@ impl Core {
         if !(listener.has_limits || listener.limits_backends) || !completes() {
             return Ok(());
         }
-        let reached = self.handshake_limit(ctx, listener, &session.key().src, session.backend());
-        reached.map_or(Ok(()), |reason| Err(Obstacle::Limit(reason)))
+        match self.handshake_limit(ctx, listener, &session.key().src, session.backend()) {
+            Some(DropReason::BackendLimit) if self.keeps_place(ctx, listener, &session) => Ok(()),
+            reached => reached.map_or(Ok(()), |reason| Err(Obstacle::Limit(reason))),
+        }
+    }
+
+    /// Whether a handshake may complete although its backend is full. It may if only the other directors' sessions have
+    /// taken its place, and another backend has room. A handshake cannot move to that backend, and the scheduler may
+    /// have chosen the full one merely because a report was still under way.
+    fn keeps_place(
+        &self,
+        ctx: &BatchContext<'_>,
+        listener: &ListenerEntry,
+        session: &Session<'_>,
+    ) -> bool {
+        let (tables, load, key) = (ctx.tables, self.table.load(), &session.key());
+        let chooser = Chooser { tables, load, listener, key, excluded: &|_| false };
+        !load.is_overbooked_since(session.backend(), session.incarnation().counter)
+            && !chooser.all_are_full(Counted::Connected)
+    }
+
+    /// Records whether a new session exceeds its backend's limit, counting incomplete handshakes.
+    pub(super) fn note_if_overbooked(&self, ctx: &BatchContext<'_>, slot: Slot) {
+        let (session, load) = (self.table.session(slot), self.table.load());
+        let limit =
+            ctx.tables.backend(session.backend()).and_then(|backend| backend.max_connections);
+        if limit
+            .is_some_and(|limit| load.backend_sessions(session.backend(), Counted::Open) > limit)
+        {
+            load.note_overbooked(session.backend(), session.incarnation().counter);
+        }
     }
 
     /// The limit that a client would exceed by completing its handshake with `backend`, if any.

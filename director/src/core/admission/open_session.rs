@@ -130,6 +130,7 @@ impl Core {
                 self.counters.add(Count::SessionsOpenedTcp, 1);
                 self.counters.add(Count::SessionsReplaced, 1);
                 self.replaced = self.replaced.wrapping_add(1);
+                self.note_if_overbooked(ctx, slot);
                 self.cache.insert(key, slot, side);
                 self.commit_session(ctx, frame, key, slot, true)
                     .unwrap_or_else(|| self.process_known(ctx, frame, key, meta, (slot, side)))
@@ -283,6 +284,9 @@ impl Core {
         slot: Slot,
     ) {
         let Request { key, listener, .. } = *request;
+        if listener.limits_backends {
+            self.note_if_overbooked(ctx, slot);
+        }
         let count = match key.protocol {
             Protocol::Tcp => Count::SessionsOpenedTcp,
             Protocol::Udp => Count::SessionsOpenedUdp,

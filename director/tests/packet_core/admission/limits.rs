@@ -176,6 +176,39 @@ fn excess_handshake_waits_for_room() {
     }
 }
 
+/// A director that fills two backends in order, each with one connection.
+fn with_two_places(mode: ForwardingMode) -> Director {
+    let mut director = Director::new((mode, Tcp), &[1, 1], |o| o.scheduler = Scheduler::First);
+    (1..=2).for_each(|n| director.set_backend(n, |b| b.max_connections = Some(1)));
+    director
+}
+
+#[test]
+fn report_during_handshake_delays_it_only_if_all_backends_are_full() {
+    for mode in MODES {
+        for (taken, expected) in [(1, Ok(1)), (2, Err(DropReason::BackendLimit))] {
+            let (mut one, from) = (with_two_places(mode), client(9, 2_000));
+            let mut other = one.peer();
+            (1..=taken).for_each(|n| assert_eq!(other.connect(client(n.into(), 2_000)), Ok(n)));
+            assert_eq!(one.open(from), Ok(1));
+            other.report_to(&mut one);
+            assert_eq!(one.complete(from), expected, "{mode:?}");
+        }
+    }
+}
+
+#[test]
+fn one_directors_handshakes_never_exceed_a_backends_limit() {
+    for mode in MODES {
+        for (early, late) in [(1, 3), (3, 1)] {
+            let mut director = with_two_places(mode);
+            assert_eq!([1, 2, 3].map(|n| director.open(client(n, 2_000))), [Ok(1), Ok(2), Ok(1)]);
+            let completed = [early, late].map(|n| director.complete(client(n, 2_000)));
+            assert_eq!(completed, [Ok(1), Err(DropReason::BackendLimit)], "{mode:?}");
+        }
+    }
+}
+
 /// With `dnat`, the backend's packets may all pass through another director.
 #[test]
 fn admitted_connection_continues_without_backends_packets() {
