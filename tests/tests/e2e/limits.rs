@@ -130,11 +130,16 @@ fn limits_hold_across_directors_and_spare_failovers() -> Result<()> {
 
     // Wait until no new session can be replicated at once, to test that the limits also count young sessions.
     lab.settle()?;
-    // The connections are opened more slowly than the directors exchange their counts.
     let mut held: [Held; 3] = Default::default();
     for number in paced(LIMIT as u32, 10) {
         for (limited, held) in LIMITED.iter().zip(&mut held) {
             held.0.push(clients.open(host(number as usize), tcp(limited.port))?);
+        }
+        // A backend's limit can be exceeded until every director knows that it has been reached.
+        let backend = held[2].0[number as usize].1;
+        if held[2].on(backend) == if backend == 1 { 10 } else { LIMIT - 10 } {
+            let label = format!("backend=\"b{backend}\"");
+            cluster.wait_for_value("holdfast_backend_limit_used_ratio", &[&label], 1.0)?;
         }
     }
     println!("backend limits 10 and {}: {:?}", LIMIT - 10, held[2].counts());

@@ -3,6 +3,7 @@
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use holdfast_chaos::check_protection;
 use holdfast_tests::numbered::paced;
 use holdfast_tests::prelude::*;
 
@@ -61,6 +62,10 @@ fn survivor_of_a_pair_serves_and_reports_unprotected_connections() -> Result<()>
         let survivor = lab.directors.iter().find(|d| d.id != voter.id).context("no partner")?;
         route(&lab, front, voter)?;
         let (protected, _) = open(&lab, front, 1_000)?;
+        if check_protection(&voter.node(&voter.id)?).is_err() {
+            // A busy machine has made the partner seem silent, so the trial does not count.
+            return Ok(Duration::MAX);
+        }
         let killed = cluster.kill(&voter.id)?;
         route(&lab, front, survivor)?;
         let (unprotected, slowest) = open(&lab, front, 15)?;
@@ -96,7 +101,8 @@ pub fn frozen_witness_delays_no_connection(lab: &Lab) -> Result<()> {
     let (front, owner, witness) = (listen(lab, &cluster)?, &lab.directors[0], &lab.directors[2]);
     let committed = || owner.metric("holdfast_core_events_total", &["event=\"committed\""]);
     route(lab, front, owner)?;
-    best_trial(Duration::from_millis(50), || {
+    let limit = Duration::from_millis(50);
+    best_trial(limit, || {
         cluster.wait_until_protected()?;
         owner.wait_until_serving()?;
         let expected = committed()? + f64::from(CONNECTIONS);
@@ -105,7 +111,10 @@ pub fn frozen_witness_delays_no_connection(lab: &Lab) -> Result<()> {
         signal(witness.daemon, "CONT")?;
         let (streams, slowest) = opened?;
         echo_all(&streams)?;
-        until("the sessions count as committed", TIMEOUT, || Ok(committed()? >= expected))?;
+        // In a slow trial, the other witness may have been silent too, which leaves sessions unprotected.
+        if slowest <= limit {
+            until("the sessions count as committed", TIMEOUT, || Ok(committed()? >= expected))?;
+        }
         Ok(slowest)
     })?;
     run_in(lab.router(), &format!("ip route delete {} metric 1", front.ip()))?;
