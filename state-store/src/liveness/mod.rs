@@ -311,11 +311,15 @@ impl Liveness {
                 Observation::Unknown
             }
             Observation::Received(age) => {
-                let age = u64::from(age) + now_ms.saturating_sub(reported.at_ms);
-                if age >= self.timing.down_after_ms {
+                let report_age = now_ms.saturating_sub(reported.at_ms);
+                let age = u64::from(age) + report_age;
+                if age < self.timing.down_after_ms {
+                    Observation::Received(age as u32)
+                } else if report_age <= self.timing.up_within_ms {
                     Observation::Missed
                 } else {
-                    Observation::Received(age as u32)
+                    // The observer itself has fallen silent, which is no evidence against the subject.
+                    Observation::Unknown
                 }
             }
             other => other,

@@ -120,6 +120,16 @@ fn member_is_declared_down_without_heartbeats_and_up_when_they_resume() {
     assert!(decisions[0].0 <= 300, "{decisions:?}");
 }
 
+/// The last reports of directors 1 and 2 name heartbeats that are older than their own.
+#[test]
+fn failed_observers_do_not_outvote_the_leader() {
+    let mut cluster = Cluster::new(4);
+    cluster.run(2_000, 3, true, ALL);
+    cluster.frozen[..2].fill(true);
+    let decisions = cluster.run(2_000, 3, true, ALL);
+    assert_eq!(verdicts(&decisions), [(1, Verdict::Down), (2, Verdict::Down)]);
+}
+
 /// A member is reported as silent (its heartbeats are overdue) long before it is declared down. A stall of the
 /// observing director must not make a member appear silent.
 #[test]
