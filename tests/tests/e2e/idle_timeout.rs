@@ -17,7 +17,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The longest permitted time from the end of the idle timeout to the reset.
 ///
-/// The owner may report the time of a session's last packet up to a quarter of the idle timeout late. Eight more
+/// The owner may report the time of a session's last packet up to a quarter of the idle timeout late. Nine more
 /// seconds cover these steps: detecting the owner's failure (two seconds), the Raft leader's clock tick and expiry
 /// scan, the period in which an expiry can be cancelled, and the probes with their retries. The rest is a margin for a
 /// machine that is busy with other work.

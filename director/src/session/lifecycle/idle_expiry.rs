@@ -50,7 +50,7 @@ pub(super) const PROBE_INTERVAL_MS: u64 = 1_000;
 /// The time for which the shard's leader waits before it probes in place of an owner that may have lost the session.
 const LEADER_DELAY_MS: u64 = 2 * PROBE_INTERVAL_MS;
 
-/// The maximum number of probes per end.
+/// The maximum number of probes per end, apart from the extra probe of a silent end.
 pub(super) const MAX_PROBES: u64 = 3;
 
 /// The unit in which the time of an idle end's probe reply is stored.
@@ -401,12 +401,22 @@ impl Step<'_> {
             // Check again soon, because the director that probes may die.
             return self.now + PROBE_INTERVAL_MS;
         }
-        if !self.probe_budget.take(missing) {
+        // An end's second reply causes its reset, and can overtake the other end's reply to the same round. So after a
+        // first reply, the silent end gets an extra round of its own.
+        let round_ms = self.now.saturating_sub(due) + PROBE_INTERVAL_MS + REPLY_TIME_UNIT_MS;
+        let has_just_replied = |side| {
+            record.idle_reply_age(side, self.now).is_some_and(|age| u64::from(age) <= round_ms)
+        };
+        let silent = [Side::Client, Side::Backend].map(|side| !has_just_replied(side));
+        let is_extra = probes_sent > 0 && missing == 2 && silent[0] != silent[1];
+        let [client, backend] = if is_extra { silent } else { needs_reset };
+        if !self.probe_budget.take(u64::from(client) + u64::from(backend)) {
             return self.now;
         }
-        let [client, backend] = needs_reset;
         self.probes.push(Probe { slot, version, client, backend, is_unexpired: false });
-        self.table.apply_transition(record, Transition::EndsProbed);
+        if !is_extra {
+            self.table.apply_transition(record, Transition::EndsProbed);
+        }
         self.now + PROBE_INTERVAL_MS
     }
 

@@ -271,6 +271,27 @@ fn idle_endpoint_is_not_reset_when_its_peer_answers_later() {
     }
 }
 
+#[test]
+fn connection_survives_a_lost_and_a_late_answer() {
+    for (client_is_late, interval_ms) in [(true, 1_000), (false, 1_000), (true, 1_990)] {
+        let mut case = Case::new((100, 5_000));
+        case.expire_and_probe();
+        let [mut prompt, mut late] = case.answers();
+        if client_is_late {
+            std::mem::swap(&mut prompt, &mut late);
+        }
+        case.assert_forwarded(&prompt);
+        case.lab.advance_ms(interval_ms);
+        let probed = Vec::from_iter(case.sweep().iter().map(|probe| verified_endpoints(probe).1));
+        assert_eq!(probed, [late.src], "a second answer would reset the prompt endpoint");
+        case.lab.advance_ms(900);
+        assert_eq!(case.sweep(), Vec::<Vec<u8>>::new());
+        case.assert_forwarded(&late);
+        assert!(!case.expiring() && case.exists());
+        assert_eq!(case.resets(), (0, 0));
+    }
+}
+
 /// One endpoint answers the probes twice while its peer stays silent, so the director assumes that the peer is dead.
 #[test]
 fn endpoint_with_silent_peer_is_reset_after_answering_two_probes() {
@@ -287,14 +308,16 @@ fn endpoint_with_silent_peer_is_reset_after_answering_two_probes() {
                 assert_eq!(case.sweep().len(), 2);
             }
             case.assert_forwarded(&answer);
-            case.lab.advance_ms(1_000);
-            assert_eq!(case.sweep().len(), 2);
+            for probed_ends in [1, 2] {
+                case.lab.advance_ms(1_000);
+                assert_eq!(case.sweep().len(), probed_ends);
+            }
             let number = if client_answers { case.backend_next } else { case.client_next };
             let (src, dst) = (answer.dst, answer.src);
             let reset = Packet::tcp(src, dst, RST, number, 0).generated_by_director(client_answers);
             assert_eq!(case.sent_after_unknown_answer(&answer), reset.bytes());
             assert_eq!(case.resets(), if client_answers { (1, 0) } else { (0, 1) });
-            // The silent endpoint is probed three times in total.
+            // The silent endpoint is probed four times in total.
             if !lost {
                 case.lab.advance_ms(1_000);
                 assert_eq!(case.sweep().len(), 1);

@@ -76,7 +76,7 @@ settings! {
             => Kind::MillisOrNever(limits::REPLICATE_AFTER_MS);
         /// How long an established session may be idle. After this time a UDP flow expires, and both ends of a TCP
         /// connection are probed. If both respond, the session is kept; if one is gone, the other receives a reset.
-        /// This can be delayed by up to a quarter of the timeout plus eight seconds. The timeout restarts if the
+        /// This can be delayed by up to a quarter of the timeout plus nine seconds. The timeout restarts if the
         /// session's director stops, and no session expires while there is no quorum. With `http`, `https` and `tls`, the
         /// proxy closes a connection that is idle for this time.
         "idle-timeout" idle_timeout_ms: u32 = default_idle_timeout_ms(Protocol::Tcp)
