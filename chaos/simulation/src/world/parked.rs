@@ -140,7 +140,17 @@ impl ParkedPackets {
             .min_by_key(|(_, (before, answered))| {
                 (is_reply(before), is_other(before), *answered)
             })?;
-        waiting.remove(at).map(|(before, _)| before)
+        let (before, was_answered) = waiting.remove(at)?;
+        // The director had then answered another packet of this sender. Packets that wait for a commit can overtake
+        // those in the waiting room.
+        let sender = super::packets::source(&before);
+        let mut others = waiting
+            .iter_mut()
+            .filter(|(other, answered)| !answered && super::packets::source(other) == sender);
+        if was_answered && let Some((_, answered)) = others.next() {
+            *answered = true;
+        }
+        Some(before)
     }
 
     /// Records that a director generated the packet `answer` on this client's connection. `answer` is either a reset or
@@ -212,6 +222,18 @@ mod tests {
         );
         assert!(waiting.answered_in_place(1, flow, &segment(local, backend, 9, reset)));
         assert_eq!(left(&waiting).len(), 0);
+    }
+
+    #[test]
+    fn answer_accounts_for_exactly_one_packet() {
+        let (client, vip) =
+            ("198.51.100.1:1000".parse().unwrap(), "203.0.113.10:80".parse().unwrap());
+        let ack = |seq| Segment { seq, ..Segment::bare(client, vip, ACK) }.encode(&[]);
+        let mut waiting = ParkedPackets::default();
+        (1..=3).for_each(|seq| waiting.park(1, ack(seq)));
+        waiting.answered_in_place(1, crate::plan::forwarding::encode_socket(client), &ack(0));
+        assert_eq!(waiting.release(1, &ack(1), None), Some(ack(1)));
+        assert_eq!(Vec::from_iter(waiting.at(1)), [ack(3)]);
     }
 
     #[test]
