@@ -12,13 +12,14 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_schema::copies::CopyTable;
 use holdfast_schema::session::{
     ForwardingMode, SessionFlags, SessionLookup, SessionRecord, SessionSink,
 };
 
 use super::World;
 use super::coverage::CoveragePoint;
-use super::losses::Cause;
+use super::losses::{Cause, is_open};
 use super::rules::Rule;
 use crate::director::Director;
 use crate::director::process::Process;
@@ -111,6 +112,8 @@ impl World {
             let long = record.created_age_ms.saturating_sub(cut_ms)
                 > self.plan.replicate_after_ms + PROMOTION_MS
                 && quorum_ms.min(contact_ms) > PROMOTION_MS;
+            // Only the owner registers a session. A witness that inherits one proposes it to the store instead.
+            let is_registrar = record.owner.0 == id && !process.table.is_inherited(&record.key);
             let due = u64::from(record.created_age_ms) > REGISTRATION_MS && reachable;
             let stalled =
                 due && !acknowledged && !long && self.witnesses_are_stalled(id, process, &record);
@@ -128,6 +131,9 @@ impl World {
             if closing || !record.flags.established() {
                 continue; // The latest state change was still in flight, or no guarantee covers the session.
             }
+            if self.has_equivalent(id, &record) {
+                continue;
+            }
             let rule = match (acknowledged, long, young) {
                 // More than a minority has failed: other directors are down, and this director lost its data.
                 (true, ..) if shard_failed || quorum_ms == 0 && self.plan.placement.is_none() => {
@@ -135,9 +141,9 @@ impl World {
                 }
                 (true, ..) => Rule::Acknowledged,
                 (false, true, _) => Rule::LongSessionSurvives,
-                (false, false, true) => Rule::YoungSessionSurvives,
+                (false, false, true) if is_registrar => Rule::YoungSessionSurvives,
                 // No registration was due. Only a commit can have protected the session.
-                (false, false, false) => continue,
+                (false, false, _) => continue,
             };
             let description = format!(
                 "director {id} died, and no other director has {} (age {} ms, {:?})",
@@ -178,6 +184,18 @@ impl World {
                     SessionLookup::Inconclusive => true,
                     SessionLookup::NotFound => false,
                 }
+        })
+    }
+
+    /// Whether another director has an open session or copy that forwards the connection exactly as `record` does.
+    /// Without full NAT, two directors can each create one, and the witnesses and the store keep only one of the two.
+    fn has_equivalent(&self, id: u32, record: &SessionRecord) -> bool {
+        let path =
+            |r: &SessionRecord| (r.key, r.reply, r.backend, r.mode, r.incarnation.isn, r.isn_delta);
+        self.processes().filter(|(other, _)| *other != id).any(|(_, process)| {
+            let copy = process.table.copy(&record.key).map(|copy| copy.record);
+            let mut known = process.table.find(&record.key).session().into_iter().chain(copy);
+            known.any(|other| is_open(&other) && path(&other) == path(record))
         })
     }
 
@@ -283,6 +301,22 @@ mod tests {
             world.check_death(1, Death::Process, vec![(record.clone(), false)], &processes[0]);
             assert_eq!(world.losses.is_permitted(flow), permitted, "{mode:?}");
         }
+    }
+
+    #[test]
+    fn equivalent_session_needs_the_same_path() {
+        let (world, _) = world_with_replicated_sessions();
+        let mut open = None;
+        world.process(2).unwrap().table.for_each(0, |record, _| {
+            if world.has_equivalent(1, record) {
+                open = Some(record.clone());
+            }
+        });
+        let mut record = open.expect("some session is open");
+        record.incarnation.counter += 1_000_000;
+        assert!(world.has_equivalent(1, &record) && !world.held_elsewhere(1, &record));
+        record.reply.dst_port ^= 1;
+        assert!(!world.has_equivalent(1, &record));
     }
 
     #[test]
