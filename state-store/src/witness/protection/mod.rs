@@ -48,8 +48,10 @@ pub struct Protector {
     down: BTreeSet<DirectorId>,
     /// For each bucket, the directors in the order of their preference as witnesses.
     rankings: Vec<Vec<DirectorId>>,
-    coverage: Probation<Coverage>,
-    has_majority: Probation<bool>,
+    /// Each coverage has its own probation, so that a flapping domain cannot keep a healthy neighbour from being used.
+    covers_director: Probation,
+    covers_domain: Probation,
+    has_majority: Probation,
     /// When the majority was lost. A director that has never had it is left to the rules for a start.
     isolated_since_us: Option<u64>,
     /// The witnesses from which the plan was made.
@@ -69,8 +71,9 @@ impl Protector {
             directors: BTreeMap::new(),
             down: BTreeSet::new(),
             rankings: Vec::new(),
-            coverage: Probation::new(Coverage::Nothing),
-            has_majority: Probation::new(false),
+            covers_director: Probation::default(),
+            covers_domain: Probation::default(),
+            has_majority: Probation::default(),
             isolated_since_us: None,
             planned: None,
             plan: Plan::OFF,
@@ -121,11 +124,22 @@ impl Protector {
 
     /// Handles a peer's orderly stop. That causes no pause, so the peer needs no probation when it returns.
     pub fn on_stop(&mut self, now_us: u64, from: DirectorId) {
-        let before = self.coverage.state;
+        let held = [self.covers_director.holds, self.covers_domain.holds];
         self.on_refusal(now_us, from);
         self.decide(now_us);
-        if self.coverage.state < before {
-            self.coverage.waive();
+        let probations = [&mut self.covers_director, &mut self.covers_domain];
+        for (probation, held) in probations.into_iter().zip(held) {
+            if held && !probation.holds {
+                probation.waive();
+            }
+        }
+    }
+
+    fn coverage(&self) -> Coverage {
+        match (self.covers_director.holds, self.covers_domain.holds) {
+            (false, _) => Coverage::Nothing,
+            (true, false) => Coverage::Director,
+            (true, true) => Coverage::Domain,
         }
     }
 
@@ -145,7 +159,13 @@ impl Protector {
             SecondCopy::Nearest => !usable(Coverage::Director).any(|(_, peer)| peer.is_near),
         };
         let chosen = usable(coverage).filter(|(_, peer)| peer.is_near || at_any_distance);
-        chosen.map(|(id, _)| id).collect()
+        let mut chosen: Vec<DirectorId> = chosen.map(|(id, _)| id).collect();
+        // Other domains are on probation while only the director is covered, so their next failure must cause no pause.
+        let matches = |id: &DirectorId| self.directors.get(id) == Some(&coverage);
+        if chosen.iter().any(matches) {
+            chosen.retain(matches);
+        }
+        chosen
     }
 
     /// Updates the state after ticks, replies and refusals, and returns the plan.
@@ -156,8 +176,12 @@ impl Protector {
         let mut levels = [Coverage::Domain, Coverage::Director].into_iter();
         let possible = levels.find(|level| !self.witnesses(now_us, *level).is_empty());
         let possible = possible.unwrap_or(Coverage::Nothing);
-        self.observe_majority(now_us, possible < self.coverage.state);
-        self.coverage.observe(now_us, possible);
+        self.observe_majority(now_us, possible < self.coverage());
+        self.covers_director.observe(now_us, possible >= Coverage::Director);
+        self.covers_domain.observe(now_us, possible >= Coverage::Domain);
+        if self.covers_director.restore(now_us) {
+            self.covers_domain.restore(now_us);
+        }
         self.shortfall = self.shortfall(now_us, possible);
         self.update_plan(now_us);
         &self.plan
@@ -172,20 +196,21 @@ impl Protector {
         let voters = &self.surroundings.voters;
         let reached =
             voters.iter().filter(|id| **id == self.me || self.peers.get(id).is_some_and(counts));
-        let had_majority = self.has_majority.state;
+        let had_majority = self.has_majority.holds;
         if !voters.is_empty() {
             self.has_majority.observe(now_us, 2 * reached.count() > voters.len());
+            self.has_majority.restore(now_us);
         }
-        if had_majority != self.has_majority.state {
+        if had_majority != self.has_majority.holds {
             self.isolated_since_us = had_majority.then_some(now_us);
         }
     }
 
     fn shortfall(&self, now_us: u64, possible: Coverage) -> Option<Shortfall> {
-        let better = match self.coverage.state {
+        let (better, probation) = match self.coverage() {
             Coverage::Domain => return None,
-            Coverage::Director => Coverage::Domain,
-            Coverage::Nothing => Coverage::Director,
+            Coverage::Director => (Coverage::Domain, &self.covers_domain),
+            Coverage::Nothing => (Coverage::Director, &self.covers_director),
         };
         // Distant directors must not hide the failure of a near one.
         let has_near = self
@@ -200,7 +225,7 @@ impl Protector {
             // A full witness has room again for a moment whenever a copy ends.
             () if possible >= better
                 && self.shortfall == Some(Shortfall::Refused)
-                && !self.coverage.is_steady(now_us) =>
+                && !probation.is_steady(now_us) =>
             {
                 Shortfall::Refused
             }
@@ -216,8 +241,8 @@ impl Protector {
         let Surroundings { second_copy, convergence_ms, .. } = self.surroundings;
         let moved_us = self.isolated_since_us.map(|since| since + convergence_ms * 1_000);
         let moved_us = moved_us.filter(|_| convergence_ms > 0 && second_copy != SecondCopy::NoWait);
-        let (mode, witnesses) = match self.coverage.state {
-            _ if moved_us.is_some_and(|at| now_us < at) && !self.has_majority.possible() => {
+        let (mode, witnesses) = match self.coverage() {
+            _ if moved_us.is_some_and(|at| now_us < at) && !self.has_majority.is_possible() => {
                 (Mode::Pause, Vec::new())
             }
             Coverage::Nothing => (Mode::Forward, Vec::new()),
@@ -243,6 +268,6 @@ impl Protector {
     /// The protection that the last plan gives.
     pub fn protection(&self) -> Protection {
         let is_isolated = self.isolated_since_us.is_some();
-        Protection { coverage: self.coverage.state, shortfall: self.shortfall, is_isolated }
+        Protection { coverage: self.coverage(), shortfall: self.shortfall, is_isolated }
     }
 }

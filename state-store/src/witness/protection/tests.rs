@@ -121,6 +121,25 @@ fn flapping_or_slow_partner_causes_one_pause() {
 }
 
 #[test]
+fn flapping_domain_does_not_block_the_neighbour() {
+    let mut bench = Bench::steady("aab", &[1]);
+    assert_eq!(bench.modes(1_000, &[None, None]), [Mode::Forward]);
+    let flap = |_| [bench.modes(2_000, &[NEAR, NEAR]), bench.modes(1_000, &[NEAR, None])].concat();
+    assert_eq!(Vec::from_iter((0..5).flat_map(flap)), [Mode::Commit]);
+    assert_eq!(bench.state(), (Coverage::Director, Some(Shortfall::Silent), false));
+}
+
+#[test]
+fn domain_on_probation_is_not_waited_for() {
+    let mut bench = Bench::steady("aabb", &[1]);
+    bench.run(1_000, &[NEAR, None, None]);
+    bench.run(2_000, &[NEAR; 3]);
+    assert_eq!((bench.witnesses(), bench.state().1), (vec![2], Some(Shortfall::Recovering)));
+    bench.run(6_000, &[NEAR; 3]);
+    assert_eq!((bench.witnesses(), bench.state().1), (vec![3, 4], None));
+}
+
+#[test]
 fn repeated_refusals_prolong_the_probation() {
     let mut bench = Bench::steady("ab", &[2]);
     for probation_ms in [8_000, 32_000, 64_000] {
