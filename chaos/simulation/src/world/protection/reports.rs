@@ -33,12 +33,18 @@ const AFTER_FLOOD_US: u64 = 2 * HALF_OPEN_LINGER_MS as u64 * 1_000;
 /// From this many connections a second, a schedule's own clients can flood the small simulated tables.
 const BURST_RATE: u64 = 50;
 
+/// When a director last regained a coverage, and the probation that its last loss began.
+#[derive(Default)]
+struct Probation {
+    recovered_us: u64,
+    length_us: u64,
+}
+
 /// The history of one director's reports.
 #[derive(Default)]
 struct History {
     coverage: Option<Coverage>,
-    recovered_us: u64,
-    probation_us: u64,
+    probations: BTreeMap<Coverage, Probation>,
     is_isolated: bool,
     /// When the director last began to announce its VIPs, or ended an isolation.
     raised_us: Option<u64>,
@@ -67,13 +73,17 @@ impl World {
             history.raised_us = Some(now_us);
         }
         let before = history.coverage.replace(protection.coverage);
-        if before < history.coverage {
-            history.recovered_us = now_us;
-        }
-        if before > history.coverage {
-            let factor = if now_us < history.recovered_us + RELAPSE_US { 4 } else { 0 };
-            history.probation_us =
-                (factor * history.probation_us).clamp(PROBATION_US.0, PROBATION_US.1);
+        for level in [Coverage::Director, Coverage::Domain] {
+            let Probation { recovered_us, length_us } =
+                history.probations.entry(level).or_default();
+            match (before >= Some(level), protection.coverage >= level) {
+                (false, true) => *recovered_us = now_us,
+                (true, false) => {
+                    let factor = if now_us < *recovered_us + RELAPSE_US { 4 } else { 0 };
+                    *length_us = (factor * *length_us).clamp(PROBATION_US.0, PROBATION_US.1);
+                }
+                _ => {}
+            }
         }
     }
 
@@ -138,12 +148,14 @@ impl World {
         let gives = |peer: u32| {
             if self.domain(peer) == self.domain(id) { Coverage::Director } else { Coverage::Domain }
         };
-        // Only the best peers count, because their failure also restarts the probation of the others.
-        let best = peers.clone().map(gives).max().filter(|best| coverage < expected.min(*best))?;
-        let probation_us = self.reports.directors.get(&id).map_or(0, |h| h.probation_us);
+        let next =
+            if coverage == Coverage::Nothing { Coverage::Director } else { Coverage::Domain };
+        let probation = self.reports.directors.get(&id).and_then(|h| h.probations.get(&next));
+        let probation_us = probation.map_or(0, |probation| probation.length_us);
         peers.find(|peer| {
             let unusable_us = self.reports.unusable_us.get(&(id, *peer)).copied().unwrap_or(0);
-            gives(*peer) == best && self.now_us() > unusable_us + probation_us + DETECTION_US
+            coverage < expected.min(gives(*peer))
+                && self.now_us() > unusable_us + probation_us + DETECTION_US
         })
     }
 
