@@ -8,7 +8,7 @@ use crossbeam_queue::ArrayQueue;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::copies::BatchId;
 use holdfast_schema::protection::{Commit, CommitTable, CommitVerdict, Origin, Plan};
-use holdfast_schema::session::{SessionFlags, SessionRecord};
+use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord};
 use parking_lot::RwLock;
 
 use super::lifecycle::tentative::is_udp;
@@ -44,6 +44,8 @@ pub(crate) struct Commits {
     unprotected: AtomicI64,
     /// The number of UDP flows in the pool of half-open sessions.
     half_open_flows: AtomicI64,
+    /// The number of TCP sessions with full NAT in that pool whose backend has not answered.
+    unanswered: AtomicI64,
 }
 
 impl Commits {
@@ -56,6 +58,7 @@ impl Commits {
             held: AtomicI64::new(0),
             unprotected: AtomicI64::new(0),
             half_open_flows: AtomicI64::new(0),
+            unanswered: AtomicI64::new(0),
         }
     }
 
@@ -74,6 +77,11 @@ impl Commits {
         let in_pool = |bits| i64::from(bits & (state::HALF_OPEN | state::DEAD) == state::HALF_OPEN);
         if in_pool(old) != in_pool(new) && is_udp(record) {
             self.half_open_flows.fetch_add(in_pool(new) - in_pool(old), Ordering::Relaxed);
+        }
+        let is_answered = |bits| SessionFlags(bits as u16).has(SessionFlags::BACKEND_ANSWERED);
+        let waits = |bits| if is_answered(bits) { 0 } else { in_pool(bits) };
+        if waits(old) != waits(new) && !is_udp(record) && record.mode() == ForwardingMode::FullNat {
+            self.unanswered.fetch_add(waits(new) - waits(old), Ordering::Relaxed);
         }
         let counts =
             |bits| i64::from(state::is_uncommitted(bits) && SessionFlags(bits as u16).is_ongoing());
@@ -147,12 +155,14 @@ impl Session<'_> {
         state::awaits_commit(self.record.get(word::STATE))
     }
 
-    /// Whether the session may belong to a flood. The packets that wait for commits do not count as one, and a
-    /// flood of datagrams does not count for TCP.
+    /// Whether the session may belong to a flood. SYNs that wait for commits or for a silent backend do not count as
+    /// one, and a flood of datagrams does not count for TCP.
     pub(crate) fn is_in_flood(&self) -> bool {
-        let Commits { held, half_open_flows, .. } = &self.table.commits;
+        let Commits { held, half_open_flows, unanswered, .. } = &self.table.commits;
         let flows = if is_udp(self.record) { 0 } else { half_open_flows.load(Ordering::Relaxed) };
-        let others = (held.load(Ordering::Relaxed) + flows).try_into().unwrap_or(0);
+        // With full NAT, a held SYN is in both counts.
+        let waiting = held.load(Ordering::Relaxed).max(unanswered.load(Ordering::Relaxed));
+        let others = (waiting + flows).try_into().unwrap_or(0);
         self.record.get(word::STATE) & state::TENTATIVE != 0
             || self.table.is_flooded_without(others)
     }

@@ -223,3 +223,22 @@ fn syns_still_wait_during_a_flood_of_datagrams() {
     lab.table.set_plan(&PLAN);
     hold(&mut lab, &syn(1));
 }
+
+#[test]
+fn only_answered_handshakes_count_as_a_flood() {
+    for is_answered in [false, true] {
+        let mut lab = director(ME);
+        lab.table.set_plan(&Plan { mode: Mode::Forward, ..PLAN });
+        for port in 2..1_200 {
+            let (local, backend) = verified_endpoints(&lab.sent(&syn(port)));
+            if is_answered {
+                lab.process_one(&Packet::tcp(backend, local, SYN | ACK, 5_000, 1_001).bytes());
+            }
+        }
+        assert!(lab.table.is_flooded());
+        lab.table.set_plan(&PLAN);
+        lab.process_one(&syn(1));
+        assert_eq!(lab.counters().count(Count::OpenedInFlood), u64::from(is_answered));
+        assert_eq!(lab.core.held(), u32::from(!is_answered));
+    }
+}
