@@ -1,9 +1,9 @@
 //! Tests that connections of any age survive one failure, because new sessions wait for their second copy.
 
-use holdfast_schema::config::{Scheduler, SessionCopies};
+use holdfast_schema::config::{Scheduler, SessionCopies, SynCookies};
 use holdfast_schema::protection::SecondCopy;
 use holdfast_schema::session::ForwardingMode;
-use holdfast_simulation::plan::Fault::{self, Crash, Freeze, Kill, Partition};
+use holdfast_simulation::plan::Fault::{self, Crash, Drain, Flood, Freeze, Kill, Partition};
 use holdfast_simulation::plan::lan::Wiring;
 use holdfast_simulation::plan::{Forwarding, Plan, Scheduling, Stream};
 use holdfast_simulation::run;
@@ -88,6 +88,17 @@ fn young_connections_survive_their_rack() {
 fn sole_domain_still_covers_a_director() {
     loses_nothing(&[CoveragePoint::CopyInSameDomain], |seed| {
         unregistered(seed, Kill(1)).placing(2, SessionCopies::Three, &[0, 0, 0])
+    });
+}
+
+/// A flooded director does not replicate its half-open sessions before its traffic moves.
+#[test]
+fn drain_in_a_flood_loses_no_handshake() {
+    loses_nothing(&[CoveragePoint::ServedInFlood, CoveragePoint::Drained], |seed| {
+        let plan = Plan::scheduled(seed, 3, 180, 13_000..18_000)
+            .during(13_000..18_000, Flood(500))
+            .during(14_000..22_000, Drain(1));
+        Plan { syn_cookies: SynCookies::Never, ..plan }
     });
 }
 

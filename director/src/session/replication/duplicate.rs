@@ -181,8 +181,10 @@ impl SessionTable {
         if flags.is_verified() && !has_moved && !self.hides_replicated(local, other) {
             // Keep the local session. If both sessions are established, the store decides between them. If only the
             // local session is established, register it again. Do not re-register a half-open session, because each
-            // registration would find the same duplicate and trigger another registration.
-            if flags.established() && !other_established {
+            // registration would find the same duplicate and trigger another registration. A tentative session is
+            // registered as half-open too.
+            if flags.established() && !other_established && !self.session(local.slot).is_tentative()
+            {
                 count(&self.duplicates.rejected);
                 self.queue_reregistration(local.slot);
             }
