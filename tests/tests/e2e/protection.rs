@@ -83,6 +83,34 @@ fn survivor_of_a_pair_serves_and_reports_unprotected_connections() -> Result<()>
     lab.down()
 }
 
+/// A drain that waits for protection must also wait for the routes of the partner, which return a moment later.
+#[test]
+fn drain_outlasts_the_partners_isolation() -> Result<()> {
+    let lab = Lab::serving(2, 1, 1, &[])?;
+    let cluster = Cluster::of(&lab);
+    let voter = lab.director(&cluster.leader()?)?;
+    let partner = lab.directors.iter().find(|d| d.id != voter.id).context("no partner")?;
+    let is_isolated = |seen_by: &Director| {
+        Ok(seen_by.node(&partner.id)?.protection.is_some_and(|p| p.is_isolated))
+    };
+    // A stall of the machine can prolong the probation beyond the drain's patience. Only then is the trial repeated.
+    best_trial(Duration::from_secs(10), || {
+        cluster.wait_until_protected()?;
+        signal(voter.daemon, "STOP")?;
+        let isolated = until("the partner is isolated", TIMEOUT, || is_isolated(partner));
+        signal(voter.daemon, "CONT")?;
+        isolated?;
+        until("the voter knows of the isolation", TIMEOUT, || is_isolated(voter))?;
+        let began = Instant::now();
+        match voter.holdfast(&format!("node drain {}", voter.id)) {
+            Err(_) if began.elapsed() > Duration::from_secs(10) => Ok(Duration::MAX),
+            result => result.map(|_| Duration::ZERO),
+        }
+    })?;
+    drop(cluster);
+    lab.down()
+}
+
 fn check_reports(survivor: &Director, stream: &TcpStream) -> Result<()> {
     let explain = format!("explain {} {}", stream.local_addr()?, stream.peer_addr()?);
     eventually("the survivor reports its connections as unprotected", TIMEOUT, || {

@@ -248,13 +248,15 @@ fn require_serving_director(name: &str, served: Result<(), String>) -> Result<()
 /// Delays a drain while a failure leaves new connections unprotected, as it does just after a restart. A lasting failure
 /// does not prevent the drain, because the faulty director may be the one to be drained.
 async fn wait_for_protection(api: &Api, member: &Member) {
-    let may_begin = || {
+    let is_protected = || {
         let is_down = api.node.store.peers().iter().any(|peer| peer.id == member.id && !peer.up);
         let unprotected = api.node.cluster().map(|cluster| api.outages.unprotected(&cluster));
         is_down || !unprotected.unwrap_or_default().iter().any(|entry| entry.is_failure)
     };
-    if !api.node.wait_until(PROTECTION_TIMEOUT, may_begin).await {
-        tracing::warn!(director = %member.name, "new connections are still unprotected; the drain waits no longer");
+    // An isolated director restores its routes only after its protection has returned.
+    let may_begin = || is_protected() && ensure_others_serve(api, member, None).is_ok();
+    if !is_protected() && !api.node.wait_until(PROTECTION_TIMEOUT, may_begin).await {
+        tracing::warn!(director = %member.name, "the cluster has not recovered yet; the drain waits no longer");
     }
 }
 
