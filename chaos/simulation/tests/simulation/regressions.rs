@@ -72,15 +72,16 @@ fn schedule_seeds(seeds: u64, plan: impl Fn(u64) -> Plan) -> Passed {
 }
 
 /// Replays the random faults of these seeds, with the settings under which the failure was originally found. These
-/// include a format without commits.
+/// include a format without commits, so each seed also runs in the format that it draws.
 #[track_caller]
 fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
     let plan = |seed: &u64| Plan {
         keeps_memory: false,
         client_address: ClientAddress::None,
-        ..draw(*seed).before_commits()
+        ..draw(*seed)
     };
-    Passed::run_all(seeds.iter().map(plan), run::plan)
+    let plans = seeds.iter().map(plan).flat_map(|plan| [plan.clone().before_commits(), plan]);
+    Passed::run_all(plans, run::plan)
 }
 
 /// The directors switch to cookies at different times, so two copies of a SYN can open an ordinary session and a cookie
