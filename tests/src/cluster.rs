@@ -149,10 +149,11 @@ impl<'a> Cluster<'a> {
         self.wait_for_value("holdfast_listener_sessions_unreplicated", &[&label], 0.0)
     }
 
-    /// Waits until all running directors protect new connections, and another fault would not count as flapping.
+    /// Waits until all running directors protect new connections, and another fault would not count as flapping. A
+    /// probation alone can take 64 s.
     pub fn wait_until_protected(&self) -> Result<()> {
         let mut steadiness = Steadiness::default();
-        eventually("new connections are protected", TIMEOUT, || {
+        eventually("new connections are protected", 2 * TIMEOUT, || {
             steadiness.observe(self.live.iter().try_for_each(|d| check_protection(&d.node(&d.id)?)))
         })
     }

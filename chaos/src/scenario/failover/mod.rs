@@ -24,7 +24,7 @@ use crate::command::{DEFAULT_TIMEOUT, find};
 use crate::interrupt::{Outcome, run_interruptible};
 use crate::lab::keepalived::Setup;
 use crate::lab::plan::Machine;
-use crate::lab::{Plan, cluster, down, links, spawn};
+use crate::lab::{Plan, cluster, down, links, protection, spawn};
 use crate::pauses::{self, Pauses};
 use crate::router::monitor::Monitor;
 use crate::router::neighbours;
@@ -239,6 +239,10 @@ async fn measure(site: &Site, fault: Fault, results: &mut Results) -> Result<u64
     neighbours::track(&plan.router(), &[vip]).await?;
     let monitor = Monitor::start(&plan.observed_router()).await?;
     let mut clients = open_traffic(plan).await?;
+    if site.is_holdfast {
+        // The bounds apply to a single failure, and a stall of the machine may have isolated a director meanwhile.
+        protection::wait(plan).await?;
+    }
     let holder = sole_holder(plan, vip).await?;
     let begin_ms = inject(site, fault, holder).await?;
     let failed_ms = if fault == Fault::LoseMachine { now_ms() } else { begin_ms };
