@@ -111,6 +111,29 @@ fn drain_outlasts_the_partners_isolation() -> Result<()> {
     lab.down()
 }
 
+#[test]
+fn long_pause_is_not_blamed_on_the_backend() -> Result<()> {
+    let lab = Lab::serving(2, 1, 1, &[])?;
+    let mut cluster = Cluster::of(&lab);
+    let (front, voter) = (listen(&lab, &cluster)?, cluster.leader()?);
+    let partner = lab.directors.iter().find(|d| d.id != voter).context("no partner")?;
+    let (stopped, file) = (cluster.stop(&partner.id)?, partner.file("node.toml"));
+    let keys = "[announce]\nisolation-pause = \"15s\"";
+    std::fs::write(&file, std::fs::read_to_string(&file)?.replace("[announce]", keys))?;
+    cluster.restart(stopped)?;
+    cluster.wait_until_protected()?;
+    cluster.kill(&voter)?;
+    let mut reports = String::new();
+    eventually("the pause ends", TIMEOUT, || {
+        reports += &partner.text("status")?;
+        net::connect(lab.client(), front, Duration::from_millis(100))
+    })?;
+    ensure_contains(&reports, &["may have only one copy", "isolation-pause"])?;
+    ensure!(!reports.contains("get no answer"), "{reports}");
+    drop(cluster);
+    lab.down()
+}
+
 fn check_reports(survivor: &Director, stream: &TcpStream) -> Result<()> {
     let explain = format!("explain {} {}", stream.local_addr()?, stream.peer_addr()?);
     eventually("the survivor reports its connections as unprotected", TIMEOUT, || {

@@ -55,7 +55,8 @@ const FAULTS: [(&str, &str); 9] = [
 const HARMFUL: [(&[&str], &str); 7] = [
     (
         &["commit_queue_full", "commit_timeout"],
-        "check the network between the directors, and the load of the other directors",
+        "check the network between the directors, and the load of the other directors; an isolated director holds \
+         new connections until its `isolation-pause` has passed",
     ),
     (&["cookie_handshake"], "check the backends of the listeners that use SYN cookies"),
     (

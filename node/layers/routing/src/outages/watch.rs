@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use holdfast_admin::{Announcement, LeadingDrop, Outage, OutageKind, SynDefence, Unprotected};
-use holdfast_director::core::Count;
+use holdfast_director::core::{Count, DropReason};
 use holdfast_director::counter_slots::{PairTotals, Sender, Totals};
 use holdfast_node_backends::health::service::Health;
 use holdfast_node_cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
@@ -178,6 +178,8 @@ struct Watch {
     drops: Drops,
     opened_in_flood: RecentRise,
     evicted_copies: RecentRise,
+    /// The first packets that this director has held until they expired. They never reached their backends.
+    commit_timeouts: RecentRise,
     shortages: Shortages,
     sessions: Sessions,
     tracker: Tracker,
@@ -276,6 +278,7 @@ impl Watch {
             self.drops.record(Sample { expects_backscatter, ..Sample::from_counters(&counters) });
             report.floods.skips_commits =
                 self.opened_in_flood.record(counters.packets.count(Count::OpenedInFlood));
+            self.commit_timeouts.record(counters.packets.dropped(DropReason::CommitTimeout));
         }
         report.floods.evicts_copies =
             self.evicted_copies.record(forwarder.sessions().copy_stats().evicted);
@@ -412,6 +415,7 @@ impl Watch {
             // any director, as it does with `dnat`.
             let shared = listener.mode == ForwardingMode::Dnat || node.spec.announce.is_none();
             let applies = context.serving
+                && !self.commit_timeouts.has_risen()
                 && listener.transport() == Protocol::Tcp
                 && !listener.mode.is_direct()
                 // Skip a listener under the stateless SYN defence. That defence opens a session only after the backend

@@ -43,7 +43,11 @@ impl RecentRise {
         let rounds_left =
             if count > self.count { FLOOD_ROUNDS } else { self.rounds_left.saturating_sub(1) };
         *self = RecentRise { count, rounds_left };
-        rounds_left > 0
+        self.has_risen()
+    }
+
+    pub(super) fn has_risen(&self) -> bool {
+        self.rounds_left > 0
     }
 }
 

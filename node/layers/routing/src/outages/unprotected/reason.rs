@@ -81,11 +81,16 @@ fn shortfall_texts(coverage: Coverage, shortfall: Shortfall, directors: &str) ->
             "remove that key from the node file, and restart the daemon",
         ),
         Shortfall::Distance => (
-            format!("no {peer} responds within 2 ms"),
+            format!("no {peer} is within a round trip of 2 ms"),
             "set `second-copy = \"other-domain\"` in the node file, if new connections may wait for that round trip",
         ),
         Shortfall::Silent => (
-            format!("no {peer} responds"),
+            match coverage {
+                Coverage::Nothing => format!(
+                    "no {peer} responds, so even replicated sessions may have only one copy"
+                ),
+                _ => format!("no {peer} responds"),
+            },
             "start the directors that are down, or repair the network between the directors",
         ),
         Shortfall::Refused => (
