@@ -277,12 +277,13 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
          data-dir = \"{}\"\n\
          admin-socket = \"{}\"\n\
          metrics-address = \"{addr}:{METRICS_PORT}\"\n\
-         max-sessions = 65536\n\
+         max-sessions = {}\n\
          {guard_timeout}{newer_keys}\n\
          [announce]\n\
          {announce}\n{peers}",
         path("data"),
         path("admin.sock"),
+        plan.max_sessions.unwrap_or(65_536),
     )
 }
 

@@ -2,7 +2,7 @@
 //! VIP together with the address from which the machines connect to the backends, which corresponds to full NAT.
 
 use std::fmt::Write as _;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context, Result};
 
@@ -48,7 +48,8 @@ pub async fn start(plan: &Plan, vip: IpAddr, setup: Setup) -> Result<()> {
             let peer =
                 plan.directors().find(|d| *d != machine).context("a second machine is needed")?;
             let file = path("conntrackd.conf");
-            std::fs::write(&file, conntrackd_file(machine, peer, &path("conntrackd")))?;
+            let text = conntrackd_file(machine.addr(), peer.addr(), &path("conntrackd"));
+            std::fs::write(&file, text)?;
             let log = plan.file(&name, "conntrackd.log");
             spawn(&netns, &["conntrackd", "-C", &file], Priority::Normal, &log, &[]).await?;
         }
@@ -91,13 +92,12 @@ fn rules(plan: &Plan, vip: IpAddr, setup: Setup) -> String {
 }
 
 /// The configuration of conntrackd. Without the external cache, a failover needs no script that commits the copies.
-fn conntrackd_file(machine: Machine, peer: Machine, path: &str) -> String {
+/// `path` is the prefix of its lock file and its socket.
+pub fn conntrackd_file(own: Ipv4Addr, peer: Ipv4Addr, path: &str) -> String {
     format!(
-        "Sync {{\n  Mode FTFW {{\n    DisableExternalCache on\n  }}\n  UDP {{\n    IPv4_address {}\n    \
-         IPv4_Destination_Address {}\n    Port 3780\n    Interface {DATA_INTERFACE}\n  }}\n}}\n\
+        "Sync {{\n  Mode FTFW {{\n    DisableExternalCache on\n  }}\n  UDP {{\n    IPv4_address {own}\n    \
+         IPv4_Destination_Address {peer}\n    Port 3780\n    Interface {DATA_INTERFACE}\n  }}\n}}\n\
          General {{\n  Systemd off\n  LockFile {path}.lock\n  UNIX {{\n    Path {path}.sock\n  }}\n  \
-         NetlinkBufferSize 2097152\n  NetlinkBufferSizeMaxGrowth 8388608\n  Filter From Userspace {{\n    Protocol Accept {{\n      TCP\n    }}\n  }}\n}}\n",
-        machine.addr(),
-        peer.addr()
+         NetlinkBufferSize 2097152\n  NetlinkBufferSizeMaxGrowth 8388608\n  Filter From Userspace {{\n    Protocol Accept {{\n      TCP\n    }}\n  }}\n}}\n"
     )
 }

@@ -57,6 +57,8 @@ pub struct LabSpec {
     pub clients: u8,
     /// The directors' `guard-timeout` setting, in milliseconds. `None` keeps the default.
     pub guard_timeout_ms: Option<u32>,
+    /// The directors' `max-sessions` setting. `None` selects a small table.
+    pub max_sessions: Option<u32>,
     /// The network settings of the directors, clients and backends.
     pub sysctls: Sysctls,
     /// The directors' hooks.
@@ -139,6 +141,7 @@ impl LabSpec {
             backends: self.backends,
             clients: self.clients,
             guard_timeout_ms: self.guard_timeout_ms,
+            max_sessions: self.max_sessions,
             sysctls: self.sysctls,
             hooks: self.hooks,
             no_fast_lane: self.no_fast_lane,
@@ -241,6 +244,7 @@ mod tests {
             guard_timeout_ms: None,
             sysctls: Sysctls::Ubuntu,
             hooks: Hooks::Tc,
+            max_sessions: None,
             no_fast_lane: false,
             families: Families::Ipv4,
             modes: true,

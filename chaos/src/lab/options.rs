@@ -31,6 +31,9 @@ pub struct LabOptions {
     /// guard-timeout of the directors, in milliseconds [default: Holdfast's default]
     #[arg(long)]
     pub guard_timeout: Option<u32>,
+    /// max-sessions of the directors [default: 65536]
+    #[arg(long)]
+    pub max_sessions: Option<u32>,
     /// The Linux distribution whose network sysctls are applied to the directors, clients and backends
     #[arg(long, value_enum, default_value_t)]
     pub sysctls: Sysctls,
@@ -92,6 +95,7 @@ impl LabOptions {
             backends: self.backends,
             clients: self.clients,
             guard_timeout_ms: self.guard_timeout,
+            max_sessions: self.max_sessions,
             sysctls: self.sysctls,
             hooks: self.hooks.unwrap_or_default(),
             no_fast_lane: self.no_fast_lane,

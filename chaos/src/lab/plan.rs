@@ -61,6 +61,8 @@ pub struct Plan {
     pub clients: u8,
     /// The directors' `guard-timeout` setting, in milliseconds. `None` keeps the default.
     pub guard_timeout_ms: Option<u32>,
+    /// The directors' `max-sessions` setting. `None` selects a small table.
+    pub max_sessions: Option<u32>,
     /// The network settings of the directors, clients and backends.
     #[serde(default)]
     pub sysctls: Sysctls,
