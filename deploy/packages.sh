@@ -75,8 +75,8 @@ test|chromium|chromium|opens the web console, the HTML report and an HTTPS site 
 test|npm|npm|installs the linter and the type checker for the JavaScript of the web console
 test|python3-venv|/usr/share/python-wheels|installs the linter, the type checker and the API fuzzer for Python
 test|keepalived|keepalived|is the baseline of the failover on a LAN
-bench|conntrackd|conntrackd|copies the connections of that baseline to its backup
-bench|wrk|wrk|opens connections and sends requests in the benchmarks
+bench|conntrackd|conntrackd|copies the connections of kernel NAT to a backup in the benchmarks
+bench|wrk|wrk|sends requests in the benchmarks
 bench|ipvsadm|ipvsadm|configures IPVS, a baseline in the benchmarks
 kernels|qemu-system-x86|qemu-system-x86_64|boots the guests
 kernels|mmdebstrap|mmdebstrap|builds the disk images of the guests

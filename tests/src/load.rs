@@ -3,15 +3,6 @@
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-/// HTTP results from `wrk --latency`.
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Requests {
-    /// Completed requests per second.
-    pub per_s: f64,
-    /// The median latency, in microseconds.
-    pub median_us: f64,
-}
-
 /// Finds the first line that begins with `word`, and returns the rest of that line.
 fn line_after<'t>(text: &'t str, word: &str) -> Option<&'t str> {
     text.lines().find_map(|line| line.trim().strip_prefix(word)).map(str::trim)
@@ -37,8 +28,9 @@ fn failures(text: &str) -> u64 {
     lines.into_iter().flatten().map(numbers).sum()
 }
 
-/// Parses the output of `wrk --latency`. Too many failures are an error, because fast failures would skew the result.
-pub fn requests(text: &str) -> Result<Requests> {
+/// Parses the output of `wrk --latency` and returns the median latency in microseconds. Too many failures are an error,
+/// because fast failures would skew the result.
+pub fn request_us(text: &str) -> Result<f64> {
     let (all, failed) =
         (text.lines().find_map(|line| line.split_once(" requests in ")), failures(text));
     let all = all.and_then(|(count, _)| count.trim().parse::<u64>().ok()).unwrap_or_default();
@@ -46,11 +38,8 @@ pub fn requests(text: &str) -> Result<Requests> {
         failed * REQUESTS_PER_ALLOWED_FAILURE <= all,
         "{failed} of {all} requests failed:\n{text}"
     );
-    let found = || {
-        let per_s = line_after(text, "Requests/sec:")?.parse().ok()?;
-        Some(Requests { per_s, median_us: parse_micros(line_after(text, "50%")?)? })
-    };
-    found().with_context(|| format!("cannot parse the output of wrk:\n{text}"))
+    let median = line_after(text, "50%").and_then(parse_micros);
+    median.with_context(|| format!("cannot parse the output of wrk:\n{text}"))
 }
 
 /// Parses the output of `iperf3 -J` and returns the received bits per second.
@@ -77,9 +66,9 @@ mod tests {
 
     #[test]
     fn wrk_output_is_parsed() {
-        assert_eq!(requests(WRK).unwrap(), Requests { per_s: 22_381.23, median_us: 41.0 });
+        assert_eq!(request_us(WRK).unwrap(), 41.0);
         let slow = WRK.replace("50%   41.00us", "50%    1.50ms");
-        assert_eq!(requests(&slow).unwrap().median_us, 1_500.0);
+        assert_eq!(request_us(&slow).unwrap(), 1_500.0);
     }
 
     #[test]
@@ -87,12 +76,12 @@ mod tests {
         let with = |read, timeout| {
             format!("{WRK}  Socket errors: connect 0, read {read}, write 0, timeout {timeout}\n")
         };
-        assert!(requests(&with(40, 7)).is_ok());
-        let error = requests(&with(40, 8)).unwrap_err().to_string();
+        assert!(request_us(&with(40, 7)).is_ok());
+        let error = request_us(&with(40, 8)).unwrap_err().to_string();
         assert!(error.starts_with("48 of 47000 requests failed"), "{error}");
         let refused = format!("{WRK}  Non-2xx or 3xx responses: 47000\n");
-        assert!(requests(&refused).is_err());
-        assert!(requests("unable to connect to 10.70.3.2:8081").is_err());
+        assert!(request_us(&refused).is_err());
+        assert!(request_us("unable to connect to 10.70.3.2:8081").is_err());
     }
 
     #[test]

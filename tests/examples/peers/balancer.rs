@@ -26,13 +26,7 @@ pub fn start(
     targets: [u16; 2],
 ) -> Result<[Background; 2]> {
     let timeout = Duration::from_secs(20);
-    let settings = [
-        "net.ipv4.ip_forward=1",
-        "net.ipv4.conf.all.send_redirects=0",
-        // Thousands of connections a second to one backend need many ports. NAT and the proxies use separate ranges.
-        "net.ipv4.ip_local_port_range=38000 65000",
-        "net.ipv4.tcp_tw_reuse=1",
-    ];
+    let settings = ["net.ipv4.ip_forward=1", "net.ipv4.conf.all.send_redirects=0"];
     let mut sysctl = command_in(netns, "sysctl");
     run(sysctl.arg("-qw").args(settings), timeout)?.ok()?;
     let nat: String = PORTS
@@ -46,14 +40,10 @@ pub fn start(
     let rules = format!(
         "table ip peers {{\n\
          chain to {{ type nat hook prerouting priority -100; {nat} }}\n\
-         chain from {{ type nat hook postrouting priority 100; ip daddr {backend} ct status dnat meta l4proto tcp masquerade to :10000-37000; }}\n\
+         chain from {{ type nat hook postrouting priority 100; ip daddr {backend} ct status dnat masquerade; }}\n\
          }}"
     );
     run(command_in(netns, "nft").arg(rules), timeout)?.ok()?;
-    // Shorten conntrack's TIME_WAIT. With the default of two minutes, NAT would run out of ports.
-    let mut sysctl = command_in(netns, "sysctl");
-    run(sysctl.args(["-qw", "net.netfilter.nf_conntrack_tcp_timeout_time_wait=1"]), timeout)?
-        .ok()?;
 
     let dir = tempfile::Builder::new().prefix("balancers-").tempdir_in(lab.dir())?.keep();
     let haproxy = dir.join("haproxy.cfg");

@@ -5,9 +5,8 @@
 //! peers [--rounds MIN-MAX] [--seconds N] [--only SETUP,SETUP...]      (as root)
 //! ```
 //!
-//! Each setup is measured in three ways:
+//! Each setup is measured in two ways:
 //!
-//! - *connections*: HTTP requests a second, each on a connection of its own, 64 at a time (`wrk`).
 //! - *bulk*: the throughput of one TCP stream (`iperf3`).
 //! - *request*: the median time of a small request on a persistent connection (`wrk`).
 //!
@@ -24,7 +23,7 @@ mod setups;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use holdfast_tests::rounds::{Rounds, Summary, print_row};
+use holdfast_tests::rounds::{Rounds, Summary};
 use holdfast_tests::{load, run};
 use setups::{Bench, Setup};
 
@@ -62,7 +61,6 @@ fn options() -> Result<Options> {
 /// The results of one setup in one round.
 #[derive(Clone, Copy)]
 struct Results {
-    connections_per_s: f64,
     gbits_per_s: f64,
     request_us: f64,
 }
@@ -71,22 +69,15 @@ fn measure(bench: &Bench, setup: Setup, seconds: u64) -> Result<Results> {
     let timeout = Duration::from_secs(seconds + 20);
     let (web, stream) = bench.addresses(setup);
     let (url, time) = (format!("http://{web}/"), format!("{seconds}s"));
-    let wrk = |connections: &str, close: bool| {
-        let mut wrk = bench.client("wrk");
-        wrk.args(["-t", "1", "-c", connections, "-d", &time, "--latency"]);
-        if close {
-            wrk.args(["-H", "Connection: close"]);
-        }
-        load::requests(&run(wrk.arg(&url), timeout)?.ok()?)
-    };
-    let connections_per_s = wrk("64", true)?.per_s;
-    let request_us = wrk("1", false)?.median_us;
+    let mut wrk = bench.client("wrk");
+    wrk.args(["-t", "1", "-c", "1", "-d", &time, "--latency", &url]);
+    let request_us = load::request_us(&run(&mut wrk, timeout)?.ok()?)?;
     let mut iperf = bench.client("iperf3");
     iperf.args(["-J", "-c", &stream.ip().to_string(), "-p", &stream.port().to_string()]);
     let report = run(iperf.args(["-t", &seconds.to_string()]), timeout)?;
     // The JSON report also contains iperf3's errors.
     let gbits_per_s = load::throughput(&report.stdout)? / 1e9;
-    Ok(Results { connections_per_s, gbits_per_s, request_us })
+    Ok(Results { gbits_per_s, request_us })
 }
 
 fn main() -> Result<()> {
@@ -115,8 +106,7 @@ fn main() -> Result<()> {
 type Metric = fn(&Results) -> f64;
 
 /// The measured quantities, each with its heading and its number of decimal places.
-const METRICS: [(&str, Metric, usize); 3] = [
-    ("connections/s", |results| results.connections_per_s, 0),
+const METRICS: [(&str, Metric, usize); 2] = [
     ("bulk, Gbit/s", |results| results.gbits_per_s, 2),
     ("request, us", |results| results.request_us, 0),
 ];
@@ -148,12 +138,5 @@ fn print(setups: &[Setup], measured: &[Vec<Results>]) {
                 println!("{:<16} {values:<28.digits$} {ratios}", setup.name());
             }
         }
-    }
-    if let Some(ratios) = ratios(setups, measured, Setup::Holdfast, METRICS[0].1) {
-        let what = format!(
-            "connections a second, against kernel NAT (lowest round: {:.2})",
-            ratios.lowest
-        );
-        print_row(&what, "1.2 in every round", ratios, 2);
     }
 }

@@ -93,12 +93,6 @@ impl Bench {
         let endless = "keepalive_requests 1000000000;";
         let mut programs =
             vec![web::nginx(&lab, &server, &www, &format!("{backend}:{PAGE_PORT}"), endless)?];
-        // Limit the number of sockets in TIME_WAIT. Without the limit, the client would run out of ports. Sockets left
-        // over from one balancer's measurement would also affect the next balancer, because they share an address.
-        for end in [&server, &links[0].0] {
-            let mut sysctl = command_in(end, "sysctl");
-            stdout_of(sysctl.args(["-qw", "net.ipv4.tcp_max_tw_buckets=1"]))?;
-        }
         let mut sysctl = command_in(&links[3].0, "sysctl");
         let settings = ["net.ipv4.ip_forward=1", "net.ipv4.conf.all.send_redirects=0"];
         stdout_of(sysctl.arg("-qw").args(settings))?;
