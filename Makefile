@@ -258,7 +258,7 @@ soak: build-packages ## Run SEEDS seeds of the simulation, beginning with FROM, 
 	@HOLDFAST_COMMIT=$(COMMIT) $(TARGET_DIR)/lab/holdfast-simulate soak --seeds $(SEEDS) --from $(FROM) --marks
 
 .PHONY: bench
-bench: lab-requirements cargo ## Run the benchmarks: other balancers, HTTP, packets, sessions, takeover (PARTS="packets sessions", ROUNDS=5-20)
+bench: lab-requirements cargo ## Run the benchmarks: other balancers, connections, HTTP, packets, sessions, takeover (PARTS="packets sessions", ROUNDS=5-20)
 	@deploy/packages.sh bench
 	@ROUNDS="$(ROUNDS)" tests/bench.sh $(PARTS)
 

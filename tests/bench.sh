@@ -12,7 +12,7 @@ CARGO=${CARGO:-cargo}
 SUDO=${SUDO-$([ "$(id -u)" = 0 ] || echo sudo)}
 TARGET_DIR=${CARGO_TARGET_DIR:-$PWD/target}
 EXAMPLES=$TARGET_DIR/release/examples
-PARTS=(balancers http core xdp packets ipvs floods sessions stall replication takeover failover)
+PARTS=(balancers connections http core xdp packets ipvs floods sessions stall replication takeover failover)
 
 in_lab() {
     $SUDO env HOLDFAST_BIN_DIR="${HOLDFAST_BIN_DIR:-$TARGET_DIR/release}" "$EXAMPLES/$1" "${@:2}" \
@@ -22,6 +22,11 @@ in_lab() {
 part_balancers() {
     echo "== comparison with other balancers: the same traffic through Holdfast, the kernel's NAT and two proxies"
     in_lab peers
+}
+
+part_connections() {
+    echo "== new connections through a pair: packets in a worker, capacity of one core, overload and CPU time"
+    in_lab connections
 }
 
 part_http() {
