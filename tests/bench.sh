@@ -46,7 +46,7 @@ part_core() {
     done
 
     echo
-    echo "== new sessions: with and without registration with their witnesses, ns per session (medians of one run)"
+    echo "== new sessions: two packet cores against one"
     "$EXAMPLES/new_session_bench"
 
     echo

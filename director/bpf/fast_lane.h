@@ -1,6 +1,6 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * The fast lane: eligible packets of established sessions are rewritten and forwarded in the kernel. All other packets,
+ * The fast lane: eligible packets of known sessions are rewritten and forwarded in the kernel. All other packets,
  * including those that fail any check, are passed to the worker.
  *
  * The daemon adds and removes sessions in shared memory (director/src/fast_lane). Each direction of a session has a
@@ -17,17 +17,27 @@
 #ifndef HOLDFAST_FAST_LANE_H
 #define HOLDFAST_FAST_LANE_H
 
-#include "fin_notices.h"
+#include "notices.h"
 #include "offloads.h"
 #include "ports.h"
+#include "progress.h"
 
-/* Limits on the distance of a segment's numbers from the last ones of its direction (director/src/fast_lane). */
-#define MAX_SEQ_DISTANCE 0x1000000
-#define DIRECT_TOLERANCE 0x100000 /* if the backend's packets bypass the directors */
-#define DIRECT_WINDOW 0x800000
+/* The fields of an entry's first word that exclude the common case of `forward_by`, or that select its family. */
+#define UNCOMMON ((__u64)ACTION_MASK << ACTION_SHIFT | 0xffULL << PROXY_LEN_SHIFT | OPENING | TO_V6)
 
 #define MIN_MTU_V6 1280
 #define MAX_PADDED_LEN 50 /* a frame may be padded to the length of an IP packet of this size */
+
+/*
+ * The current packet's rewrite, except in the common case. The verifier does not track values in a map. It therefore
+ * checks `apply` once, and not again for each path that leads to it.
+ */
+struct {
+	__uint(type, BPF_MAP_TYPE_PERCPU_ARRAY);
+	__uint(max_entries, 1);
+	__type(key, __u32);
+	__type(value, struct rewrite);
+} rewrites SEC(".maps");
 
 static __always_inline __u64 cached_now_ms(struct cpu_stats *cpu_stats)
 {
@@ -36,20 +46,9 @@ static __always_inline __u64 cached_now_ms(struct cpu_stats *cpu_stats)
 	if (cpu_stats->jiffies != jiffies) {
 		cpu_stats->jiffies = jiffies;
 		cpu_stats->now = bpf_ktime_get_ns() / 1000000;
+		cpu_stats->now += !(__u32)cpu_stats->now; /* in a flow entry, 0 means "never" */
 	}
 	return cpu_stats->now;
-}
-
-/* Whether a frame is long enough for an IP packet of this length. */
-static __always_inline int frame_holds(struct context *ctx, __u32 length)
-{
-	if (ctx->hook == AT_TC)
-		return LINK_LEN + length <= FIELD(ctx->skb, len);
-#ifdef MULTI_BUFFER
-	return LINK_LEN + length <= bpf_xdp_get_buff_len(ctx->xdp);
-#else
-	return frame_data(ctx) + LINK_LEN + sixteen_bits(length) <= frame_end(ctx);
-#endif
 }
 
 /* The fast lane's result for a packet that it passes to the worker. */
@@ -57,74 +56,6 @@ struct pass_info {
 	struct flow_entry *entry; /* the flow entry of its direction, if any */
 	int needs_ticket;         /* set if its direction has a flow entry or may get one */
 };
-
-/* The properties of a packet that the checks need. */
-struct packet {
-	__u32 length;   /* of the IP packet */
-	__u32 seq, ack; /* in the client's numbering */
-	__u32 seq_len;  /* the data and a FIN */
-	__u32 protocol;
-	__u32 flags;
-};
-
-#define NEEDS_WORKER 1     /* because of its TTL, TCP flags or IP checksum */
-#define UNUSUAL_OPTIONS 2  /* see has_usual_options */
-#define SACK_POSSIBLE 4    /* see has_only_timestamps */
-#define NO_CHECKSUM 8      /* a datagram without a checksum over the whole IP payload */
-#define FRAGMENTABLE 16    /* IPv4 with DF clear */
-#define CLOSES 32          /* a FIN */
-
-/* Validates the headers of a packet. Returns 0 for packets that never use the fast lane. */
-static __always_inline int parse(struct context *ctx, void *ip, void *end, struct packet *p, const int is_v6)
-{
-	struct tcp_fields *tcp = ip + IP_LEN(is_v6);
-	struct udp_fields *udp = ip + IP_LEN(is_v6);
-	struct ipv4_fields *ipv4 = ip;
-	struct ipv6_fields *ipv6 = ip;
-	__u32 header;
-
-	if (is_v6) {
-		p->length = hf_htons(ipv6->payload_length) + 40;
-		if (*(__u8 *)ip >> 4 != 6 || p->length > 0xffff)
-			return 0;
-		p->protocol = ipv6->protocol;
-		p->flags = ipv6->hop_limit > 1 ? 0 : NEEDS_WORKER;
-	} else {
-		if (ipv4->version_ihl != 0x45 || ipv4->fragment & hf_htons(0x3fff))
-			return 0;
-		p->length = hf_htons(ipv4->length);
-		p->protocol = ipv4->protocol;
-		p->flags = (~hf_htons(ipv4->fragment) & DONT_FRAGMENT) / (DONT_FRAGMENT / FRAGMENTABLE);
-		if (ipv4->ttl <= 1 || header_sum(ipv4) != 0xffff)
-			p->flags |= NEEDS_WORKER;
-	}
-	/* Take the length from the skb for a packet of more than 64 KiB (BIG TCP), whose IP length field is 0. */
-	if (SHAPE(ctx, extra) && p->length == (is_v6 ? 40 : 0))
-		p->length = FIELD(ctx->skb, len) - LINK_LEN;
-	if (!frame_holds(ctx, p->length))
-		return 0;
-	if (p->protocol == UDP) {
-		__u32 datagram = hf_htons(udp->length);
-
-		if (!udp->checksum || datagram + IP_LEN(is_v6) != p->length)
-			p->flags |= NO_CHECKSUM;
-		return datagram >= 8 && datagram + IP_LEN(is_v6) <= p->length;
-	}
-	if (!is_segment(p->protocol, tcp, end) || tcp->flags & SYN)
-		return 0;
-	header = (tcp->offset >> 4) * 4 + IP_LEN(is_v6);
-	if (header < IP_LEN(is_v6) + 20 || header > p->length)
-		return 0;
-	if ((tcp->flags & (RST | ACK | URG)) != ACK)
-		p->flags |= NEEDS_WORKER;
-	p->flags |= (tcp->flags & FIN) * (CLOSES / FIN);
-	if (!has_only_timestamps(tcp, end))
-		p->flags |= has_usual_options(tcp, end) ? SACK_POSSIBLE : SACK_POSSIBLE | UNUSUAL_OPTIONS;
-	p->seq = hf_htonl(WORD32(tcp->seq));
-	p->ack = hf_htonl(WORD32(tcp->ack));
-	p->seq_len = p->length - header + (tcp->flags & FIN);
-	return 1;
-}
 
 /*
  * Copies an entry's rewrite. Returns 0 if the entry has another key, or if it changed meanwhile. `word` is the entry's
@@ -143,9 +74,10 @@ static __always_inline int read_rewrite(struct group *group, struct flow_entry *
 	r->action = is_nat ? TRANSLATE : word >> ACTION_SHIFT & ACTION_MASK;
 	r->to_v6 = is_nat ? is_v6 : (word & TO_V6) / TO_V6;
 	r->from_backend = (word & FROM_BACKEND) / FROM_BACKEND;
-	r->shift = (__u8)(word >> PROXY_LEN_SHIFT);
+	r->shift = is_nat ? 0 : (__u8)(word >> PROXY_LEN_SHIFT);
 	r->splice = word >> SPLICE_SHIFT & SPLICE_MASK;
 	r->splice_delta = entry->splice_delta;
+	r->mss_cut = 0;
 	if (is_v6 || r->to_v6) {
 		struct extension *extension = entry_at(group, word >> EXTENSION_SHIFT);
 
@@ -159,25 +91,8 @@ static __always_inline int read_rewrite(struct group *group, struct flow_entry *
 					      (extension->addresses[i][1] ^ WORD32(ip->destination + 2 * i));
 		}
 	}
-	barrier();
-	return !difference && ONCE(entry->word) == word;
-}
-
-static __always_inline int is_within(__u32 number, __u32 last, __u32 before, __u32 after)
-{
-	return number - last + before <= before + after;
-}
-
-/* Whether a segment needs no decision of the worker. `last` holds the numbers of the direction's last segment. */
-static __always_inline int is_plain_segment(const struct packet *p, const struct rewrite *r, __u64 last)
-{
-	if (r->action != TRANSLATE)
-		return is_within(p->seq, last, DIRECT_TOLERANCE, DIRECT_TOLERANCE) &&
-		       is_within(p->ack, last >> 32, DIRECT_TOLERANCE, DIRECT_WINDOW);
-	if (r->from_backend ? r->shift && p->flags & SACK_POSSIBLE : p->flags & UNUSUAL_OPTIONS)
-		return 0;
-	return is_within(p->seq, last, MAX_SEQ_DISTANCE, MAX_SEQ_DISTANCE) &&
-	       is_within(p->ack, last >> 32, MAX_SEQ_DISTANCE, MAX_SEQ_DISTANCE);
+	order_accesses();
+	return !difference && !((ONCE(entry->word) ^ word) & ~OPENING);
 }
 
 /* Whether the fast lane can give the packet a new IP header. The packet would grow by `added` bytes. */
@@ -246,26 +161,30 @@ static __always_inline void count_packets(struct cpu_stats *cpu_stats, __u32 slo
 
 /*
  * Forwards a packet using its flow entry. Returns -1 if the fast lane cannot forward the packet. `word` is the entry's
- * first word as the caller read it. `is_nat` is set for the common case, translation within one address family. It is
- * a compile-time constant, so that the compiler omits the other cases from that path.
+ * first word as the caller read it. `is_nat` is set for the common case: translation within one address family,
+ * without a PROXY header, and outside of the handshakes. It is a compile-time constant, so that the compiler omits the
+ * other cases from that path.
  */
 static __always_inline int forward_by(struct context *ctx, struct pass_info *pass, struct group *group,
 				      struct flow_entry *entry, __u64 word, struct link_fields *link,
 				      struct packet *p, const struct flow_key *key, const int is_v6, const int is_nat)
 {
 	__u32 cpu = bpf_get_smp_processor_id(), index, slot_index, zero = 0;
+	__u32 session_slot = is_nat ? 0 : ONCE(entry->session_slot), seen_ms;
+	struct notice_ring *ring = 0;
+	struct progress *progress = 0;
 	struct control *control_block;
 	struct cpu_stats *cpu_stats;
 	struct egress egress;
-	struct rewrite r = {};
+	struct rewrite common = {}, *r = is_nat ? &common : bpf_map_lookup_elem(&rewrites, &zero);
 	void *ip = link + 1;
 	struct hop *hop;
-	int added, result;
+	int added, result, events = 0;
 	__u64 now;
 
 	slot_index = cpu * COUNTER_SLOTS + entry->counter_slot;
 	index = (word >> GENERATION_SHIFT & (GENERATIONS - 1)) * HOPS + (entry->hop & (HOPS - 1));
-	if (!has_key(entry, word, key) || !read_rewrite(group, entry, word, ip, &r, is_v6, is_nat))
+	if (!r || !has_key(entry, word, key) || !read_rewrite(group, entry, word, ip, r, is_v6, is_nat))
 		return -1;
 	hop = bpf_map_lookup_elem(&hops, &index);
 	control_block = bpf_map_lookup_elem(&control, &zero);
@@ -279,27 +198,42 @@ static __always_inline int forward_by(struct context *ctx, struct pass_info *pas
 	    (word >> GENERATION_SHIFT & GENERATION_MASK) != ONCE(control_block->generation))
 		return -1;
 	/* Sessions record sequence numbers in the client's numbering. */
-	p->seq += r.splice_delta & -r.from_backend;
-	p->ack -= r.shift & -r.from_backend;
-	if (p->protocol == TCP && !is_plain_segment(p, &r, ONCE(entry->seq_ack)))
+	if (!is_nat && p->flags & ANSWERS)
+		r->shift = 0;
+	p->seq += r->splice_delta & -r->from_backend;
+	p->ack -= r->shift & -r->from_backend;
+	if (!is_nat && (word & OPENING || p->flags & (CLOSES | ANSWERS) || (r->shift && !r->from_backend))) {
+		progress = bpf_map_lookup_elem(&progress_cells, &session_slot);
+		if (!progress)
+			return -1;
+		events = find_events(ctx, progress, p, r, word & OPENING, ONCE(entry->seq_ack), is_v6);
+		if (events == TO_WORKER || (events && !(ring = find_ring(ctx, cpu, now))))
+			return -1;
+	} else if (p->protocol == TCP && !is_plain_segment(p, r, ONCE(entry->seq_ack))) {
 		return -1;
-	added = growth(r.action, is_v6, r.to_v6);
-	if (segment_len(ctx, p->length) + added > hop->mtu || (added && !can_push(ctx, p, &r, added)))
+	}
+	added = growth(r->action, is_v6, r->to_v6);
+	if (segment_len(ctx, p->length) + added > hop->mtu || (added && !can_push(ctx, p, r, added)))
 		return -1;
 	if (!choose_egress(ctx, hop->port, &egress) || !is_in_order(ctx, entry))
 		return -1;
-	/*
-	 * Pass a FIN to the worker if the session has a PROXY header (director/src/core/forwarding/proxy_guard.rs). At
-	 * tc, pass every FIN to the worker. Several processors could otherwise write to the same ring of FIN notices,
-	 * which supports only one writer.
-	 */
-	if (p->flags & CLOSES && (r.shift || ctx->hook == AT_TC || !report_fin(queue_index(ctx), now, ip, p->ack, is_v6)))
-		return -1;
 
+	if (p->protocol == TCP)
+		ONCE(entry->seq_ack) = (__u64)p->ack << 32 | (p->seq + p->seq_len);
+	/* This clock may be a tick behind the worker's. Setting the time back would make newer numbers look older. */
+	seen_ms = ONCE(entry->seen_ms);
+	if (seen_ms - (__u32)now > MAX_CLOCK_LEAD || !seen_ms)
+		ONCE(entry->seen_ms) = now;
+	if (ring) {
+		record_events(progress, p, r->from_backend, events);
+		write_notice(ring, (__u64)p->offer << 32 | session_slot);
+	}
+
+	barrier();
 	if (ctx->hook == AT_TC)
-		result = apply_with_offloads(ctx, &r, p->length, p->protocol, is_v6);
+		result = apply_with_offloads(ctx, r, p->length, p->protocol, is_v6);
 	else
-		result = apply(ctx, &r, p->length, p->protocol, is_v6);
+		result = apply(ctx, r, p->length, p->protocol, is_v6);
 	if (result == NO_HEADROOM)
 		return -1;
 	link = frame_data(ctx);
@@ -308,13 +242,8 @@ static __always_inline int forward_by(struct context *ctx, struct pass_info *pas
 	write_mac(link->macs, hop->head);
 	write_mac(link->macs + 3, egress.mac);
 
-	if (p->protocol == TCP)
-		ONCE(entry->seq_ack) = (__u64)p->ack << 32 | (p->seq + p->seq_len);
-	/* This clock may be a tick behind the worker's. Setting the time back would make newer numbers look older. */
-	if (ONCE(entry->seen_ms) < now)
-		ONCE(entry->seen_ms) = now;
 	/* Count a merged packet as its separate segments, each with its own headers, as they appear on the wire. */
-	count_packets(cpu_stats, slot_index, r.from_backend, 1 + SHAPE(ctx, extra),
+	count_packets(cpu_stats, slot_index, r->from_backend, 1 + SHAPE(ctx, extra),
 		      LINK_LEN + added + p->length + SHAPE(ctx, extra) * (LINK_LEN + added + SHAPE(ctx, headers)));
 	return send_frame(ctx, cpu_stats, egress.ifindex);
 }
@@ -356,8 +285,8 @@ static __always_inline int forward(struct context *ctx, struct pass_info *pass, 
 	 */
 	if (word & (IS_V6 | TO_V6))
 		(void)*(volatile __u64 *)entry_at(group, index + 1);
-	barrier();
-	if ((word & ((__u64)ACTION_MASK << ACTION_SHIFT | TO_V6)) == (is_v6 ? TO_V6 : 0))
+	order_accesses();
+	if (!(((word & UNCOMMON) ^ (is_v6 ? TO_V6 : 0)) | (p.flags & (CLOSES | ANSWERS))))
 		return forward_by(ctx, pass, group, entry, word, link, &p, &key, is_v6, 1);
 	return forward_by(ctx, pass, group, entry, word, link, &p, &key, is_v6, 0);
 }

@@ -29,13 +29,15 @@ struct flow_entry {
 	__u32 new_ports;
 	__u16 ip_delta, l4_delta;
 	__u64 seq_ack;    /* the last segment's end sequence number and acknowledgement (high half) */
-	__u64 seen_ms;    /* time of the last packet: ms, CLOCK_MONOTONIC */
+	__u32 seen_ms;    /* time of the last packet: ms, CLOCK_MONOTONIC; 0: never */
+	__u32 session_slot;
 	__u32 order;      /* enum order */
 	__u32 splice_delta;
 };
 
 /* The fields of an entry's first word. */
-#define STATE_MASK 0xf
+#define STATE_MASK 7
+#define OPENING 8             /* the handshake may be incomplete (progress.h); cleared while the entry is in use */
 #define IS_UDP 0x10           /* clear for TCP */
 #define IS_V6 0x20            /* the key has IPv6 addresses */
 #define TO_V6 0x40            /* the new addresses are IPv6 addresses */
@@ -65,6 +67,8 @@ struct extension {
 };
 
 #define FLOW_LABEL_SHIFT 8
+
+#define MAX_CLOCK_LEAD 0x4000000 /* a `seen_ms` that is further ahead has wrapped around, and is in the past */
 
 #define MAX_IN_A_ROW 1024 /* after this many packets in a row went to the worker, the fast lane may overtake them */
 

@@ -47,6 +47,9 @@ static long (*const bpf_xdp_load_bytes)(struct xdp_md *ctx, __u32 offset, void *
 #define ONCE(value) (*(volatile typeof(value) *)&(value))
 #define barrier() asm volatile("" ::: "memory")
 
+/* Orders accesses to the memory that the daemon shares, except for a store and a later load. x86-64 keeps that order. */
+#define order_accesses() barrier()
+
 /*
  * A pointer to an element of an array whose length is a power of two. The index is masked in assembly, so that the
  * compiler cannot remove the mask, which the verifier needs as a bound.

@@ -40,6 +40,7 @@ struct rewrite {
 	__u32 shift;  /* the length of the PROXY header, or 0 */
 	__u32 splice; /* after a SYN cookie, WINDOW_BIAS plus the left shift of windows; otherwise 0 */
 	__u32 splice_delta;
+	__u32 mss_cut; /* the reduction of the MSS of a SYN-ACK, whose first option is the MSS */
 };
 
 static __always_inline int shim_len(__u32 action)
@@ -109,6 +110,14 @@ static __always_inline __u64 splice_segment(const struct rewrite *r, struct tcp_
 	return sum + add_to_number(tcp->ack, -r->splice_delta) + add_to_sack_edges(tcp, end, -r->splice_delta);
 }
 
+/* Reduces the MSS in a segment's first option. Returns the checksum delta. */
+static __always_inline __u64 cut_mss(struct tcp_fields *tcp, void *end, __u32 amount)
+{
+	__u16 *option = (void *)(tcp + 1);
+
+	return (void *)(option + 2) <= end ? add_to_number(option, -amount) : 0;
+}
+
 /* Rewrites the ports, the sequence numbers and the checksum. Returns the new checksum. */
 static __always_inline __u16 translate_transport(const struct rewrite *r, void *l4, void *end, __u8 protocol)
 {
@@ -122,6 +131,8 @@ static __always_inline __u16 translate_transport(const struct rewrite *r, void *
 
 		if (r->shift)
 			sum += r->from_backend ? add_to_number(tcp->ack, -r->shift) : add_to_number(tcp->seq, r->shift);
+		if (r->mss_cut)
+			sum += cut_mss(tcp, end, r->mss_cut);
 		if (r->splice)
 			sum += splice_segment(r, tcp, end);
 		checksum = ~fold_checksum(sum);

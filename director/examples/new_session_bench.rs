@@ -1,114 +1,107 @@
-//! Measures how much time the packet-processing code spends on registering new sessions with their witnesses. A witness
-//! is another load balancer machine that keeps a copy of a new session until the session is replicated.
+//! Measures how many sessions two packet cores open in a shared table, relative to one core. Each core has a processor of
+//! its own. The packets come from memory, and no session waits for a witness.
 //!
-//! Rounds alternate between two setups. In one setup, a second thread takes new sessions from a ring buffer and reads
-//! their records, as the daemon's registration thread does. In the other setup, sessions are not registered. The
-//! results are medians over all rounds.
-//!
-//! Only the CPU time of the thread that processes packets is measured, because on a machine with few CPUs the
-//! registration thread would distort wall-clock time.
+//! Two cores with separate tables show what the machine permits. The three setups alternate.
 //!
 //! `new_session_bench [ROUNDS]`
 
+#[path = "support/cpu.rs"]
+#[allow(dead_code, reason = "the other benchmarks use the rest")]
+mod cpu;
 #[path = "../tests/support/mod.rs"]
 mod support;
 
 use std::net::Ipv4Addr;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::sync::{Arc, Barrier};
+use std::time::Instant;
 
 use holdfast_director::core::{BATCH, CoreConfig, Frame, Verdict};
-use holdfast_director::session::{SessionTable, Slot};
+use holdfast_director::session::SessionTable;
+use holdfast_director::tables::ForwardingTables;
 use support::packet::{Packet, SYN, at};
-use support::{Lab, ME, START, VIP, WEB, cluster, tables_of};
+use support::{Lab, ME, VIP, WEB, cluster, tables_of};
 
-/// The number of sessions that each round opens.
-const SESSIONS: u32 = 64 * BATCH as u32;
+/// The number of sessions that each core opens in a round. All stay half-open, so more would look like a flood.
+const SESSIONS: u32 = 32 * BATCH as u32;
+
+const MAX_SESSIONS: u32 = 65_536;
 
 /// The size in bytes of a chunk of packet memory.
 const CHUNK_BYTES: usize = 256;
 
-/// Returns the CPU time that the calling thread has used, in nanoseconds.
-fn thread_ns() -> u64 {
-    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `time` is a valid, writable timespec.
-    let failed = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
-    assert_eq!(failed, 0, "cannot read the thread's CPU clock");
-    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
-}
-
-fn syn(n: u32) -> Vec<u8> {
+fn syn(n: u32) -> ([u8; CHUNK_BYTES], usize) {
     let [_, a, b, c] = n.to_be_bytes();
     let client = at(Ipv4Addr::new(11, a, b, c), 1_024 + (n % 50_021) as u16);
-    Packet::tcp(client, at(VIP, WEB), SYN, n, 0).bytes()
+    let (packet, mut chunk) =
+        (Packet::tcp(client, at(VIP, WEB), SYN, n, 0).bytes(), [0; CHUNK_BYTES]);
+    chunk[..packet.len()].copy_from_slice(&packet);
+    (chunk, packet.len())
 }
 
-/// Opens all sessions of a round, and returns the CPU time per session in nanoseconds.
-fn round(syns: &[Vec<u8>], register: bool) -> f64 {
-    let table = Arc::new(SessionTable::new(SESSIONS + 1_000, SESSIONS + 1_000, ME, 1));
+/// Opens one core's sessions. Returns the start and the end.
+fn open(
+    number: u32,
+    table: Arc<SessionTable>,
+    tables: &ForwardingTables,
+    start: &Barrier,
+) -> [Instant; 2] {
     let mut lab =
-        Lab::with_table(table.clone(), tables_of(&cluster()), CoreConfig::for_workers(SESSIONS, 1));
-    let (mut ring, mut consumer) = rtrb::RingBuffer::<Slot>::new(16_384);
-    let done = Arc::new(AtomicBool::new(false));
-    let (ended, reader_table) = (done.clone(), table);
-    let thread = std::thread::spawn(move || {
-        let mut registered = 0u32;
-        while !ended.load(Ordering::Relaxed) || !consumer.is_empty() {
-            std::thread::sleep(Duration::from_micros(500));
-            while let Ok(slot) = consumer.pop() {
-                registered +=
-                    u32::from(reader_table.young_record(slot, START / 1_000_000).is_some());
-            }
-        }
-        registered
-    });
-    let mut spent = 0;
-    let mut lost = 0;
-    for syns in syns.chunks(BATCH) {
-        let mut chunks: Vec<[u8; CHUNK_BYTES]> = vec![[0; CHUNK_BYTES]; syns.len()];
-        let copied = chunks.iter_mut().zip(syns);
-        let mut frames: Vec<Frame<'_>> = copied
-            .map(|(chunk, syn)| {
-                chunk[..syn.len()].copy_from_slice(syn);
-                Frame::new(chunk, 0, syn.len())
-            })
-            .collect();
-        let mut verdicts = vec![Verdict::Parked; frames.len()];
-        lab.now_ns += 50_000;
-        let started = thread_ns();
-        lab.core.process(&lab.tables, lab.now_ns, &mut frames, &mut verdicts);
-        lab.core.take_young(|slot| {
-            if register && ring.push(slot).is_err() {
-                lost += 1;
-            }
-            true
-        });
-        spent += thread_ns() - started;
-        assert!(verdicts.iter().all(|v| *v == Verdict::Transmit), "{verdicts:?}");
+        Lab::with_table(table, tables_of(&cluster()), CoreConfig::for_workers(MAX_SESSIONS, 2));
+    let mut syns = Vec::from_iter((0..SESSIONS).map(|n| syn(number * SESSIONS + n)));
+    start.wait();
+    let started = Instant::now();
+    for chunks in syns.chunks_mut(BATCH) {
+        let mut frames =
+            Vec::from_iter(chunks.iter_mut().map(|(chunk, len)| Frame::new(chunk, 0, *len)));
+        let mut verdicts = [Verdict::Parked; BATCH];
+        lab.core.process(tables, lab.now_ns, &mut frames, &mut verdicts);
+        lab.core.take_young(|_| true);
+        // A SYN that meets the other core's lock is parked.
+        lab.core.poll(tables, lab.now_ns, &mut |_, _| {});
+        assert!(
+            !verdicts.iter().any(|verdict| matches!(verdict, Verdict::Drop(_))),
+            "{verdicts:?}"
+        );
     }
-    done.store(true, Ordering::Relaxed);
-    let registered = thread.join().expect("the registration thread panicked");
-    assert_eq!(registered + lost, if register { SESSIONS } else { 0 });
-    spent as f64 / f64::from(SESSIONS)
+    [started, Instant::now()]
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
+/// Returns the sessions that the cores open in a second.
+fn rate(cores: u32, tables: usize) -> f64 {
+    let director =
+        |_| (Arc::new(SessionTable::new(MAX_SESSIONS, MAX_SESSIONS, ME, 1)), tables_of(&cluster()));
+    let (directors, start) =
+        (Vec::from_iter((0..tables).map(director)), Barrier::new(cores as usize));
+    let times = std::thread::scope(|scope| {
+        let threads = Vec::from_iter((0..cores).zip(directors.iter().cycle()).map(
+            |(number, (table, tables))| {
+                let start = &start;
+                scope.spawn(move || {
+                    cpu::bind(0, number as usize);
+                    open(number, table.clone(), tables, start)
+                })
+            },
+        ));
+        Vec::from_iter(threads.into_iter().flat_map(|thread| thread.join().unwrap()))
+    });
+    let elapsed = *times.iter().max().unwrap() - *times.iter().min().unwrap();
+    f64::from(cores * SESSIONS) / elapsed.as_secs_f64()
+}
+
+fn quartiles(mut values: Vec<f64>) -> String {
     values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
+    let [low, median, high] = [1, 2, 3].map(|nth| values[values.len() * nth / 4]);
+    format!("{median:.2} (quartiles {low:.2} and {high:.2})")
 }
 
 fn main() {
-    let rounds = std::env::args().nth(1).and_then(|n| n.parse().ok()).unwrap_or(200usize);
-    let syns: Vec<Vec<u8>> = (0..SESSIONS).map(syn).collect();
-    let (mut with, mut without) = (Vec::new(), Vec::new());
-    for _ in 0..rounds.max(1) {
-        without.push(round(&syns, false));
-        with.push(round(&syns, true));
-    }
-    let (with, without) = (median(with), median(without));
+    let rounds = std::env::args().nth(1).and_then(|n| n.parse().ok()).unwrap_or(101usize).max(1);
+    let rates = Vec::from_iter((0..rounds).map(|_| [rate(1, 1), rate(2, 1), rate(2, 2)]));
+    let of = |figure: fn(&[f64; 3]) -> f64| quartiles(rates.iter().map(figure).collect());
+    println!("one core, µs for a session: {}", of(|rates| 1e6 / rates[0]));
+    println!("two cores with separate tables against one: {}", of(|rates| rates[2] / rates[0]));
+    let shared = of(|rates| rates[1] / rates[0]);
     println!(
-        "registered_ns={with:.1} unregistered_ns={without:.1} cost={:.2}% rounds={rounds} of {SESSIONS} sessions",
-        (with / without - 1.0) * 100.0,
+        "result | sessions that two packet cores open, against one | {shared} | 1.8 | {rounds}"
     );
 }

@@ -293,6 +293,17 @@ impl Director {
         self.consumer.dormant.store(dormant, Ordering::Relaxed);
     }
 
+    /// Whether the workers have opened a session in the last few seconds. While this is false, the next session makes
+    /// its worker call the hook [`Director::on_queries`].
+    pub fn opens_sessions(&self) -> bool {
+        self.consumer.opens_sessions.load(Ordering::Acquire)
+    }
+
+    /// Sets the result of [`Director::opens_sessions`], and returns whether it has changed.
+    pub fn set_opens_sessions(&self, opens: bool) -> bool {
+        self.consumer.opens_sessions.swap(opens, Ordering::AcqRel) != opens
+    }
+
     /// Sets the link through which the workers send their commits, unless it is set already.
     pub fn set_commit_link(&self, link: Arc<dyn CommitLink>) {
         let _ = self.consumer.commit_link.set(link);

@@ -79,6 +79,9 @@ holdfast_schema::labels! {
         SessionsOpenedUdp "sessions_opened_udp" "UDP sessions opened on this director.";
         Committed "committed" "New sessions that another director acknowledged before their first packet was forwarded.";
         CommitsRepeated "commits_repeated" "New sessions that were sent to their witnesses again, for lack of an acknowledgement.";
+        Notices "notices" "Steps of handshakes, and first replies of UDP flows, that the fast lane forwarded and reported.";
+        UpdatesSent "updates_sent" "Changes of new sessions that the workers sent to the witnesses.";
+        UpdatesFailed "updates_failed" "Such changes that a witness refused or did not acknowledge. Their sessions were registered instead.";
         OpenedUnprotected "opened_unprotected" "New sessions that were forwarded without a second copy, because there was no director to wait for.";
         OpenedInFlood "opened_in_flood" "New sessions that were forwarded without a second copy, because they may belong to a flood.";
         SessionsReplaced "sessions_replaced"

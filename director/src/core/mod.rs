@@ -54,6 +54,7 @@ pub use recovery::tuning;
 
 use crate::counter_slots::Path;
 use crate::counter_slots::traffic::Traffic;
+use crate::fast_lane::Notice;
 use crate::rate_limit::{PrefixBudget, Rate, TokenBucket};
 use crate::session::{FlowCache, Lookup, SessionTable, Side, Slot, WorkerHandle};
 use crate::tables::{ForwardingTables, SynCopy};
@@ -109,6 +110,11 @@ pub struct Core {
     settings_version: Option<u64>,
     /// Until this time, in milliseconds, a SYN may repeat one that was placed under an earlier configuration.
     reconfigured_until_ms: u64,
+    /// The membership during the latest batch, and the time from which only its witnesses matter.
+    membership_epoch: Option<u64>,
+    witnesses_settled_ms: u64,
+    /// Whether the cluster had no other director during the latest batch.
+    is_sole_director: bool,
     /// The time at which the current backlog in the receive rings began, or `None` if there is no backlog.
     backlog_since_ns: Option<u64>,
     batch: Batch,
@@ -116,6 +122,10 @@ pub struct Core {
     commits: Committer,
     pending: PendingCookies,
     young: Vec<Slot>,
+    /// The buffer of [`Core::collect_notices`], and the ring at which its next call begins.
+    notices: Vec<Notice>,
+    next_ring: usize,
+    handshake_ns: u64,
     /// The SYNs that wait for [`Core::repeat_syns`].
     repeats: Vec<(Slot, SynCopy)>,
     denials: DenialCache,
@@ -162,6 +172,9 @@ impl Core {
             query_udp: false,
             settings_version: None,
             reconfigured_until_ms: 0,
+            membership_epoch: None,
+            witnesses_settled_ms: 0,
+            is_sole_director: false,
             backlog_since_ns: None,
             batch: Batch {
                 keys: Vec::with_capacity(BATCH),
@@ -172,6 +185,9 @@ impl Core {
             commits: Committer::new(&table, &config),
             pending: PendingCookies::new(config.pending_cookies as usize, hasher(9)),
             young: Vec::with_capacity(MAX_PENDING_YOUNG),
+            notices: Vec::with_capacity(forwarding::notices::MAX_NOTICES),
+            next_ring: 0,
+            handshake_ns: 0,
             repeats: Vec::with_capacity(admission::time_wait::MAX_REPEATS),
             denials: DenialCache::new(hasher(2)),
             unreachable: DenialCache::new(hasher(2)),
@@ -221,7 +237,16 @@ impl Core {
             self.reconfigured_until_ms =
                 now_ms + u64::from(holdfast_schema::session::HALF_OPEN_LINGER_MS);
         }
+        self.follow_membership(tables, now_ms);
         BatchContext { tables, now_ns, now_ms, waited: None, outcome: None, claim: None }
+    }
+
+    #[inline]
+    fn follow_membership(&mut self, tables: &ForwardingTables, now_ms: u64) {
+        if self.membership_epoch.replace(tables.membership_epoch) != Some(tables.membership_epoch) {
+            self.witnesses_settled_ms = now_ms + holdfast_schema::witness::TRANSITION_MS;
+        }
+        self.is_sole_director = tables.directors() == 1;
     }
 
     fn process_batch(
@@ -336,8 +361,9 @@ impl Core {
                 }
             }
         };
-        if self.table.fast_lane_status(found.0).1 {
-            self.table.collect_slot_activity(found.0);
+        if self.table.take_from_fast_lane(found.0) {
+            // This packet may end the session before its notices are read.
+            self.report_events(ctx, Notice { slot: found.0.index(), offer: (0, 0) });
         }
         let (flags, may_be_stale) =
             (self.table.session(found.0).flags(), self.may_be_stale(ctx.now_ms, found));
@@ -424,8 +450,12 @@ impl Core {
         }
     }
 
-    /// Queues a session for registration with its witnesses, because it is new or its handshake has advanced.
+    /// Queues a session for registration with its witnesses, because it is new or its handshake has advanced. A
+    /// director that joins a sole one gets the existing sessions in a resync.
     fn queue_registration(&mut self, slot: Slot) {
+        if self.is_sole_director {
+            return;
+        }
         if self.young.len() < MAX_PENDING_YOUNG {
             self.young.push(slot);
         } else {
@@ -456,9 +486,9 @@ impl Core {
     }
 
     /// Prepares for a long sleep, so that the reuse of session memory does not wait for this worker. Returns false if
-    /// resets or probes are queued. Otherwise the next call must be [`Core::resume`].
+    /// resets, probes or updates are pending. Otherwise the next call must be [`Core::resume`].
     pub fn suspend(&mut self) -> bool {
-        if self.table.has_resets() || !self.pending.is_empty() {
+        if self.table.has_resets() || !self.pending.is_empty() || self.updates() > 0 {
             return false;
         }
         self.end_batch();

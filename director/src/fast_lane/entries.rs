@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
 use super::layout::{
-    CLEAR, ENTRY_WORDS, GENERATIONS, GROUP, HOP_WORDS, HOPS, UNKNOWN, extension, state, word,
+    CLEAR, ENTRY_WORDS, GENERATIONS, GROUP, HOP_WORDS, HOPS, MAX_CLOCK_LEAD, UNKNOWN, extension,
+    state, word,
 };
 use super::{FastLane, LastPacket};
 use crate::counter_slots::CounterSlot;
@@ -30,7 +31,7 @@ pub(crate) struct StoredRewrite {
 pub(crate) struct FlowEntrySpec {
     /// The flow key of this direction's packets.
     pub(crate) key: FlowKey,
-    /// The rewrite. Its shift of sequence numbers must be constant.
+    /// The rewrite. Its shift of sequence numbers is stored as a constant one.
     pub(crate) stored: StoredRewrite,
     /// The counter slot for this direction's packets.
     pub(crate) counter_slot: CounterSlot,
@@ -39,6 +40,10 @@ pub(crate) struct FlowEntrySpec {
     /// Set if no packet of this direction can be on its way to a worker. If this flag is clear, the next packet is
     /// passed to the worker to preserve packet order, unless the worker's queue is empty.
     pub(crate) none_in_flight: bool,
+    /// The index of the session's slot, and so of its progress cell.
+    pub(crate) slot: u32,
+    /// Whether the session's progress cell decides which packets are forwarded.
+    pub(crate) is_opening: bool,
 }
 
 pub(super) struct FlowEntry<'l> {
@@ -53,6 +58,40 @@ impl FlowEntry<'_> {
     pub(super) fn has_generation(&self, generation: u32) -> bool {
         is_of_generation(self.state, generation)
     }
+
+    #[inline]
+    pub(super) fn is_opening(&self) -> bool {
+        self.state & state::OPENING != 0
+    }
+
+    /// The index of the session's slot.
+    pub(super) fn slot(&self) -> u32 {
+        (self.words[word::SEEN].load(Ordering::Relaxed) >> 32) as u32
+    }
+
+    /// Records the time of a packet. The time never moves backwards, although the XDP program's clock and the worker's
+    /// clock may differ by a tick.
+    #[inline]
+    pub(super) fn set_seen(&self, now_ms: u64) {
+        let before = self.words[word::SEEN].load(Ordering::Relaxed);
+        if (before as u32).wrapping_sub(now_ms as u32) > MAX_CLOCK_LEAD || before as u32 == 0 {
+            let (new, order) = (with_time(before, now_ms), Ordering::Relaxed);
+            let _ = self.words[word::SEEN].compare_exchange(before, new, order, order);
+        }
+    }
+}
+
+/// Replaces the time in a [`word::SEEN`]. Only the time 0, which means "never", is stored as 0.
+#[inline]
+fn with_time(word: u64, time_ms: u64) -> u64 {
+    word >> 32 << 32 | u64::from((time_ms as u32).max((time_ms != 0).into()))
+}
+
+/// Reverses [`with_time`], given the current time.
+fn time_of(word: u64, now_ms: u64) -> u64 {
+    let latest = now_ms + u64::from(MAX_CLOCK_LEAD);
+    let age = (latest as u32).wrapping_sub(word as u32);
+    if word as u32 == 0 { 0 } else { latest.saturating_sub(age.into()) }
 }
 
 fn is_of_generation(state_word: u64, generation: u32) -> bool {
@@ -92,11 +131,11 @@ fn kind(key: &FlowKey) -> u64 {
         | flag(!key.src.is_v4(), state::IS_V6)
 }
 
-/// Whether an entry performs NAT without changing the address family.
+/// Whether an entry performs NAT without changing the address family or adding a PROXY header, and is past its opening.
 #[inline]
 pub(super) fn is_nat(state_word: u64, is_v6: bool) -> bool {
-    state_word & (state::ACTION_MASK << state::ACTION_SHIFT | state::TO_V6)
-        == flag(is_v6, state::TO_V6)
+    let uncommon = state::ACTION_MASK << state::ACTION_SHIFT | 0xff << state::PROXY_LEN_SHIFT;
+    state_word & (uncommon | state::OPENING | state::TO_V6) == flag(is_v6, state::TO_V6)
 }
 
 /// The index of an entry's extension, if it has one.
@@ -182,6 +221,7 @@ impl FastLane {
             .map_or((0, 0), |splice| (splice.window_shift + state::WINDOW_BIAS, splice.delta));
         let mut live = uses
             | kind(key)
+            | flag(spec.is_opening, state::OPENING)
             | flag(rewrite.action != Action::Keep && !rewrite.dst.is_v4(), state::TO_V6)
             | flag(rewrite.from_backend, state::FROM_BACKEND)
             | u64::from(generation & state::GENERATION_MASK) << state::GENERATION_SHIFT
@@ -206,22 +246,26 @@ impl FastLane {
         put(word::NEW_ADDRESSES, pair(&rewrite.src, &rewrite.dst, 3));
         let new_ports = u32::from_ne_bytes(rewrite.ports);
         put(word::NEW_PORTS, fields(new_ports, rewrite.ip_delta.to_be(), rewrite.l4_delta.to_be()));
-        self.set_last_packet(index, &spec.last_packet);
+        let LastPacket { seen_ms, seq_ack: (end, ack) } = spec.last_packet;
+        put(word::SEQ_ACK, u64::from(end) | u64::from(ack) << 32);
+        put(word::SEEN, with_time(u64::from(spec.slot) << 32, seen_ms));
         let order = if spec.none_in_flight { CLEAR } else { UNKNOWN };
         put(word::ORDER, u64::from(order) | u64::from(delta) << 32);
         entry[word::STATE].store(live, Ordering::Release);
         Some(index)
     }
 
-    /// The keys of the entries that compete with `key` for room, and have had no packet after `since_ms`. A key may be
-    /// wrong if its entry is changing.
+    /// The keys of the entries that compete with `key` for room, and have had no packet after `since_ms`, a recent time. A
+    /// key may be wrong if its entry is changing.
     pub(crate) fn idle_keys(&self, key: &FlowKey, since_ms: u64) -> impl Iterator<Item = FlowKey> {
         let hash = self.hash(key);
         (0..GROUP as u32).filter_map(move |nth| {
             let index = self.probe(hash, nth);
             let get = |index, at: usize| Some(self.entry(index)?[at].load(Ordering::Relaxed));
             let first = get(index, word::STATE)?;
-            if first & state::MASK != state::LIVE || get(index, word::SEEN)? > since_ms {
+            if first & state::MASK != state::LIVE
+                || time_of(get(index, word::SEEN)?, since_ms) > since_ms
+            {
                 return None;
             }
             let [mut src, mut dst] = [Addr::from_v4_octets([0; 4]); 2];
@@ -320,13 +364,13 @@ impl FastLane {
         });
         // If the state word changed during the reads above, the entry may now belong to another session.
         fence(Ordering::Acquire);
-        if get(word::STATE) != before {
+        if (get(word::STATE) ^ before) & !state::OPENING != 0 {
             return None;
         }
         const ACTIONS: [Action; 5] =
             [Action::Translate, Action::Keep, Action::Ipip, Action::Gre, Action::Gue];
         let action = if IS_NAT { 0 } else { before >> state::ACTION_SHIFT & state::ACTION_MASK };
-        let proxy_header_len = (before >> state::PROXY_LEN_SHIFT) as u8;
+        let proxy_header_len = if IS_NAT { 0 } else { (before >> state::PROXY_LEN_SHIFT) as u8 };
         let rewrite = Rewrite {
             splice,
             action: *ACTIONS.get(action as usize)?,
@@ -360,12 +404,12 @@ impl FastLane {
 
     /// Removes a flow entry and returns the data of its last packet. Only the entry's owner may remove it, and only
     /// once.
-    pub(crate) fn remove(&self, index: u32) -> LastPacket {
+    pub(crate) fn remove(&self, index: u32, now_ms: u64) -> LastPacket {
         let Some(entry) = self.entry(index) else { return LastPacket::default() };
         let before = entry[word::STATE].load(Ordering::Relaxed);
         // After the release below, lookups no longer find the entry. A thread that has already found the entry may still
         // update it.
-        let last_packet = self.last_packet(index);
+        let last_packet = self.last_packet(index, now_ms);
         self.release(index);
         if let Some(extension) = extension_index(index, before) {
             self.release(extension);
@@ -430,12 +474,31 @@ impl FastLane {
         })
     }
 
+    /// Whether a flow entry has the flag `OPENING`.
+    pub(crate) fn is_opening(&self, index: u32) -> bool {
+        self.entry(index)
+            .is_some_and(|e| e[word::STATE].load(Ordering::Relaxed) & state::OPENING != 0)
+    }
+
+    /// Clears the flag `OPENING`, provided that the entry still belongs to the session in `slot`. Its packets then no
+    /// longer need the progress cell.
+    pub(crate) fn end_opening(&self, index: u32, slot: u32) {
+        let Some(entry) = self.entry(index) else { return };
+        let (before, order) = (entry[word::STATE].load(Ordering::Acquire), Ordering::Relaxed);
+        if before & state::MASK == state::LIVE
+            && entry[word::SEEN].load(order) >> 32 == u64::from(slot)
+        {
+            let new = before & !state::OPENING;
+            let _ = entry[word::STATE].compare_exchange(before, new, Ordering::Release, order);
+        }
+    }
+
     /// The time and sequence numbers of a flow entry's last packet.
-    pub(crate) fn last_packet(&self, index: u32) -> LastPacket {
+    pub(crate) fn last_packet(&self, index: u32, now_ms: u64) -> LastPacket {
         let Some(entry) = self.entry(index) else { return LastPacket::default() };
         let seq_ack = entry[word::SEQ_ACK].load(Ordering::Relaxed);
         LastPacket {
-            seen_ms: entry[word::SEEN].load(Ordering::Relaxed),
+            seen_ms: time_of(entry[word::SEEN].load(Ordering::Relaxed), now_ms),
             seq_ack: (seq_ack as u32, (seq_ack >> 32) as u32),
         }
     }
@@ -445,6 +508,7 @@ impl FastLane {
         let Some(entry) = self.entry(index) else { return };
         let (end, ack) = last_packet.seq_ack;
         entry[word::SEQ_ACK].store(u64::from(end) | u64::from(ack) << 32, Ordering::Relaxed);
-        entry[word::SEEN].store(last_packet.seen_ms, Ordering::Relaxed);
+        let seen = |word| Some(with_time(word, last_packet.seen_ms));
+        let _ = entry[word::SEEN].fetch_update(Ordering::Relaxed, Ordering::Relaxed, seen);
     }
 }

@@ -17,6 +17,7 @@ use holdfast_schema::flow::Protocol;
 use super::entries::{FlowEntry, is_nat};
 use super::layout::{DIRECT_TOLERANCE, DIRECT_WINDOW, MAX_SEQ_DISTANCE, word};
 use super::parse::{flow_key, is_v6};
+use super::progress::Step;
 use super::{FastLane, ParsedHeaders};
 use crate::counter_slots::CounterSlot;
 use crate::rewrite::{Action, Packet, Rewrite, has_checksum};
@@ -46,30 +47,36 @@ fn has_only_timestamps(segment: &[u8]) -> bool {
     }
 }
 
-/// Returns a segment's acknowledgement number as the client sees it, without the shift for a PROXY header.
-#[inline(always)]
-fn acked(headers: &ParsedHeaders, rewrite: &Rewrite) -> u32 {
-    let shift = rewrite.shift.filter(|_| rewrite.from_backend);
-    shift.map_or(headers.ack, |shift| shift.for_client(headers.ack))
+/// Whether a client's segment has only the usual options. A client may forge the client-address option (TOA), which the
+/// slow path must remove.
+#[inline]
+pub(super) fn has_plain_options(segment: &[u8]) -> bool {
+    has_only_timestamps(segment) || has_usual_options(segment)
 }
 
-/// Returns a segment's sequence number as the client sees it.
-#[inline]
-fn spliced(seq: u32, rewrite: &Rewrite) -> u32 {
+/// Returns a segment's sequence and acknowledgement numbers as the client sees them.
+#[inline(always)]
+pub(super) fn numbers(headers: &ParsedHeaders, rewrite: &Rewrite) -> (u32, u32) {
     let splice = rewrite.splice.filter(|_| rewrite.from_backend);
-    splice.map_or(seq, |splice| seq.wrapping_add(splice.delta))
+    let shift = rewrite.shift.filter(|_| rewrite.from_backend && !headers.is_syn);
+    (
+        splice.map_or(headers.seq, |splice| headers.seq.wrapping_add(splice.delta)),
+        shift.map_or(headers.ack, |shift| shift.for_client(headers.ack)),
+    )
 }
 
 /// Whether a segment needs no decision of the worker. `last` holds the numbers of the direction's last segment.
 #[inline(always)]
-fn is_plain_segment(headers: &ParsedHeaders, rewrite: &Rewrite, segment: &[u8], last: u64) -> bool {
+pub(super) fn is_plain_segment(
+    headers: &ParsedHeaders,
+    rewrite: &Rewrite,
+    segment: &[u8],
+    last: u64,
+) -> bool {
     let (tolerance, window, has_plain_options) = match (rewrite.action, rewrite.from_backend) {
-        // A client may forge the client-address option (TOA), which the slow path must remove.
-        (Action::Translate, false) => (
-            MAX_SEQ_DISTANCE,
-            MAX_SEQ_DISTANCE,
-            has_only_timestamps(segment) || has_usual_options(segment),
-        ),
+        (Action::Translate, false) => {
+            (MAX_SEQ_DISTANCE, MAX_SEQ_DISTANCE, has_plain_options(segment))
+        }
         (Action::Translate, true) => (
             MAX_SEQ_DISTANCE,
             MAX_SEQ_DISTANCE,
@@ -80,9 +87,10 @@ fn is_plain_segment(headers: &ParsedHeaders, rewrite: &Rewrite, segment: &[u8], 
     let is_within = |number: u32, last: u32, after: u32| {
         number.wrapping_sub(last).wrapping_add(tolerance) <= tolerance + after
     };
+    let (seq, ack) = numbers(headers, rewrite);
     has_plain_options
-        && is_within(spliced(headers.seq, rewrite), last as u32, tolerance)
-        && is_within(acked(headers, rewrite), (last >> 32) as u32, window)
+        && is_within(seq, last as u32, tolerance)
+        && is_within(ack, (last >> 32) as u32, window)
 }
 
 /// Whether a packet can get a new IP header in the fast lane. Only the slow path removes bytes after the packet, and
@@ -97,50 +105,57 @@ fn can_push(rewrite: &Rewrite, frame: &Frame<'_>, packet: &Packet, l4: &[u8]) ->
 }
 
 impl FastLane {
-    /// Whether a packet is eligible for the fast lane.
+    /// Returns the effects of a packet besides its rewrite, or `None` if the packet is not eligible for the fast lane.
     #[inline(always)]
-    pub(super) fn is_eligible(
+    pub(super) fn admit(
         &self,
         headers: &ParsedHeaders,
         entry: &FlowEntry<'_>,
         frame: &Frame<'_>,
-    ) -> bool {
+        is_tc: bool,
+    ) -> Option<Step> {
         let (rewrite, packet) = (&entry.rewrite, headers.packet());
         let range =
             ethernet::HEADER_LEN + packet.header_len..ethernet::HEADER_LEN + packet.total_len;
-        let Some(l4) = frame.packet().get(range) else { return false };
+        let l4 = frame.packet().get(range)?;
+        if !headers.eligible
+            || rewrite.new_len(&packet) > rewrite.mtu(headers.is_fragmentable)
+            || rewrite.pushes_header(packet.is_v6) && !can_push(rewrite, frame, &packet, l4)
+        {
+            return None;
+        }
+        let is_guarded = rewrite.shift.is_some() && !rewrite.from_backend;
+        if entry.is_opening() || headers.is_fin || headers.is_syn || is_guarded {
+            return self.progress(entry.slot())?.step(headers, entry, l4, is_tc);
+        }
         let last = entry.words[word::SEQ_ACK].load(Ordering::Relaxed);
         #[cfg(feature = "simulation")]
         let last = match self.skip_sequence_check.load(Ordering::Relaxed) {
-            true => u64::from(spliced(headers.seq, rewrite)) | u64::from(headers.ack) << 32,
+            true => u64::from(numbers(headers, rewrite).0) | u64::from(headers.ack) << 32,
             false => last,
         };
-        headers.eligible
-            && rewrite.new_len(&packet) <= rewrite.mtu(headers.is_fragmentable)
-            && (packet.protocol != Protocol::Tcp || is_plain_segment(headers, rewrite, l4, last))
-            && (!rewrite.pushes_header(packet.is_v6) || can_push(rewrite, frame, &packet, l4))
+        (packet.protocol != Protocol::Tcp || is_plain_segment(headers, rewrite, l4, last))
+            .then(Step::default)
     }
 
-    /// Rewrites an eligible packet and updates its flow entry. The checks of eligibility exclude every error of the
-    /// rewrite.
+    /// Rewrites an eligible packet and updates its flow entry. Returns the number that follows the segment. The checks
+    /// of eligibility exclude every error of the rewrite.
     #[inline(always)]
     pub(super) fn forward_eligible(
         headers: &ParsedHeaders,
         entry: &FlowEntry<'_>,
         frame: &mut Frame<'_>,
         now_ms: u64,
-    ) -> Option<()> {
+    ) -> Option<u32> {
         entry.rewrite.apply(frame, &headers.packet()).ok()?;
+        let (seq, ack) = numbers(headers, &entry.rewrite);
+        let end = seq.wrapping_add(headers.end.wrapping_sub(headers.seq));
         if headers.key.protocol == Protocol::Tcp {
-            let seq_ack = u64::from(spliced(headers.end, &entry.rewrite))
-                | u64::from(acked(headers, &entry.rewrite)) << 32;
-            entry.words[word::SEQ_ACK].store(seq_ack, Ordering::Relaxed);
+            entry.words[word::SEQ_ACK]
+                .store(u64::from(end) | u64::from(ack) << 32, Ordering::Relaxed);
         }
-        // Never move the time backwards. The XDP program's clock and the worker's clock may differ by a tick.
-        if entry.words[word::SEEN].load(Ordering::Relaxed) < now_ms {
-            entry.words[word::SEEN].store(now_ms, Ordering::Relaxed);
-        }
-        Some(())
+        entry.set_seen(now_ms);
+        Some(end)
     }
 
     /// Prefetches a frame's flow entry, and returns the hash for [`FastLane::forward`].
@@ -198,9 +213,10 @@ impl FastLane {
         now_ms: u64,
     ) -> Option<WorkerOutcome> {
         let entry = self.read::<IS_NAT>(found, &headers.key)?;
+        // A worker sends the steps of a handshake through all stages.
         if headers.is_fin
             || !entry.has_generation(generation)
-            || !self.is_eligible(headers, &entry, frame)
+            || self.admit(headers, &entry, frame, false)?.events != 0
         {
             return None;
         }

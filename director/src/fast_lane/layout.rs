@@ -46,7 +46,7 @@ pub(super) mod word {
     pub const NEW_PORTS: usize = 4;
     /// Holds the sequence number that follows the last segment (low half) and the segment's ACK number (high half).
     pub const SEQ_ACK: usize = 5;
-    /// The time of the last packet.
+    /// The low half of the time of the last packet, and above it the index of the session's slot.
     pub const SEEN: usize = 6;
     /// The low half tracks whether a worker still holds packets of this direction. The high half is `splice.delta`, the
     /// sequence number offset that a SYN cookie requires. The XDP program writes only the low half, so a late write
@@ -88,7 +88,9 @@ pub(super) mod state {
     /// The entry is the extension of another entry.
     pub const EXTENSION: u64 = 4;
     /// The mask that extracts the state from the entry's first word.
-    pub const MASK: u64 = 0xf;
+    pub const MASK: u64 = 7;
+    /// The session's handshake may be incomplete. Only this flag changes while the entry is in use.
+    pub const OPENING: u64 = 8;
     /// The packets are UDP.
     pub const IS_UDP: u64 = 0x10;
     /// The key has IPv6 addresses.
@@ -131,6 +133,9 @@ pub(super) const CLEAR: u32 = 1;
 /// same direction.
 pub(super) const MAX_SEQ_DISTANCE: u32 = 1 << 24;
 
+/// A time in a flow entry that is more than this many milliseconds ahead has wrapped around, and is in the past.
+pub(super) const MAX_CLOCK_LEAD: u32 = 1 << 26;
+
 /// The same limit with direct server return. Only the client's own numbers protect such a session from a forged FIN, so
 /// the fast lane must not record a segment that the worker would not record (`continues_stream`).
 pub(crate) const DIRECT_TOLERANCE: u32 = 1 << 20;
@@ -155,7 +160,9 @@ mod tests {
             include_str!("../../bpf/flow_table.h"),
             include_str!("../../bpf/fast_lane.h"),
             include_str!("../../bpf/ports.h"),
-            include_str!("../../bpf/fin_notices.h")
+            include_str!("../../bpf/packet.h"),
+            include_str!("../../bpf/progress.h"),
+            include_str!("../../bpf/notices.h")
         );
         let defined = |name: &str| -> Option<u64> {
             let line = source.lines().find_map(|l| l.strip_prefix(&format!("#define {name} ")))?;
@@ -168,7 +175,9 @@ mod tests {
         for (name, value) in [
             ("GROUP", GROUP as u64),
             ("MAX_IN_A_ROW", MAX_IN_A_ROW.into()),
-            ("FIN_NOTICES", crate::fast_lane::FIN_NOTICES as u64),
+            ("NOTICES", crate::fast_lane::NOTICES as u64),
+            ("MAX_CLOCK_LEAD", MAX_CLOCK_LEAD.into()),
+            ("OPENING", state::OPENING),
             ("HOPS", HOPS as u64),
             ("GENERATIONS", GENERATIONS as u64),
             ("CARDS", crate::port::CARDS as u64),

@@ -1,4 +1,4 @@
-//! Manages the fast lane, in which the XDP program forwards packets of established sessions without a worker thread.
+//! Manages the fast lane, in which the XDP program forwards the packets of known sessions without a worker thread.
 //!
 //! A worker adds a session to the fast lane when the session becomes eligible, and the session is removed as soon as it
 //! is no longer eligible ([`SessionTable`](crate::session::SessionTable) decides both). Each direction of the session
@@ -12,19 +12,21 @@
 //!   generation changes. A session's packets are then passed to the worker until the worker adds the session again.
 //! - Packet order is preserved. A packet that is passed to the worker carries a serial number, its *ticket*. Later
 //!   packets of the same direction also go to the worker, until the worker reports that it has finished that ticket.
-//! - The XDP program also forwards FINs, and reports them to the worker in a ring.
+//! - The XDP program also forwards the handshakes after the SYN. It records their steps in a *progress cell*, and sends a
+//!   worker a *notice* of each.
 //! - The XDP program forwards only while its *lease*, a deadline in the shared memory, has not expired. The daemon's
 //!   threads renew the lease.
 #![deny(unsafe_code)]
 
 mod entries;
-mod fin_notices;
 mod forward;
 mod intake;
 pub(crate) mod layout;
 mod model;
+mod notices;
 mod parse;
 mod ports;
+mod progress;
 pub(crate) mod syns;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -39,19 +41,24 @@ use crate::counter_slots::traffic::{SLOT_WORDS, Traffic};
 use crate::tables::{ForwardingTables, NextHop};
 use crate::xdp::SharedWords;
 pub(crate) use entries::{FlowEntrySpec, StoredRewrite};
-pub(crate) use fin_notices::{FIN_NOTICES, FinNotice};
 pub(crate) use forward::WorkerOutcome;
 use layout::{
     CONTROL_WORDS, CPU_STATS_WORDS, DONE, ENTRY_WORDS, GROUP, HOP_WORDS, HOPS, QUEUE_WORDS,
     control, state,
 };
 pub use model::XdpOutcome;
+pub use notices::NOTICES;
+pub(crate) use notices::Notice;
 pub(crate) use parse::ParsedHeaders;
 pub(crate) use ports::PortEntry;
+pub(crate) use progress::{Opening, Progress, event};
 
 /// The default time, in milliseconds, for which the XDP program keeps forwarding after the workers stop. The guard (the
 /// process that withdraws the routes of a crashed or hung daemon) may need this long to act.
 const LEASE_MS: u64 = 1_000;
+
+/// The table is half full at `max_sessions`, which keeps a lookup to one or two entries.
+const ENTRIES_PER_SESSION: usize = 4;
 
 const TICKET_BYTES: usize = 8;
 
@@ -68,7 +75,8 @@ pub(crate) struct Memory {
     pub(crate) port_of_index: SharedWords,
     pub(crate) queues: SharedWords,
     pub(crate) gates: SharedWords,
-    pub(crate) fin_rings: SharedWords,
+    pub(crate) notice_rings: SharedWords,
+    pub(crate) progress: SharedWords,
     pub(crate) cpu_stats: SharedWords,
     pub(crate) syn_notes: SharedWords,
     pub(crate) counter_slots: Arc<Traffic>,
@@ -120,9 +128,8 @@ impl FastLane {
         key: [u32; 4],
         enabled: bool,
     ) -> layout::Setup {
-        // The table is half full at `max_sessions`, which keeps a lookup to one or two entries.
-        let entries = (max_sessions as usize * 4).max(GROUP);
-        let groups = (entries / GROUP).next_power_of_two();
+        let entries = (max_sessions as usize * ENTRIES_PER_SESSION).max(GROUP);
+        let groups = entries.div_ceil(GROUP).next_power_of_two();
         let max_ticket_frame = chunk_bytes.saturating_sub(HEADROOM + TICKET_BYTES as u32);
         [
             key[0],
@@ -151,6 +158,10 @@ impl FastLane {
             #[cfg(feature = "simulation")]
             skip_sequence_check: std::sync::atomic::AtomicBool::new(false),
         }
+    }
+
+    fn workers(&self) -> u32 {
+        self.setup[9]
     }
 
     /// Writes the next hops of new forwarding tables. Call this method before the workers switch to those tables.
@@ -282,9 +293,9 @@ pub(crate) fn ticket(frame: &[u8]) -> Option<(Ticket, usize)> {
     (u16::from_ne_bytes([a, b]) == layout::TICKET).then_some((ticket, TICKET_BYTES))
 }
 
-/// The number of rings in which the fast lane reports FINs. Each possible queue of a card has one ring.
-pub(crate) fn fin_rings(setup: &layout::Setup) -> u32 {
-    layout::CARD_QUEUES.min(setup[7] * crate::xdp::MAX_QUEUES)
+/// The number of progress cells, which is the number of sessions that the flow entries were sized for.
+pub(crate) fn progress_cells(setup: &layout::Setup) -> u32 {
+    (setup[4] + 1) * (GROUP / ENTRIES_PER_SESSION) as u32
 }
 
 impl Memory {
@@ -310,7 +321,11 @@ impl Memory {
                 "gates",
                 (layout::CARD_QUEUES + crate::xdp::MAX_QUEUES) as usize * intake::GATE_WORDS,
             )?,
-            fin_rings: share("fin_rings", fin_rings(setup) as usize * fin_notices::RING_WORDS)?,
+            notice_rings: share("notice_rings", cpus * setup[9] as usize * notices::RING_WORDS)?,
+            progress: share(
+                "progress_cells",
+                progress_cells(setup) as usize * progress::CELL_WORDS,
+            )?,
             syn_notes: SharedWords::owned(groups * syns::NOTES_PER_GROUP),
             cpu_stats: share("tallies", cpus * CPU_STATS_WORDS)?,
             counter_slots: Arc::new(Traffic::new(share(
@@ -324,7 +339,14 @@ impl Memory {
 impl FastLane {
     /// Creates a fast lane in private memory, without an XDP program.
     pub fn without_program_for(max_sessions: u32, key: [u32; 4]) -> FastLane {
-        FastLane::in_process(FastLane::setup(max_sessions, 2_048, key, true))
+        FastLane::without_program_for_workers(max_sessions, key, 1)
+    }
+
+    /// Like `without_program_for`, with rings of notices for several workers.
+    pub fn without_program_for_workers(max_sessions: u32, key: [u32; 4], workers: u32) -> FastLane {
+        let mut setup = FastLane::setup(max_sessions, 2_048, key, true);
+        setup[9] = workers;
+        FastLane::in_process(setup)
     }
 
     /// Creates the smallest possible fast lane, with a single hash group of flow entries.

@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering;
 use super::layout::{
     CARD_QUEUES, CLEAR, DONE, MAX_IN_A_ROW, QUEUE_WORDS, TICKETED, UNKNOWN, control, word,
 };
-use super::{FastLane, FinNotice, ParsedHeaders};
-use crate::wire::ethernet;
+use super::{FastLane, Notice, ParsedHeaders};
 use crate::wire::frame::{Frame, HEADROOM};
+use crate::wire::{ethernet, tcp, tcp_fields};
 use crate::xdp::MAX_QUEUES;
 
 /// The action that the XDP program takes for a packet.
@@ -42,7 +42,8 @@ impl FastLane {
         if mac != [0; 6] && *frame.packet().first_chunk()? != mac {
             return None;
         }
-        let fin_ring = self.fin_ring(queue);
+        let worker = if is_tc { queue - CARD_QUEUES } else { queue % MAX_QUEUES } % self.workers();
+        let ring = self.notice_rings(worker).next().filter(|ring| ring.has_room(now_ms));
         let queue =
             self.memory.queues.get().get(queue as usize * QUEUE_WORDS..)?.get(..QUEUE_WORDS)?;
         let next_ticket = || (queue[0].fetch_add(1, Ordering::Relaxed) + 1) as u32;
@@ -55,7 +56,8 @@ impl FastLane {
         let to = entry.rewrite.hop.port();
         let can_send =
             if is_tc { self.port(to).index != 0 } else { to == port || self.port(to).accepts_xdp };
-        let eligible = open && can_send && self.is_eligible(&headers, &entry, frame);
+        let step = self.admit(&headers, &entry, frame, is_tc);
+        let step = step.filter(|step| open && can_send && (step.events == 0 || ring.is_some()));
         let order = &entry.words[word::ORDER];
         let set_order = |new: u32| {
             let with_low_half = |word: u64| Some(word >> 32 << 32 | u64::from(new));
@@ -78,18 +80,18 @@ impl FastLane {
                     || before / TICKETED > MAX_IN_A_ROW
             }
         };
-        if !eligible || !in_order {
-            return pass(before / TICKETED);
-        }
+        let Some(step) = step.filter(|_| in_order) else { return pass(before / TICKETED) };
         set_order(CLEAR);
-        let notice = FinNotice { key: headers.key, ack: headers.ack };
-        if headers.is_fin
-            && (entry.rewrite.shift.is_some()
-                || !fin_ring.is_some_and(|ring| ring.push(&notice, now_ms)))
-        {
-            return pass(0);
+        if let Some(mss) = step.new_mss {
+            let start = ethernet::HEADER_LEN + headers.packet().header_len;
+            let segment = frame.packet_mut().get_mut(start..)?;
+            tcp_fields::overwrite(segment, tcp::HEADER_LEN + 2, &mss.to_be_bytes())?;
         }
-        FastLane::forward_eligible(&headers, &entry, frame, now_ms)?;
+        let end = FastLane::forward_eligible(&headers, &entry, frame, now_ms)?;
+        if step.events != 0 {
+            self.progress(entry.slot())?.record(step.events, entry.rewrite.from_backend, end);
+            ring?.write(Notice { slot: entry.slot(), offer: step.offer });
+        }
         self.resolve_aliases(frame.packet_mut());
         let bytes = (ethernet::HEADER_LEN + entry.rewrite.new_len(&headers.packet())) as u64;
         let from_backend = entry.rewrite.from_backend;

@@ -1,5 +1,5 @@
 //! Parses the packets that the fast lane can forward: unfragmented TCP and UDP without IP options or extension headers.
-//! This is the counterpart of `parse` in `bpf/fast_lane.h`.
+//! This is the counterpart of `parse` in `bpf/packet.h`.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
@@ -22,8 +22,9 @@ pub(crate) struct ParsedHeaders {
     pub(super) is_fragmentable: bool,
     /// Whether the packet's TTL, IP checksum and TCP flags permit forwarding in the fast lane.
     pub(super) eligible: bool,
-    /// Whether the segment has a FIN. The XDP program forwards it, but a worker sends it through all stages.
     pub(super) is_fin: bool,
+    /// Whether the segment is a SYN-ACK.
+    pub(super) is_syn: bool,
 }
 
 /// Whether a frame's type is IPv6.
@@ -93,6 +94,7 @@ impl ParsedHeaders {
             is_fragmentable,
             eligible,
             is_fin: false,
+            is_syn: false,
         };
         if key.protocol == Protocol::Udp {
             return (udp::HEADER_LEN..=l4.len())
@@ -101,14 +103,14 @@ impl ParsedHeaders {
         }
         let segment: &[u8; tcp::HEADER_LEN] = l4.first_chunk()?;
         let (header_len, flags) = (usize::from(segment[12] >> 4) * 4, segment[13]);
-        if flags & SYN != 0 || header_len < tcp::HEADER_LEN {
+        if flags & (SYN | ACK) == SYN || header_len < tcp::HEADER_LEN {
             return None;
         }
         headers.eligible &= flags & (RST | ACK | URG) == ACK;
-        headers.is_fin = flags & FIN != 0;
+        (headers.is_fin, headers.is_syn) = (flags & FIN != 0, flags & SYN != 0);
         (headers.seq, headers.ack) = (be32!(segment, 4), be32!(segment, 8));
         let data_len = l4.len().checked_sub(header_len)? as u32;
-        headers.end = headers.seq.wrapping_add(data_len + u32::from(headers.is_fin));
+        headers.end = headers.seq.wrapping_add(data_len + (flags & (SYN | FIN)).count_ones());
         Some(headers)
     }
 
@@ -127,7 +129,7 @@ impl ParsedHeaders {
     /// Whether the packet is a TCP segment that may end its connection.
     #[inline]
     pub(super) fn may_close(&self) -> bool {
-        self.key.protocol == Protocol::Tcp && (self.is_fin || !self.eligible)
+        self.key.protocol == Protocol::Tcp && (self.is_fin || self.is_syn || !self.eligible)
     }
 }
 

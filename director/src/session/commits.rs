@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use crossbeam_queue::ArrayQueue;
+use crossbeam_utils::CachePadded;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::copies::BatchId;
 use holdfast_schema::protection::{Commit, CommitTable, CommitVerdict, Origin, Plan};
@@ -14,6 +15,7 @@ use parking_lot::RwLock;
 use super::lifecycle::tentative::is_udp;
 use super::stats::count;
 use super::storage::index::Wait;
+use super::storage::key::PackedKey;
 use super::storage::record::{Record, TIME_BASE_MS, state, word};
 use super::table::SessionTable;
 use super::transition::Transition;
@@ -23,6 +25,9 @@ use crate::hook::Hook;
 /// The capacity of a worker's queue of verdicts. If a verdict does not fit, its commit is repeated.
 const MAX_VERDICTS: usize = 512;
 
+/// The capacity of a worker's queue of acknowledgements of updates. If one does not fit, its session is registered.
+pub(crate) const MAX_ACKNOWLEDGEMENTS: usize = 8_192;
+
 /// The capacity of the queue of overdue witnesses.
 const MAX_OVERDUE: usize = 16;
 
@@ -30,6 +35,8 @@ const MAX_OVERDUE: usize = 16;
 pub(crate) struct Inbox {
     pub(crate) origin: Origin,
     pub(crate) verdicts: ArrayQueue<(u32, CommitVerdict)>,
+    /// The tickets of updates, and whether they were stored.
+    pub(crate) acknowledgements: ArrayQueue<(u32, bool)>,
     pub(crate) wake: Hook,
 }
 
@@ -39,6 +46,11 @@ pub(crate) struct Commits {
     plan_version: AtomicU64,
     inboxes: RwLock<Vec<Arc<Inbox>>>,
     pub(crate) overdue: ArrayQueue<DirectorId>,
+    pub(crate) counts: CachePadded<CommitCounts>,
+}
+
+#[derive(Default)]
+pub(crate) struct CommitCounts {
     /// The number of packets that all workers hold.
     pub(crate) held: AtomicI64,
     unprotected: AtomicI64,
@@ -55,10 +67,7 @@ impl Commits {
             plan_version: AtomicU64::new(0),
             inboxes: RwLock::default(),
             overdue: ArrayQueue::new(MAX_OVERDUE),
-            held: AtomicI64::new(0),
-            unprotected: AtomicI64::new(0),
-            half_open_flows: AtomicI64::new(0),
-            unanswered: AtomicI64::new(0),
+            counts: CachePadded::default(),
         }
     }
 
@@ -76,17 +85,17 @@ impl Commits {
     pub(super) fn update(&self, record: Record<'_>, old: u64, new: u64) {
         let in_pool = |bits| i64::from(bits & (state::HALF_OPEN | state::DEAD) == state::HALF_OPEN);
         if in_pool(old) != in_pool(new) && is_udp(record) {
-            self.half_open_flows.fetch_add(in_pool(new) - in_pool(old), Ordering::Relaxed);
+            self.counts.half_open_flows.fetch_add(in_pool(new) - in_pool(old), Ordering::Relaxed);
         }
         let is_answered = |bits| SessionFlags(bits as u16).has(SessionFlags::BACKEND_ANSWERED);
         let waits = |bits| if is_answered(bits) { 0 } else { in_pool(bits) };
         if waits(old) != waits(new) && !is_udp(record) && record.mode() == ForwardingMode::FullNat {
-            self.unanswered.fetch_add(waits(new) - waits(old), Ordering::Relaxed);
+            self.counts.unanswered.fetch_add(waits(new) - waits(old), Ordering::Relaxed);
         }
         let counts =
             |bits| i64::from(state::is_uncommitted(bits) && SessionFlags(bits as u16).is_ongoing());
         if counts(old) != counts(new) {
-            self.unprotected.fetch_add(counts(new) - counts(old), Ordering::Relaxed);
+            self.counts.unprotected.fetch_add(counts(new) - counts(old), Ordering::Relaxed);
         }
     }
 }
@@ -100,6 +109,7 @@ impl SessionTable {
         let inbox = Arc::new(Inbox {
             origin,
             verdicts: ArrayQueue::new(MAX_VERDICTS),
+            acknowledgements: ArrayQueue::new(MAX_ACKNOWLEDGEMENTS),
             wake: Hook::default(),
         });
         inboxes.push(inbox.clone());
@@ -108,7 +118,7 @@ impl SessionTable {
 
     /// The number of open sessions that were forwarded without a commit, and that the store does not have yet.
     pub fn unprotected(&self) -> u64 {
-        self.commits.unprotected.load(Ordering::Relaxed).try_into().unwrap_or(0)
+        self.commits.counts.unprotected.load(Ordering::Relaxed).try_into().unwrap_or(0)
     }
 
     /// Frees a session whose first packet was dropped, so that its backend is not blamed for the missing answer. A
@@ -155,10 +165,25 @@ impl Session<'_> {
         state::awaits_commit(self.record.get(word::STATE))
     }
 
+    /// Whether this director has committed the session and still owns it, and its handshake is an ordinary one.
+    pub(crate) fn is_committed_here(&self) -> bool {
+        let unusual = state::UNCOMMITTED
+            | state::TENTATIVE
+            | state::HAS_DUPLICATE
+            | u64::from(SessionFlags::SYN_COOKIE.with(SessionFlags::DENIED).0);
+        self.record.get(word::STATE) & (unusual | state::OWNED) == state::OWNED
+            && self.is_from_this_process()
+    }
+
+    /// Whether this director may be the witness of another session of the same flow. Never waits.
+    pub(crate) fn may_have_copy(&self) -> bool {
+        self.table.target(&PackedKey::of_copy(&self.key()), Wait::No) != Ok(None)
+    }
+
     /// Whether the session may belong to a flood. SYNs that wait for commits or for a silent backend do not count as
     /// one, and a flood of datagrams does not count for TCP.
     pub(crate) fn is_in_flood(&self) -> bool {
-        let Commits { held, half_open_flows, unanswered, .. } = &self.table.commits;
+        let CommitCounts { held, half_open_flows, unanswered, .. } = &*self.table.commits.counts;
         let flows = if is_udp(self.record) { 0 } else { half_open_flows.load(Ordering::Relaxed) };
         // With full NAT, a held SYN is in both counts.
         let waiting = held.load(Ordering::Relaxed).max(unanswered.load(Ordering::Relaxed));
@@ -200,8 +225,19 @@ impl CommitTable for SessionTable {
         if let Some(inbox) =
             inboxes.get(usize::from(origin.worker)).filter(|inbox| inbox.origin == origin)
         {
-            verdicts.into_iter().for_each(|verdict| _ = inbox.verdicts.push(verdict));
-            inbox.wake.call();
+            let mut is_urgent = false;
+            for (ticket, verdict) in verdicts {
+                is_urgent |= verdict != CommitVerdict::Updated(true);
+                match verdict {
+                    CommitVerdict::Updated(is_stored) => {
+                        _ = inbox.acknowledgements.push((ticket, is_stored))
+                    }
+                    verdict => _ = inbox.verdicts.push((ticket, verdict)),
+                }
+            }
+            if is_urgent {
+                inbox.wake.call();
+            }
         }
     }
 
@@ -210,7 +246,10 @@ impl CommitTable for SessionTable {
     }
 
     fn store_commit(&self, commit: &Commit, batch: BatchId) -> Option<CommitVerdict> {
-        self.judge_commit(commit, batch)
+        match commit.is_update {
+            true => Some(CommitVerdict::Updated(self.store_update(&commit.record, batch))),
+            false => self.judge_commit(commit, batch),
+        }
     }
 
     fn has_room(&self) -> bool {

@@ -5,6 +5,9 @@
 //! an eligible session, the worker adds the session to the fast lane. When a state change makes the session
 //! ineligible, the call that changes the state also removes the session from the fast lane.
 //!
+//! A session that is still opening has flow entries too, which forward only the usual steps of its handshake
+//! ([`super::progress`]).
+//!
 //! While a session is in the fast lane, each direction has a flow entry in memory that is shared with the XDP program.
 //! The entry holds the time and sequence numbers of the last packet. [`SessionTable::collect_activity`] copies these
 //! values into the session's record before the record is used.
@@ -13,11 +16,12 @@
 use std::sync::Arc;
 
 use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::session::SessionFlags;
 
 use super::table::SessionTable;
 use super::{Lookup, Side, Slot};
 use crate::counter_slots::Path;
-use crate::fast_lane::{FastLane, FlowEntrySpec, LastPacket, StoredRewrite};
+use crate::fast_lane::{FastLane, FlowEntrySpec, LastPacket, Opening, StoredRewrite, event};
 use crate::session::storage::record::{
     Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word,
 };
@@ -30,6 +34,18 @@ const SIDES: [Side; 2] = [Side::Client, Side::Backend];
 /// A session yields its flow entries to another session only after this time without a packet, so that busy sessions do
 /// not keep displacing each other.
 const YIELD_AFTER_MS: u64 = 1_000;
+
+/// The terms on which a session enters the fast lane.
+pub(crate) struct Admission {
+    /// The number of the calling worker.
+    pub(crate) worker: u16,
+    /// The flags on which `opening` is based.
+    pub(crate) flags: SessionFlags,
+    /// The steps of the session's opening that remain, if any.
+    pub(crate) opening: Option<Opening>,
+    /// [`FlowEntrySpec::none_in_flight`] for the client and for the backend.
+    pub(crate) none_in_flight: [bool; 2],
+}
 
 impl SessionTable {
     /// Attaches the fast lane to the session table. Call this method only once.
@@ -65,24 +81,33 @@ impl SessionTable {
         !self.record(slot).flags().is_one_query()
     }
 
-    /// Adds a session to the fast lane, if the tables permit that. `silent` names a side that cannot have sent anything
-    /// yet. Only workers may call this method, because a slot is not reused while a worker is using it.
-    #[cold]
+    /// Adds a session to the fast lane, if the tables permit that. Only workers may call this method, because a slot is
+    /// not reused while a worker is using it.
+    #[inline(never)]
     pub(crate) fn enter_fast_lane(
         &self,
         slot: Slot,
         tables: &ForwardingTables,
         now_ms: u64,
-        silent: Option<Side>,
+        Admission { worker, flags, opening, none_in_flight }: &Admission,
     ) {
         let (record, Some(fast_lane)) = (self.record(slot), self.fast_lane()) else { return };
         let session = self.session(slot);
         if !session.may_use_fast_lane(tables, now_ms) {
             return;
         }
-        let Some(rewrites) = session.stored_rewrites(tables) else { return };
-        let Some(oldest) = self.entry_version.try_read() else { return };
-        if tables.entry_version < *oldest || !record.mark_in_fast_lane() {
+        let Some(mut rewrites) = session.stored_rewrites(tables) else { return };
+        if let Some(opening) = opening {
+            let Some(progress) = self.progress(slot) else { return };
+            progress.permit(opening);
+            // The client's entry would forward nothing.
+            if !flags.established() && opening.permitted == event::ANSWERED {
+                rewrites[0] = None;
+            }
+        }
+        let lock = self.entry_versions.get(usize::from(*worker) % self.entry_versions.len());
+        let Some(oldest) = lock.and_then(|lock| lock.try_read()) else { return };
+        if tables.entry_version < *oldest || !record.mark_in_fast_lane(opening.map(|_| *flags)) {
             return;
         }
         let enter = |at: usize| {
@@ -101,14 +126,18 @@ impl SessionTable {
                 stored,
                 counter_slot: record.counter_slot(),
                 last_packet: activity,
-                none_in_flight: silent == Some(SIDES[at]),
+                none_in_flight: none_in_flight[at],
+                slot: slot.0,
+                is_opening: opening.is_some(),
             };
             let displace = |_| {
                 self.pause_fast_lane(self.longest_idle(&direction.key, now_ms)?);
                 fast_lane.insert(&direction)
             };
             // An entry with IPv6 addresses may need the room of two others.
-            let entry = fast_lane.insert(&direction).or_else(|| (0..2).find_map(displace));
+            // An unproven client displaces nobody.
+            let displaced = if flags.established() { 2 } else { 0 };
+            let entry = fast_lane.insert(&direction).or_else(|| (0..displaced).find_map(displace));
             entry.map_or(0, |entry| entry + 1)
         };
         // A direction that gets no flow entry is still forwarded by the worker.
@@ -128,7 +157,7 @@ impl SessionTable {
         let keys = self.fast_lane()?.idle_keys(key, now_ms.checked_sub(YIELD_AFTER_MS)?);
         let candidates = keys.filter_map(|key| {
             let Lookup::Found(slot, _) = self.lookup(&key) else { return None };
-            self.collect_slot_activity(slot);
+            self.collect_activity(self.record(slot));
             let [client, backend] =
                 SIDES.map(|side| self.session(slot).local_idle_ms(side, now_ms));
             Some((client.min(backend), slot))
@@ -150,13 +179,38 @@ impl SessionTable {
         )
     }
 
-    /// Allows a session's next packets in the fast lane to overtake earlier packets that still wait for a worker.
-    pub(crate) fn permit_overtaking(&self, slot: Slot) {
+    fn for_each_entry(&self, slot: Slot, visit: impl Fn(&FastLane, u32)) {
         let Some(fast_lane) = self.fast_lane() else { return };
         let entries = self.record(slot).0[word::FLOW_ENTRIES].load(Ordering::Acquire);
         for entry in [high(entries), low(entries)].iter().filter_map(|entry| entry.checked_sub(1)) {
-            fast_lane.clear_order(entry);
+            visit(fast_lane, entry);
         }
+    }
+
+    /// Allows a session's next packets in the fast lane to overtake earlier packets that still wait for a worker.
+    pub(crate) fn permit_overtaking(&self, slot: Slot) {
+        self.for_each_entry(slot, FastLane::clear_order);
+    }
+
+    /// Turns the flow entries of a session whose opening the fast lane has completed into ordinary ones.
+    pub(super) fn end_opening(&self, slot: Slot) {
+        self.for_each_entry(slot, |fast_lane, entry| fast_lane.end_opening(entry, slot.0));
+    }
+
+    /// Prepares a session for a packet that a worker handles. If the packet interrupts a handshake that the fast lane
+    /// follows, the worker takes over that handshake. Returns whether the session has any events.
+    #[inline]
+    pub(crate) fn take_from_fast_lane(&self, slot: Slot) -> bool {
+        let mut events = self.catch_up(slot);
+        let bits = self.record(slot).get(word::STATE);
+        let flags = SessionFlags(bits as u16);
+        if bits & (state::IN_FAST_LANE | state::FAST_LANE_ELIGIBLE) == state::IN_FAST_LANE
+            && (!flags.established() || flags.ending())
+        {
+            self.pause_fast_lane(slot);
+            events = self.catch_up(slot);
+        }
+        events != 0
     }
 
     /// Removes a session's flow entries. The caller has already cleared `IN_FAST_LANE` in the state word.
@@ -207,7 +261,7 @@ impl SessionTable {
         // Collect the flow entry's activity and check again, because the backend's last datagram may be recorded only
         // in the flow entry.
         if is_abandoned() {
-            self.collect_slot_activity(slot);
+            self.collect_activity(self.record(slot));
             if is_abandoned() {
                 self.pause_fast_lane(slot);
             }
@@ -218,7 +272,7 @@ impl SessionTable {
         let Some(fast_lane) = self.fast_lane().filter(|_| entries != 0) else { return };
         for (side, entry) in SIDES.into_iter().zip([high(entries), low(entries)]) {
             if let Some(entry) = entry.checked_sub(1) {
-                merge_activity(record, side, fast_lane.remove(entry));
+                merge_activity(record, side, fast_lane.remove(entry, self.now() - TIME_BASE_MS));
             }
         }
     }
@@ -231,12 +285,13 @@ impl SessionTable {
         }
     }
 
-    #[cold]
+    #[inline(never)]
     fn collect_from_fast_lane(&self, record: Record<'_>) {
         let Some(fast_lane) = self.fast_lane() else { return };
         let entries = record.0[word::FLOW_ENTRIES].load(Ordering::Acquire);
-        let activity = [high(entries), low(entries)]
-            .map(|entry| entry.checked_sub(1).map(|l| fast_lane.last_packet(l)));
+        let activity = [high(entries), low(entries)].map(|entry| {
+            entry.checked_sub(1).map(|l| fast_lane.last_packet(l, self.now() - TIME_BASE_MS))
+        });
         // If the session left the fast lane meanwhile, the entries may belong to another session. In that case the
         // removal has already updated the record.
         fence(Ordering::Acquire);
@@ -247,18 +302,18 @@ impl SessionTable {
         }
     }
 
-    /// Calls `collect_activity` for the session in `slot`. The caller is the sweep, or a worker that is processing
-    /// one of the session's packets.
-    #[cold]
-    pub(crate) fn collect_slot_activity(&self, slot: Slot) {
-        self.collect_activity(self.record(slot));
-    }
-
     /// Copies the time and sequence numbers that a worker has recorded for one direction into that direction's flow
     /// entry. Returns false if the session should be added to the fast lane again. The usual reason is that the entry's
-    /// next hops are older than `generation`, the current version of the next hops.
+    /// next hops are older than `generation`, the current version of the next hops. `is_opening` returns whether the
+    /// session's opening is still incomplete.
     #[cold]
-    pub(crate) fn update_flow_entry(&self, slot: Slot, side: Side, generation: u32) -> bool {
+    pub(crate) fn update_flow_entry(
+        &self,
+        slot: Slot,
+        side: Side,
+        generation: u32,
+        is_opening: impl FnOnce() -> bool,
+    ) -> bool {
         let (record, Some(fast_lane)) = (self.record(slot), self.fast_lane()) else { return true };
         let entries = record.0[word::FLOW_ENTRIES].load(Ordering::Acquire);
         let entry = if side == Side::Client { high(entries) } else { low(entries) };
@@ -275,6 +330,7 @@ impl SessionTable {
             &LastPacket { seen_ms, seq_ack: (high(numbers), low(numbers)) },
         );
         fast_lane.has_generation(entry, generation)
+            && (!fast_lane.is_opening(entry) || is_opening())
     }
 }
 

@@ -48,7 +48,10 @@ impl SessionTable {
     /// Removes the flow entries that `tables` forbid or would compile differently. Call this method after giving the
     /// workers these tables. When it returns, no outdated entry exists, and no worker can insert one.
     pub fn revalidate_flow_entries(&self, tables: &ForwardingTables) {
-        let before = std::mem::replace(&mut *self.entry_version.write(), tables.entry_version);
+        let [before, ..] = self
+            .entry_versions
+            .each_ref()
+            .map(|lock| std::mem::replace(&mut *lock.write(), tables.entry_version));
         if before == tables.entry_version {
             return;
         }

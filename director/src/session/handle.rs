@@ -219,6 +219,18 @@ impl Session<'_> {
             && self.key().protocol == Protocol::Tcp
     }
 
+    /// Whether this director opened the session for a client's packet, and nothing else has happened to it.
+    pub(crate) fn is_untouched(&self) -> bool {
+        let initial = SessionFlags::CLIENT_OPENED.0
+            | SessionFlags::PROXY_HEADER.0
+            | SessionFlags::PROXY_V1.0
+            | SessionFlags::PROXY_MAC.0;
+        let history = state::FLAGS & !u64::from(initial) | state::FOREIGN_SYN | state::PROBED;
+        self.record.get(word::STATE) & history == 0
+            && self.seq_numbers(Side::Backend).is_none()
+            && self.incarnation().creator == self.table.me
+    }
+
     /// Whether the other directors have had a chance to report a duplicate session.
     pub fn was_queried(&self) -> bool {
         self.record.get(word::STATE) & state::QUERIED != 0

@@ -54,6 +54,7 @@ mod inspection;
 #[cfg(feature = "simulation")]
 mod leak_check;
 mod lifecycle;
+mod progress;
 mod registration_times;
 mod replication;
 mod stats;
@@ -64,7 +65,8 @@ mod tests;
 mod transition;
 mod udp_replies;
 
-pub(crate) use commits::Inbox;
+pub(crate) use commits::{Inbox, MAX_ACKNOWLEDGEMENTS};
+pub(crate) use fast_lane::Admission;
 pub use flow_cache::{CacheStats, FlowCache};
 pub use handle::Session;
 #[cfg(feature = "simulation")]
@@ -88,6 +90,10 @@ pub use table::{Lookup, SessionTable, TableHooks};
 pub struct Slot(u32);
 
 impl Slot {
+    pub(crate) fn from_index(index: u32) -> Slot {
+        Slot(index)
+    }
+
     /// The index as a number, below the table's capacity.
     pub fn index(self) -> u32 {
         self.0

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use ahash::RandomState;
+use crossbeam_utils::CachePadded;
 use holdfast_schema::bucket::{BUCKETS, Bucket, BucketKey, ShardId, ShardSet, ShardTable};
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::FlowKey;
@@ -79,7 +80,7 @@ pub struct SessionTable {
     pub(super) slab: Slab,
     pub(super) l2: Index,
     pub(super) classes: ClassCounts,
-    pub(super) counts: Counts,
+    pub(super) counts: CachePadded<Counts>,
     pub(super) forgeable: ForgeableCounts,
     pub(super) finished: FinishedSessions,
     pub(super) one_query: OneQueryCounts,
@@ -104,9 +105,10 @@ pub struct SessionTable {
     pub(super) pass: Mutex<PassCounts>,
     pub(super) me: DirectorId,
     pub(super) max_half_open: u32,
-    pub(super) next_counter: AtomicU64,
-    /// The oldest tables from which a worker may still insert flow entries. A worker holds the lock while it inserts.
-    pub(super) entry_version: RwLock<EntryVersion>,
+    pub(super) next_counter: CachePadded<AtomicU64>,
+    /// The oldest tables from which a worker may still insert flow entries. A worker holds one of the locks while it
+    /// inserts. All have the same value, and their number keeps the workers from sharing a cache line.
+    pub(super) entry_versions: [CachePadded<RwLock<EntryVersion>>; 16],
     pub(super) fast_lane: OnceLock<Arc<FastLane>>,
     /// The number of random samples drawn so far to choose half-open sessions for eviction.
     pub(super) samples_drawn: AtomicU64,
@@ -167,7 +169,7 @@ impl SessionTable {
             slab,
             l2: Index::new(max_sessions, hasher.clone()),
             classes: ClassCounts::new(hasher),
-            counts: Counts::default(),
+            counts: CachePadded::default(),
             forgeable: ForgeableCounts::new(),
             finished: FinishedSessions::default(),
             one_query: OneQueryCounts::new(),
@@ -188,8 +190,8 @@ impl SessionTable {
             pass: Mutex::default(),
             me,
             max_half_open,
-            next_counter: AtomicU64::new(boot_count << 32),
-            entry_version: RwLock::default(),
+            next_counter: AtomicU64::new(boot_count << 32).into(),
+            entry_versions: Default::default(),
             fast_lane: OnceLock::new(),
             samples_drawn: AtomicU64::new(0),
             now: AtomicU64::new(TIME_BASE_MS),
@@ -520,6 +522,11 @@ impl SessionTable {
             ends_unprobed: get(&counts.ends_unprobed),
             adopted: get(&counts.adopted),
         }
+    }
+
+    /// The number of sessions that this director has opened.
+    pub fn opened(&self) -> u64 {
+        self.counts.opened.load(Ordering::Relaxed)
     }
 
     /// The current number of sessions, including a witness's copies.

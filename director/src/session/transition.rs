@@ -17,6 +17,8 @@ use crate::session::storage::sync::Ordering;
 pub(super) enum Transition {
     /// Packets have set these flags, either on this director or on another director that reported them to the store.
     FlagsSet(SessionFlags),
+    /// Packets in the fast lane have set these flags.
+    Observed(SessionFlags),
     /// Another director has answered a query with its record of the session.
     QueryAnswered(SessionFlags),
     /// The store has applied its record of the session. This cancels any local expiry.
@@ -36,7 +38,7 @@ pub(super) enum Transition {
     Adopted,
     /// The store has named an owner since this director made itself the owner.
     OwnerConfirmed,
-    /// This director, a witness, has taken on the replication of a failed owner's session.
+    /// This director has taken on the session of a failed owner, as its witness or as its next process.
     Inherited,
     /// The local sequence numbers are far from the replicated ones.
     SeqDrifted,
@@ -95,7 +97,7 @@ impl Transition {
     /// The state word after this transition, without updating the derived bits.
     fn apply(self, bits: u64) -> u64 {
         match self {
-            Transition::FlagsSet(flags) => bits | u64::from(flags.0),
+            Transition::FlagsSet(flags) | Transition::Observed(flags) => bits | u64::from(flags.0),
             Transition::QueryAnswered(flags) => bits | u64::from(flags.0) | state::QUERIED,
             Transition::Stored(flags) => {
                 // A packet keeps waiting for its witness, because a pair's voter stores sessions by itself.
@@ -221,19 +223,34 @@ fn derive(bits: u64) -> u64 {
     if flags.established() && !is_tentative || bits & (state::DEAD | state::FINISHED) != 0 {
         bits &= !state::HALF_OPEN;
     }
-    let ineligible = state::EXPIRING | state::DETACHED | state::DEAD | state::HAS_DUPLICATE;
     // Until the backend has acknowledged the PROXY header, a worker must add the header to the client's first data.
     let header_acked =
         !flags.has(SessionFlags::PROXY_HEADER) || flags.has(SessionFlags::PROXY_HEADER_ACKED);
-    // With a PROXY header, a worker must also check every segment after the first FIN.
-    let closed = flags.closing() || flags.ending() && flags.has(SessionFlags::PROXY_HEADER);
-    let open = flags.established() && !closed && header_acked;
-    if open && !is_tentative && bits & ineligible == 0 {
-        bits |= state::FAST_LANE_ELIGIBLE;
+    // With a PROXY header, every segment after the first FIN must be checked against that FIN.
+    let is_guarded = flags.ending() && flags.has(SessionFlags::PROXY_HEADER);
+    if !may_be_in_fast_lane(bits) {
+        bits & !(state::FAST_LANE_ELIGIBLE | state::IN_FAST_LANE)
+    } else if flags.established() && header_acked && !is_guarded {
+        bits | state::FAST_LANE_ELIGIBLE
     } else {
-        bits &= !(state::FAST_LANE_ELIGIBLE | state::IN_FAST_LANE);
+        bits & !state::FAST_LANE_ELIGIBLE
     }
-    bits
+}
+
+fn may_be_in_fast_lane(bits: u64) -> bool {
+    let excluded =
+        state::EXPIRING | state::DETACHED | state::DEAD | state::HAS_DUPLICATE | state::TENTATIVE;
+    bits & excluded == 0 && !SessionFlags(bits as u16).closing()
+}
+
+/// The state word after a transition. While a session is not eligible, its flow entries depend on the events that the
+/// fast lane itself has seen, so any other change of the flags removes them.
+fn next(bits: u64, transition: Transition) -> u64 {
+    let new = derive(transition.apply(bits));
+    let is_outdated = (bits ^ new) & state::FLAGS != 0
+        && bits & new & state::FAST_LANE_ELIGIBLE == 0
+        && !matches!(transition, Transition::Observed(_));
+    if is_outdated { new & !state::IN_FAST_LANE } else { new }
 }
 
 impl SessionTable {
@@ -242,7 +259,7 @@ impl SessionTable {
         let cell = &record.0[word::STATE];
         let mut old = cell.load(Ordering::Relaxed);
         let new = loop {
-            let new = self.with_share(record, derive(transition.apply(old)));
+            let new = self.with_share(record, next(old, transition));
             match cell.compare_exchange_weak(old, new, Ordering::SeqCst, Ordering::Relaxed) {
                 Ok(_) => break new,
                 Err(seen) => old = seen,
@@ -276,6 +293,7 @@ impl SessionTable {
     pub(super) fn init_state(&self, record: Record<'_>, bits: u64) {
         let bits = self.with_share(record, derive(bits));
         record.put(word::STATE, bits);
+        self.progress(self.slab.slot_of(record)).inspect(|progress| progress.clear());
         self.slab.mark_changed(record);
         self.slab.mark_maybe_young(record);
         self.copies.quota.update(record, 0, bits);
@@ -306,12 +324,15 @@ impl SessionTable {
 
 /// The transitions that affect none of the table's counters.
 impl Record<'_> {
-    /// Marks the session as in the fast lane. Returns false if it is not eligible or already marked.
-    pub(super) fn mark_in_fast_lane(&self) -> bool {
+    /// Marks the session as in the fast lane. Returns false if it is not eligible or already marked. A session that
+    /// is still opening is eligible as long as it has the flags `opening`.
+    pub(super) fn mark_in_fast_lane(&self, opening: Option<SessionFlags>) -> bool {
         let mark = |bits: u64| {
-            let eligible = bits & (state::FAST_LANE_ELIGIBLE | state::IN_FAST_LANE)
-                == state::FAST_LANE_ELIGIBLE;
-            eligible.then_some(bits | state::IN_FAST_LANE)
+            let eligible = match opening {
+                Some(flags) => may_be_in_fast_lane(bits) && bits as u16 == flags.0,
+                None => bits & state::FAST_LANE_ELIGIBLE != 0,
+            };
+            (eligible && bits & state::IN_FAST_LANE == 0).then_some(bits | state::IN_FAST_LANE)
         };
         self.0[word::STATE].fetch_update(Ordering::AcqRel, Ordering::Relaxed, mark).is_ok()
     }
@@ -337,7 +358,7 @@ mod tests {
     const OPEN: u64 = (SessionFlags::BACKEND_ANSWERED.0 | SessionFlags::ESTABLISHED.0) as u64;
 
     fn after(bits: u64, transitions: &[Transition]) -> u64 {
-        transitions.iter().fold(derive(bits), |bits, next| derive(next.apply(bits)))
+        transitions.iter().fold(derive(bits), |bits, transition| next(bits, *transition))
     }
 
     #[test]

@@ -16,6 +16,7 @@ use holdfast_schema::config::{ClientAddress, Scheduler};
 use holdfast_schema::flow::Addr;
 use holdfast_schema::format::Format;
 use holdfast_schema::proxy::HeaderKey;
+use holdfast_schema::witness::WitnessTable;
 
 use super::access::AccessLists;
 use super::affinity::Affinity;
@@ -154,6 +155,8 @@ impl ForwardingTables {
             header_key: HeaderKey::derive(&cluster.bucket_key),
             shards: cluster.shards.clone(),
             boot_counts: cluster.members.values().map(|m| (m.id, m.incarnation)).collect(),
+            witnesses: WitnessTable::from_cluster(cluster),
+            membership_epoch: cluster.membership_epoch,
             vips,
             lips: cluster.lips.keys().map(|ip| Addr::from(*ip)).collect(),
             configured: Arc::new(ConfiguredIds::from_cluster(cluster)),

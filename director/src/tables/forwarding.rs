@@ -15,6 +15,7 @@ use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use holdfast_schema::persistence::TableId;
 use holdfast_schema::proxy::HeaderKey;
 use holdfast_schema::session::ForwardingMode;
+use holdfast_schema::witness::WitnessTable;
 
 use super::access::AccessLists;
 use super::affinity::Affinity;
@@ -188,6 +189,9 @@ pub struct ForwardingTables {
     pub(super) shards: ShardTable,
     /// The number of times that each director in the cluster has started.
     pub(super) boot_counts: BTreeMap<DirectorId, u64>,
+    pub(super) witnesses: WitnessTable,
+    /// Changes with the membership, and so with `witnesses`.
+    pub(crate) membership_epoch: u64,
     pub(super) vips: HashMap<Addr, bool, RandomState>,
     pub(super) lips: HashSet<Addr, RandomState>,
     pub(super) own_lips: Vec<Addr>,
@@ -480,6 +484,11 @@ impl ForwardingTables {
     /// The number of times that a director has started, as recorded in the cluster state.
     pub fn boot_count(&self, director: DirectorId) -> Option<u64> {
         self.boot_counts.get(&director).copied()
+    }
+
+    /// The witnesses that queries reach.
+    pub(crate) fn witnesses(&self) -> &WitnessTable {
+        &self.witnesses
     }
 
     /// The cluster's members.

@@ -15,7 +15,8 @@ use super::observer::Observer;
 use super::{PacketCore, SendPacket};
 use crate::capture::TapSlot;
 use crate::core::{
-    BATCH, Core, CoreConfig, DropReason, Frame, MissQuery, Resolution, SharedCounters, Verdict,
+    BATCH, Core, CoreConfig, Count, DropReason, Frame, MissQuery, Resolution, SharedCounters,
+    Verdict,
 };
 use crate::hook::Hook;
 use crate::inspect::Journal;
@@ -36,6 +37,9 @@ const PROBE_QUEUE_CAPACITY: usize = 1024;
 /// How often the offset between the wall clock and the monotonic clock is refreshed.
 const CLOCK_INTERVAL_NS: u64 = 1_000_000_000;
 
+/// The interval in which notices accumulate. No packet waits for them.
+const NOTICE_INTERVAL_NS: u64 = 1_000_000;
+
 /// Capacities of a worker's outgoing rings of queries and of young sessions.
 const QUERY_RING_CAPACITY: usize = 4_096;
 const YOUNG_RING_CAPACITY: usize = 16_384;
@@ -53,6 +57,8 @@ pub(crate) struct RingConsumer {
     pub(crate) wake: Hook,
     /// Whether the thread polls so rarely that a young session must wake it.
     pub(crate) dormant: AtomicBool,
+    /// Whether the workers have opened a session in the last few seconds. Otherwise the next one must wake the thread.
+    pub(crate) opens_sessions: AtomicBool,
     /// Commits bypass this thread, because packets wait for them.
     pub(crate) commit_link: OnceLock<Arc<dyn CommitLink>>,
 }
@@ -112,6 +118,9 @@ pub(crate) struct Forwarder {
     queries: Vec<MissQuery>,
     outgoing: Outgoing,
     clock_read_ns: u64,
+    notices_due_ns: u64,
+    /// The number of sessions that the core had opened by the last iteration.
+    opened: u64,
 }
 
 /// The Unix time, in milliseconds, at which the monotonic clock was 0.
@@ -145,6 +154,8 @@ impl Forwarder {
             queries,
             outgoing,
             clock_read_ns: now_ns,
+            notices_due_ns: 0,
+            opened: 0,
         }
     }
 
@@ -170,8 +181,17 @@ impl PacketCore for Forwarder {
         self.observer.after_batch(tables, now_ns, frames, verdicts);
     }
 
-    fn collect_fins(&mut self, now_ns: u64, queue: u32) {
-        self.core.collect_fins(self.tables.load(), now_ns, queue);
+    fn collect_notices(&mut self, now_ns: u64, worker: u32) -> u64 {
+        if now_ns >= self.notices_due_ns
+            && !self.core.collect_notices(self.tables.load(), now_ns, worker)
+        {
+            self.notices_due_ns = now_ns + NOTICE_INTERVAL_NS;
+        }
+        self.core.handshake_ns()
+    }
+
+    fn close_notices(&mut self, now_ns: u64, worker: u32) {
+        self.core.close_notices(self.tables.load(), now_ns, worker);
     }
 
     fn run_pending(&mut self, now_ns: u64, received: usize, send: &mut SendPacket<'_>) {
@@ -230,8 +250,14 @@ impl PacketCore for Forwarder {
             any_young = true;
             young.push(slot).is_ok()
         });
-        if any_young && self.outgoing.consumer.dormant.load(Ordering::Relaxed) {
-            self.outgoing.consumer.wake.call();
+        let (consumer, counters) = (&self.outgoing.consumer, self.core.counters());
+        let opened =
+            counters.count(Count::SessionsOpenedTcp) + counters.count(Count::SessionsOpenedUdp);
+        let has_opened = std::mem::replace(&mut self.opened, opened) != opened;
+        if any_young && consumer.dormant.load(Ordering::Relaxed)
+            || has_opened && !consumer.opens_sessions.load(Ordering::Relaxed)
+        {
+            consumer.wake.call();
         }
         if self.core.parked() > 0 {
             self.core.take_queries(now_ns, &mut self.queries);
@@ -267,6 +293,7 @@ impl PacketCore for Forwarder {
 
     fn resume(&mut self) {
         self.core.resume();
+        self.notices_due_ns = 0;
         self.core.set_query_udp(self.shared.query_udp.load(Ordering::Relaxed));
     }
 

@@ -39,9 +39,14 @@ pub trait PacketCore: Send {
     /// Sets a verdict for each of at most [`BATCH`](crate::core::BATCH) frames. Both slices have the same length.
     fn process(&mut self, now_ns: u64, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]);
 
-    /// Handles the FINs that the XDP program has forwarded on a queue. The worker calls this method once per loop
-    /// iteration, before it receives packets. If the method does nothing, the program passes FINs to the worker.
-    fn collect_fins(&mut self, _now_ns: u64, _queue: u32) {}
+    /// Handles the notices of the handshakes that the fast lane has forwarded, and returns when it last expected any. The
+    /// worker calls this method once per loop iteration. If it does nothing, the worker receives those packets instead.
+    fn collect_notices(&mut self, _now_ns: u64, _worker: u32) -> u64 {
+        0
+    }
+
+    /// Handles the last notices when the worker stops.
+    fn close_notices(&mut self, _now_ns: u64, _worker: u32) {}
 
     /// Handles everything other than received packets: queries to other directors about unknown sessions, the answers
     /// to those queries, and timeouts. The worker calls this method once per loop iteration, after processing that

@@ -191,7 +191,7 @@ impl Pool {
                 nice: config.nice,
                 moderation: Moderation::new(size.chunks / 2),
                 backlog: Backlog::new(size.chunks / 2),
-                ticket_ns: 0,
+                handshake_ns: 0,
             })
         };
         let ready = (0..workers).map(make_worker).collect::<Result<Vec<_>, _>>()?;

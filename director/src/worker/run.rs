@@ -24,13 +24,12 @@ use crate::xdp::sys::{self, Ready};
 /// wall clock.
 const LONG_WAIT_MS: i32 = 1_000;
 
-/// The sleep limit for a worker that must poll. A worker polls while it expects FIN notices, because they do not wake
-/// it. It also polls if no thread calls `Pool::supervise`.
+/// The sleep limit for a worker that must poll. A worker polls while it expects notices, because they do not wake it.
+/// It also polls if no thread calls `Pool::supervise`.
 const SHORT_WAIT_MS: i32 = 5;
 
-/// How long a worker polls for FIN notices after it has received a packet with a ticket. A FIN notice reports a FIN
-/// that the XDP program has forwarded.
-const ACCEPT_FINS_NS: u64 = 100_000_000;
+/// How long a worker polls for notices after the last sign of a handshake.
+const ACCEPT_NOTICES_NS: u64 = 100_000_000;
 
 /// The maximum time that a worker sleeps while packets are waiting, either for another director's answer about their
 /// session or for the driver to send them.
@@ -54,8 +53,8 @@ pub(super) struct Worker<C> {
     pub(crate) nice: Option<i32>,
     pub(crate) moderation: Moderation,
     pub(super) backlog: Backlog,
-    /// When the worker last finished a packet that had a ticket (a serial number from the BPF program).
-    pub(crate) ticket_ns: u64,
+    /// When the worker last opened a session, read a notice, or finished a packet that had a ticket.
+    pub(crate) handshake_ns: u64,
 }
 
 /// Whether a packet must leave through this network card. `card` is its alias, a synthetic MAC address.
@@ -97,6 +96,7 @@ impl<C: PacketCore> Worker<C> {
                 self.control.fail(error);
             }
         }
+        self.core.close_notices(sys::monotonic_ns(), self.queue);
         if let Some(error) = self.control.failure.get() {
             let queue = self.queue;
             tracing::error!(queue, "the worker stopped because its AF_XDP socket failed: {error}");
@@ -127,9 +127,9 @@ impl<C: PacketCore> Worker<C> {
             queue_pair.recycle();
             if let Some(card) = endpoint.card {
                 queue_pair.card = Some((port::alias(card), self.fast_lane.port(card).mac));
-                self.core.collect_fins(now_ns, endpoint.index);
             }
         }
+        self.handshake_ns = self.handshake_ns.max(self.core.collect_notices(now_ns, self.queue));
         let is_behind = self.backlog.measure(&mut self.channels, &self.fast_lane);
         let received = self.forward(now_ns);
         self.backlog.count_received(received);
@@ -145,7 +145,7 @@ impl<C: PacketCore> Worker<C> {
             for ticket in
                 self.channels.iter_mut().flat_map(|channel| channel.queue_pair.take_tickets())
             {
-                self.ticket_ns = now_ns;
+                self.handshake_ns = now_ns;
                 self.fast_lane.report_done(
                     ticket.queue,
                     ticket.number,
@@ -185,13 +185,11 @@ impl<C: PacketCore> Worker<C> {
     fn suspend(&mut self, now_ns: u64) -> bool {
         // Do not sleep long unless a UMEM chunk is free. Without free chunks the fill ring may be empty, so no frame
         // could arrive to wake the worker. Chunks become free again only when the kernel completes transmissions.
-        let may_sleep = |channel: &Channel| {
-            let fins = self.fast_lane.fin_ring(channel.endpoint.index);
-            channel.queue_pair.spare_chunks() > 0 && fins.is_none_or(|ring| ring.close())
-        };
-        now_ns >= self.ticket_ns + ACCEPT_FINS_NS
+        let may_sleep = |channel: &Channel| channel.queue_pair.spare_chunks() > 0;
+        now_ns >= self.handshake_ns + ACCEPT_NOTICES_NS
             && self.control.supervised.load(Ordering::Relaxed)
             && self.channels.iter().all(may_sleep)
+            && self.fast_lane.close_notice_rings(self.queue)
             && self.core.suspend()
     }
 

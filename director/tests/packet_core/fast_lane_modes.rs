@@ -8,13 +8,14 @@ use holdfast_director::fast_lane::{FastLane, XdpOutcome};
 use holdfast_director::session::SessionTable;
 use holdfast_director::tables::{ForwardingTables, NextHop, NextHops};
 use holdfast_schema::cluster::{ClusterState, LipAssignment};
-use holdfast_schema::config::{ListenerOptions, Tunnel};
+use holdfast_schema::config::{ClientAddress, ListenerOptions, Tunnel};
 use holdfast_schema::flow::Protocol::{self, Tcp, Udp};
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode::{self, Dnat, DsrL2, DsrTunnel, FullNat};
 use holdfast_schema::session::{SessionFlags, SessionSink};
 
 use super::dual_stack::*;
+use super::fragments::split;
 use super::support::packet::{ACK, FIN, SYN};
 use super::support::*;
 
@@ -113,8 +114,8 @@ fn dsr_session_records_fast_lane_packets_but_not_forged_ones() {
     assert_eq!(xdp(&mut case, &genuine), None);
 }
 
-fn collect_fins(case: &mut Case, queue: u32) {
-    case.lab.core.collect_fins(&case.lab.tables, case.lab.now_ns, queue);
+fn collect_notices(case: &mut Case) {
+    while case.lab.core.collect_notices(&case.lab.tables, case.lab.now_ns, 0) {}
 }
 
 /// Repeats a packet of `establish` with other flags and numbers.
@@ -133,7 +134,7 @@ fn closing_handshake_in_fast_lane_has_same_result_as_in_worker() {
                 let mut case = Case::new(mode, (ipv6, ipv6), ListenerOptions::default());
                 let packets = establish(&mut case, mode, Tcp);
                 let mut frames = Vec::new();
-                collect_fins(&mut case, 0);
+                collect_notices(&mut case);
                 for (side, fin, seq, ack) in steps {
                     let Some(packet) = packets.get(side) else { continue };
                     let packet = like(packet, (ACK | fin, seq, ack));
@@ -141,7 +142,7 @@ fn closing_handshake_in_fast_lane_has_same_result_as_in_worker() {
                         true => xdp(&mut case, &packet).expect("passed to the worker"),
                         false => case.lab.sent(&packet),
                     });
-                    collect_fins(&mut case, 0);
+                    collect_notices(&mut case);
                 }
                 let session = case.session(Tcp).unwrap();
                 assert!(session.flags.closing() && !case.lab.table.is_in_fast_lane(&session.key));
@@ -162,13 +163,41 @@ fn fin_goes_to_worker_unless_worker_reads_the_notices() {
     let mut case = Case::new(FullNat, (false, false), ListenerOptions::default());
     let fin = like(&establish(&mut case, FullNat, Tcp)[0], (FIN | ACK, 108, 901));
     assert_eq!(xdp(&mut case, &fin), None);
-    collect_fins(&mut case, 0);
-    let accepted = (0..1_000).take_while(|_| xdp(&mut case, &fin).is_some()).count();
-    assert_eq!(accepted, 256);
-    collect_fins(&mut case, 0);
-    assert!(xdp(&mut case, &fin).is_some());
+    collect_notices(&mut case);
     case.lab.advance_ms(100);
     assert_eq!(xdp(&mut case, &fin), None);
+    collect_notices(&mut case);
+    assert!(xdp(&mut case, &fin).is_some());
+}
+
+#[test]
+fn stopping_worker_applies_its_notices_and_accepts_no_more() {
+    let mut case = Case::new(FullNat, (false, false), ListenerOptions::default());
+    let packets = establish(&mut case, FullNat, Tcp);
+    collect_notices(&mut case);
+    assert!(xdp(&mut case, &like(&packets[0], (FIN | ACK, 108, 901))).is_some());
+    case.lab.core.close_notices(&case.lab.tables, case.lab.now_ns, 0);
+    assert_eq!(xdp(&mut case, &like(&packets[1], (FIN | ACK, 901, 109))), None);
+    // Unlike a query, a listing shows the record as the next process finds it.
+    let mut flags = Vec::new();
+    case.lab.table.for_each(case.lab.now_ns / MS, |record, _| flags.push(record.flags.ending()));
+    assert_eq!(flags, [true]);
+}
+
+#[test]
+fn fragment_cannot_complete_a_segment_after_the_fins_of_a_proxy_session() {
+    let options = ListenerOptions { client_address: ClientAddress::ProxyV2, ..Default::default() };
+    let mut case = Case::new(FullNat, (false, false), options);
+    let packets = establish(&mut case, FullNat, Tcp);
+    let header_len = 28;
+    case.lab.sent(&like(&packets[1], (ACK, 901, 108 + header_len)));
+    let fragments = split(&write(&case.to_vip(Tcp, (ACK, 108, 901), &[7; 100])), 1, 64);
+    case.lab.sent(&fragments[0]);
+    collect_notices(&mut case);
+    for (side, seq, ack) in [(0, 108, 901), (1, 901, 109 + header_len)] {
+        assert!(xdp(&mut case, &like(&packets[side], (FIN | ACK, seq, ack))).is_some());
+    }
+    assert_eq!(case.lab.process_one(&fragments[1]).0, Verdict::Drop(DropReason::ProxyHeader));
 }
 
 #[test]
@@ -177,11 +206,16 @@ fn order_of_fins_does_not_depend_on_order_of_their_notices() {
         let mut case = Case::new(FullNat, (false, false), ListenerOptions::default());
         let packets = establish(&mut case, FullNat, Tcp);
         let backend_fin = like(&packets[1], (FIN | ACK, 901, 109 - u32::from(backend_first)));
-        collect_fins(&mut case, 0);
-        assert!(xdp(&mut case, &backend_fin).is_some());
-        // The worker of another queue handles the client's FIN before the notice is read.
-        case.lab.sent(&like(&packets[0], (FIN | ACK, 108, 901 + u32::from(backend_first))));
-        collect_fins(&mut case, 0);
+        let client_fin = like(&packets[0], (FIN | ACK, 108, 901 + u32::from(backend_first)));
+        collect_notices(&mut case);
+        // A worker handles the client's FIN, and the notice of the backend's FIN is read last.
+        for is_backend in [backend_first, !backend_first] {
+            match is_backend {
+                true => assert!(xdp(&mut case, &backend_fin).is_some()),
+                false => _ = case.lab.sent(&client_fin),
+            }
+        }
+        collect_notices(&mut case);
         let flags = case.session(Tcp).unwrap().flags;
         assert!(flags.closing());
         assert_eq!(flags.has(SessionFlags::BACKEND_CLOSED_FIRST), backend_first);
@@ -193,7 +227,7 @@ fn late_fin_notice_does_not_close_next_connection_from_same_port() {
     let mut case = Case::new(FullNat, (false, false), ListenerOptions::default());
     let fin = like(&establish(&mut case, FullNat, Tcp)[0], (FIN | ACK, 108, 901));
     let mut next = case.session(Tcp).unwrap();
-    collect_fins(&mut case, 0);
+    collect_notices(&mut case);
     assert!(xdp(&mut case, &fin).is_some());
     case.lab.advance_ms(5_000);
     case.lab.poll();
@@ -201,7 +235,7 @@ fn late_fin_notice_does_not_close_next_connection_from_same_port() {
     next.incarnation.stamp += 4_000;
     next.reply.dst_port += 64;
     case.lab.table.created(&next);
-    collect_fins(&mut case, 0);
+    collect_notices(&mut case);
     let session = case.session(Tcp).unwrap();
     assert_eq!((session.incarnation, session.flags.ending()), (next.incarnation, false));
 }
@@ -210,10 +244,10 @@ fn late_fin_notice_does_not_close_next_connection_from_same_port() {
 fn dsr_connection_works_if_its_syn_overtakes_previous_fin_notice() {
     let mut case = Case::new(DsrL2, (false, false), ListenerOptions::default());
     let packet = establish(&mut case, DsrL2, Tcp).remove(0);
-    collect_fins(&mut case, 0);
+    collect_notices(&mut case);
     assert!(xdp(&mut case, &like(&packet, (FIN | ACK, 108, 901))).is_some());
     case.lab.sent(&like(&packet, (SYN, 0x4000_0000, 0)));
-    collect_fins(&mut case, 0);
+    collect_notices(&mut case);
     let ack = (ACK, 0x4000_0001, 0x7000_0001);
     assert_eq!(read(&case.lab.sent(&like(&packet, ack))).tcp, ack);
 }

@@ -47,3 +47,4 @@ mod sessions;
 mod support;
 mod syn_cookies;
 mod time_wait;
+mod updates;

@@ -134,19 +134,14 @@ fn assert_serves_traffic(workers: u16) {
     assert_eq!(counters.packets.count(Count::SessionsOpenedTcp), 8);
     assert_eq!(counters.packets.count(Count::SessionsOpenedUdp), 1);
     assert_eq!(counters.packets.dropped_packets(), 0, "{:?}", counters.packets);
-    // Each session is queued for its witnesses. A TCP session is queued four times: when it opens, when its backend
-    // answers, when it is established and when it closes. A UDP flow is queued when it opens, is answered and
-    // continues. The last close may still be pending, because a FIN in the fast lane does not wake the worker.
-    const REGISTRATIONS: usize = 8 * 4 + 3;
-    let mut queued = 0;
+    // Each session is queued for its witnesses when it opens, and again for its later steps. The steps whose notices a
+    // worker reads together are queued once. They may still be pending, because a notice does not wake the worker.
+    let mut queued = [0; 9];
     wait_for("every registration", || {
-        assert!(!director.take_young(1_000, |slot| {
-            queued += 1;
-            assert!(slot.index() < 9);
-        }));
-        queued >= REGISTRATIONS
+        assert!(!director.take_young(1_000, |slot| queued[slot.index() as usize] += 1));
+        queued.iter().all(|times| *times >= 2)
     });
-    assert_eq!(queued, REGISTRATIONS);
+    assert!(queued.iter().all(|times| *times <= 5), "{queued:?}");
     assert_eq!(counters.by_worker.len(), usize::from(workers));
     if workers > 1 {
         let all = |w: &holdfast_director::core::Counters| w.count(Count::ReceivedPackets) > 0;

@@ -122,13 +122,15 @@ pub struct Origin {
     pub worker: u16,
 }
 
-/// A request to store a copy of a new session.
+/// A request to store a copy of a new session, or to update that copy.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Commit {
-    /// Identifies the packet that waits. Successive commits mostly have successive tickets.
+    /// Identifies the packet that waits, or the update. Successive commits mostly have successive tickets.
     pub ticket: u32,
     /// Whether the sender knows the flow's earlier session, and has given it up.
     pub replaces: bool,
+    /// Whether the session is already committed. No packet waits, and the verdict is [`CommitVerdict::Updated`].
+    pub is_update: bool,
     /// The session.
     pub record: SessionRecord,
 }
@@ -143,6 +145,8 @@ pub enum CommitVerdict {
     Full,
     /// The flow already has this session, which the sender must use instead.
     Preceded(SessionRecord),
+    /// Whether the witness has stored an update.
+    Updated(bool),
 }
 
 /// A message of this protocol. It can be lost or reordered.

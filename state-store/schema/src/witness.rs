@@ -16,6 +16,10 @@ pub const WITNESSES: usize = 2;
 /// The number of directors to query for a young session whose owner is unknown.
 pub const CANDIDATES: usize = WITNESSES + 1;
 
+/// The time for which the previous witnesses still receive registrations and queries after the assignment has changed,
+/// in milliseconds.
+pub const TRANSITION_MS: u64 = 10_000;
+
 /// The witness candidates of every bucket, for one set of live members.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct WitnessTable {

@@ -21,6 +21,10 @@ const PROBE: u8 = 2;
 const PROBE_REPLY: u8 = 3;
 const STOPPING: u8 = 4;
 
+// The flags of a commit.
+const REPLACES: u8 = 1;
+const IS_UPDATE: u8 = 2;
+
 /// The offset of a list's items, which follow the first byte, the origin and their number.
 const ITEMS_OFFSET: usize = HEADER_BYTES + 1 + 10 + 2;
 
@@ -37,11 +41,9 @@ impl Framed for DatagramFrame {
     }
 }
 
-fn compact(
-    commit: &Commit,
-    previous: &mut Previous,
-) -> Result<(u32, bool, Difference), EncodeError> {
-    Ok((commit.ticket, commit.replaces, previous.advance(&commit.record)?))
+fn compact(commit: &Commit, previous: &mut Previous) -> Result<(u32, u8, Difference), EncodeError> {
+    let flags = u8::from(commit.replaces) * REPLACES + u8::from(commit.is_update) * IS_UPDATE;
+    Ok((commit.ticket, flags, previous.advance(&commit.record)?))
 }
 
 impl Encode for DatagramFrame {
@@ -70,8 +72,14 @@ impl<Context> Decode<Context> for DatagramFrame {
                 let origin = Origin::decode(from)?;
                 let (mut previous, mut commits) = (Previous::default(), Vec::new());
                 for _ in 0..u16::decode(from)? {
-                    let (ticket, replaces) = Decode::decode(from)?;
-                    commits.push(Commit { ticket, replaces, record: previous.decode_next(from)? });
+                    let (ticket, flags): (u32, u8) = Decode::decode(from)?;
+                    let [replaces, is_update] = [REPLACES, IS_UPDATE].map(|flag| flags & flag != 0);
+                    commits.push(Commit {
+                        ticket,
+                        replaces,
+                        is_update,
+                        record: previous.decode_next(from)?,
+                    });
                 }
                 Datagram::Commits(origin, commits)
             }
@@ -159,8 +167,12 @@ mod tests {
 
     #[test]
     fn long_lists_are_divided_without_loss() {
-        let commit =
-            |n: u16| Commit { ticket: n.into(), replaces: n > 7, record: record(n, n.into(), 0) };
+        let commit = |n: u16| Commit {
+            ticket: n.into(),
+            replaces: n > 7,
+            is_update: n % 3 == 1,
+            record: record(n, n.into(), 0),
+        };
         let verdict = |n: u16| (u32::from(n), CommitVerdict::Preceded(record(n, 1, 0)));
         let sent = (Vec::from_iter((0..200).map(commit)), Vec::from_iter((0..20).map(verdict)));
         let mut received = (Vec::new(), Vec::new());

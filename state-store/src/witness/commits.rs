@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::protection::{CommitTable, CommitVerdict, Datagram, Protection};
+use holdfast_schema::protection::{Commit, CommitTable, CommitVerdict, Datagram, Protection};
 
 use super::protection::{Protector, Surroundings};
 use super::roles::Roles;
@@ -67,8 +67,9 @@ impl Roles {
             }
             Datagram::Commits(origin, commits) => {
                 let batch = self.witness.on_commits(from, origin.boot, commits.len());
-                let verdict = |commit| match accepting {
+                let verdict = |commit: &Commit| match accepting {
                     Some(table) => table.store_commit(commit, batch),
+                    None if commit.is_update => Some(CommitVerdict::Updated(false)),
                     None => Some(CommitVerdict::Full),
                 };
                 let verdicts =

@@ -23,8 +23,12 @@ async fn partner_acknowledges_commits_until_it_stops() {
     reach(&lab, Mode::Commit).await;
     assert_eq!(owner.store.protection().unwrap().coverage, Coverage::Domain);
 
-    let commit =
-        |n: u16| Commit { ticket: n.into(), replaces: false, record: record(n, owner.id()) };
+    let commit = |n: u16| Commit {
+        ticket: n.into(),
+        replaces: false,
+        is_update: false,
+        record: record(n, owner.id()),
+    };
     let commits = Vec::from_iter((0..100).map(commit));
     let origin = Origin { boot: owner.store.incarnation(), worker: 0 };
     owner.store.commit_link().unwrap().send(witness.id(), origin, &mut commits.iter());

@@ -49,6 +49,17 @@ struct Worker {
     /// The latest ticket that the XDP program issued for a queued frame. A ticket is a number that identifies a frame
     /// passed to the worker. After processing the queue, the worker reports the ticket to the fast lane as done.
     ticket: Option<u32>,
+    notices_due_ns: u64,
+}
+
+impl Worker {
+    /// Reads the fast lane's notices at most once a millisecond, as the daemon does. Between packets, they wait for the
+    /// next turn.
+    fn collect_notices(&mut self, tables: &ForwardingTables, now_ns: u64, number: u32) {
+        if now_ns >= self.notices_due_ns && !self.core.collect_notices(tables, now_ns, number) {
+            self.notices_due_ns = now_ns + 1_000_000;
+        }
+    }
 }
 
 /// All workers of a director.
@@ -88,7 +99,8 @@ impl PacketPath {
     ) -> PacketPath {
         let max_sessions = table.stats().capacity;
         let key = [1, 2, 3, 4].map(|n| mix(seed ^ n) as u32);
-        let fast_lane = Arc::new(FastLane::without_program_for(max_sessions, key));
+        let fast_lane =
+            Arc::new(FastLane::without_program_for_workers(max_sessions, key, workers.into()));
         let worker = |n: u16| {
             let config = config(max_sessions, workers, unix_ms_at_zero);
             let shared = Arc::new(SharedCounters::default());
@@ -98,6 +110,7 @@ impl PacketPath {
                 core: Core::new(table.clone(), handle, config, seed, shared),
                 queue: VecDeque::new(),
                 ticket: None,
+                notices_due_ns: 0,
             }
         };
         PacketPath {
@@ -187,12 +200,10 @@ impl PacketPath {
     ) {
         let table = &self.table;
         for (number, worker) in (0..).zip(&mut self.workers) {
-            if self.is_fast_lane_enabled {
-                worker.core.collect_fins(tables, now_ns, number);
-            }
             if worker.queue.is_empty() {
                 continue;
             }
+            worker.collect_notices(tables, now_ns, number);
             let chunks = &mut self.chunks;
             chunks.clear();
             chunks.extend(worker.queue.drain(..));
@@ -272,7 +283,7 @@ impl PacketPath {
     ) {
         let table = &self.table;
         for (n, worker) in self.workers.iter_mut().enumerate() {
-            worker.core.collect_fins(tables, now_ns, n as u32);
+            worker.collect_notices(tables, now_ns, n as u32);
             let on_frame = &mut |frame: &mut Frame<'_>, verdict| {
                 on_outcome(outcome(table, None, frame, verdict))
             };
@@ -312,6 +323,11 @@ impl PacketPath {
     /// Number of packets that wait for commits.
     pub fn held(&self) -> u32 {
         self.workers.iter().map(|worker| worker.core.held()).sum()
+    }
+
+    /// Number of updates that are queued or unacknowledged.
+    pub fn updates(&self) -> u32 {
+        self.workers.iter().map(|worker| worker.core.updates()).sum()
     }
 
     /// Calls `take` for each session that was opened since the last call.

@@ -206,6 +206,12 @@ pub enum CoveragePoint {
     ConnectedUnprotected,
     /// An unacknowledged commit was sent again.
     CommitRepeated,
+    /// The fast lane forwarded a step of a handshake, and a worker read its notice.
+    NoticeRead,
+    /// A worker sent an update of a committed session.
+    UpdateSent,
+    /// An update was refused or lost, so its session was registered.
+    UpdateFailed,
     /// The verdict on a commit took a detour around a broken link.
     CommitRelayed,
     /// A witness answered a commit with the flow's earlier session.
@@ -218,7 +224,7 @@ pub enum CoveragePoint {
 
 impl CoveragePoint {
     /// All coverage points.
-    pub const ALL: [CoveragePoint; 97] = [
+    pub const ALL: [CoveragePoint; 100] = [
         CoveragePoint::MissFound,
         CoveragePoint::MissDenied,
         CoveragePoint::AuthorityWithheld,
@@ -312,6 +318,9 @@ impl CoveragePoint {
         CoveragePoint::CopyInSameDomain,
         CoveragePoint::ConnectedUnprotected,
         CoveragePoint::CommitRepeated,
+        CoveragePoint::NoticeRead,
+        CoveragePoint::UpdateSent,
+        CoveragePoint::UpdateFailed,
         CoveragePoint::CommitRelayed,
         CoveragePoint::CommitPreceded,
         CoveragePoint::CommitTimedOut,
@@ -392,6 +401,9 @@ impl Coverage {
     pub(super) fn collect(&mut self, process: &Process) {
         let (stats, counters) = (process.table.stats(), process.counters());
         self.reach(CoveragePoint::CommitRepeated, counters.count(Count::CommitsRepeated));
+        self.reach(CoveragePoint::NoticeRead, counters.count(Count::Notices));
+        self.reach(CoveragePoint::UpdateSent, counters.count(Count::UpdatesSent));
+        self.reach(CoveragePoint::UpdateFailed, counters.count(Count::UpdatesFailed));
         self.reach(CoveragePoint::CommitTimedOut, counters.dropped(DropReason::CommitTimeout));
         self.reach(CoveragePoint::Adopted, stats.adopted);
         self.reach(CoveragePoint::ExpiryCancelled, stats.expiries_cancelled);

@@ -297,9 +297,6 @@ impl Core {
             self.replaced = self.replaced.wrapping_add(1);
         }
         self.record_choice(ctx, request, slot);
-        let reply = self.table.session(slot).reply();
-        self.cache.insert(key, slot, Side::Client);
-        self.cache.insert(&reply, slot, Side::Backend);
         if listener.has_limits && request.refusals.backends().is_empty() {
             let rates = (
                 listener.options.max_new_connections,

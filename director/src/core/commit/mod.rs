@@ -2,6 +2,7 @@
 
 mod queue;
 mod send;
+mod updates;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,7 +14,8 @@ use holdfast_schema::session::ForwardingMode;
 
 use self::queue::{Held, Queue};
 pub use self::send::SendCommits;
-use self::send::Sent;
+use self::send::{MAX_UPDATES, Recipients, Sent};
+use self::updates::Updates;
 use super::counters::Count;
 use super::packet::frame::{Frame, HEADROOM, Verdict};
 use super::packet::packet_meta::{Class, classify};
@@ -37,9 +39,11 @@ pub(super) struct Committer {
     unsent: VecDeque<u32>,
     /// The commits that were sent, in the order of their last transmission.
     sent: VecDeque<Sent>,
-    batch: Vec<Commit>,
-    /// When the last batch was sent, and when the witnesses last changed.
+    updates: Updates,
+    batch: Vec<(Commit, Recipients)>,
+    /// When the last commits were sent, when the last datagram was sent, and when the witnesses last changed.
     sent_ns: u64,
+    datagram_ns: u64,
     changed_ns: u64,
     /// Whether no session has opened since the last pause.
     is_paused: bool,
@@ -59,13 +63,20 @@ impl Committer {
             counted: 0,
             unsent: VecDeque::with_capacity(packets),
             sent: VecDeque::with_capacity(packets),
-            batch: Vec::with_capacity(BATCH),
+            updates: Updates::new(),
+            batch: Vec::with_capacity(BATCH + MAX_UPDATES),
             sent_ns: 0,
+            datagram_ns: 0,
             changed_ns: 0,
             is_paused: false,
             has_given_way: false,
             buffer: vec![0; HEADROOM + config.waiting_bytes as usize].into(),
         }
+    }
+
+    /// The number of this worker.
+    pub(super) fn worker(&self) -> u16 {
+        self.inbox.origin.worker
     }
 
     #[inline]
@@ -109,6 +120,7 @@ impl Core {
                 let commit = Commit {
                     ticket: 0,
                     replaces: replaces || self.commits.has_given_way,
+                    is_update: false,
                     record: session.describe(ctx.now_ms),
                 };
                 self.table.preceding_copy(&commit).is_some()
@@ -186,7 +198,10 @@ impl Core {
         release: &mut Release<'_>,
         send: &mut SendCommits<'_>,
     ) {
-        if self.held() == 0 && self.commits.counted == 0 && self.commits.inbox.verdicts.is_empty() {
+        if self.held() + self.updates() == 0
+            && self.commits.counted == 0
+            && self.commits.inbox.verdicts.is_empty()
+        {
             return;
         }
         let ctx = &self.begin_batch(tables, now_ns);
@@ -210,10 +225,13 @@ impl Core {
                 break;
             }
         }
+        self.review_updates(ctx);
         self.send_commits(ctx, release, send);
         let held = self.commits.queue.len();
         let change = held as i64 - std::mem::replace(&mut self.commits.counted, held) as i64;
-        self.table.commits.held.fetch_add(change, Ordering::Relaxed);
+        if change != 0 {
+            self.table.commits.counts.held.fetch_add(change, Ordering::Relaxed);
+        }
         self.end_batch();
     }
 
@@ -236,8 +254,12 @@ impl Core {
             self.release_held(ctx, ticket, release);
             return None;
         };
-        let commit =
-            Commit { ticket, replaces: held.replaces, record: session.describe(ctx.now_ms) };
+        let commit = Commit {
+            ticket,
+            replaces: held.replaces,
+            is_update: false,
+            record: session.describe(ctx.now_ms),
+        };
         let Some(first) = self.table.preceding_copy(&commit) else { return Some(commit) };
         self.apply_verdict(ctx, ticket, &CommitVerdict::Preceded(first), release);
         None
@@ -252,13 +274,15 @@ impl Core {
     ) {
         let Some(held) = self.commits.queue.get(ticket) else { return };
         match (self.session_of(&held).filter(Session::awaits_commit), verdict) {
-            (_, CommitVerdict::Full) => return,
+            (_, CommitVerdict::Full | CommitVerdict::Updated(_)) => return,
             (None, _) => {}
             (Some(session), CommitVerdict::Stored) => {
                 session.mark_committed();
-                // Otherwise the registration of the backend's answer is early enough for the remaining witnesses.
-                if session.mode() != ForwardingMode::FullNat || session.may_hide_connection() {
+                if session.may_hide_connection() {
                     self.queue_registration(held.slot);
+                } else if session.mode() != ForwardingMode::FullNat {
+                    // Otherwise the update for the backend's answer is early enough for the remaining witnesses.
+                    self.queue_update(ctx, held.slot);
                 }
                 self.counters.add(Count::Committed, 1);
             }
@@ -290,7 +314,11 @@ impl Core {
             (Ok(Class::Flow(key, meta)), Some(slot)) if key.protocol == Protocol::Udp => {
                 core.process_known(ctx, frame, &key, &meta, (slot, Side::Client))
             }
-            (Ok(Class::Flow(key, meta)), _) => core.process_flow(ctx, frame, &key, &meta, None),
+            (Ok(Class::Flow(key, meta)), slot) => {
+                let found = slot.and_then(|slot| core.table.verify(slot, Side::Client, &key));
+                let found = found.map(|session| (session.slot(), Side::Client));
+                core.process_flow(ctx, frame, &key, &meta, found)
+            }
             (Ok(Class::Fragment), _) => core.process_fragment(ctx, frame),
             _ => core.drop(DropReason::Internal),
         });

@@ -1,6 +1,7 @@
 //! Keeps the packets that wait for commits, in the order of their arrival. A *ticket* is a packet's number in that order.
 
 use std::collections::VecDeque;
+use std::io::Write;
 
 use holdfast_schema::session::Incarnation;
 
@@ -89,9 +90,11 @@ impl Queue {
     pub(super) fn take(&mut self, ticket: u32, buffer: &mut [u8]) -> Option<(usize, Option<u32>)> {
         let entry = self.entries.get_mut(ticket.wrapping_sub(self.first_ticket) as usize)?;
         entry.held.take()?;
-        let bytes =
-            self.bytes.iter().skip(entry.offset.wrapping_sub(self.first_offset)).take(entry.len);
-        buffer.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+        let (start, (front, back)) =
+            (entry.offset.wrapping_sub(self.first_offset), self.bytes.as_slices());
+        let parts = [front.get(start..), back.get(start.saturating_sub(front.len())..)];
+        let mut room = buffer.get_mut(..entry.len).unwrap_or_default();
+        parts.into_iter().flatten().for_each(|part| _ = room.write(part));
         let taken = (entry.len, entry.next);
         self.len -= 1;
         while let Some(&Entry { held: None, len, .. }) = self.entries.front() {

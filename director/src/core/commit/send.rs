@@ -18,6 +18,12 @@ const BEHIND_INTERVAL_NS: u64 = 2_000_000;
 /// been replaced by then, so this one answers probes but cannot store the session.
 const OVERDUE: (u32, u64) = (8, 750_000_000);
 
+/// The maximum number of updates in a batch. A connection has up to three.
+pub(super) const MAX_UPDATES: usize = 3 * BATCH;
+
+/// The witnesses that receive a commit or an update.
+pub(super) type Recipients = [Option<DirectorId>; 2 * WITNESSES];
+
 /// A callback that sends commits to one witness.
 pub type SendCommits<'s> = dyn FnMut(DirectorId, Origin, &mut dyn Iterator<Item = &Commit>) + 's;
 
@@ -68,38 +74,38 @@ impl Core {
             () => BATCH_INTERVAL_NS,
         };
         let is_early = interval_ns > 0 && ctx.now_ns < commits.sent_ns + interval_ns;
-        if commits.plan.mode != Mode::Commit
-            || commits.is_paused
-            || is_early
-            || commits.queue.len() == 0
-        {
+        if commits.plan.mode != Mode::Commit || commits.is_paused {
             return;
         }
-        let mut recipients = [[None; WITNESSES]; BATCH];
-        for _ in 0..BATCH {
+        for _ in 0..if is_early { 0 } else { BATCH } {
             let Some(due) = self.commits.next_due(ctx.now_ns) else { break };
-            if let Some(witnesses) = recipients.get_mut(self.commits.batch.len()) {
-                *witnesses = self.add_to_batch(ctx, due, release).unwrap_or_default();
-            }
+            self.add_to_batch(ctx, due, release);
         }
         let commits = &mut self.commits;
-        let (addressed, mut previous) = (commits.batch.iter().zip(&recipients), None);
-        let witnesses = addressed.clone().flat_map(|(_, witnesses)| *witnesses);
+        if !commits.batch.is_empty() {
+            commits.sent_ns = ctx.now_ns;
+        } else if !commits.updates.are_due(ctx.now_ns.saturating_sub(commits.datagram_ns)) {
+            return;
+        }
+        self.add_updates(ctx);
+        let commits = &mut self.commits;
+        let (witnesses, mut previous) = (commits.batch.iter().flat_map(|(_, to)| *to), None);
         while let Some(Some(to)) = witnesses.clone().filter(|id| *id > previous).min() {
-            let selected = addressed.clone().filter(|(_, witnesses)| witnesses.contains(&Some(to)));
+            let selected =
+                commits.batch.iter().filter(|(_, witnesses)| witnesses.contains(&Some(to)));
             send(to, commits.inbox.origin, &mut selected.map(|(commit, _)| commit));
-            (previous, commits.sent_ns) = (Some(to), ctx.now_ns);
+            (previous, commits.datagram_ns) = (Some(to), ctx.now_ns);
         }
         commits.batch.clear();
     }
 
-    /// Adds a commit to the batch and returns its witnesses, unless this director can decide it alone.
+    /// Adds a commit to the batch, unless this director can decide it alone.
     fn add_to_batch(
         &mut self,
         ctx: &BatchContext<'_>,
         Sent { ticket, times, .. }: Sent,
         release: &mut Release<'_>,
-    ) -> Option<[Option<DirectorId>; WITNESSES]> {
+    ) -> Option<()> {
         let held = self.commits.queue.get(ticket)?;
         let commit = self.prepare_commit(ctx, ticket, release)?;
         let witnesses =
@@ -114,7 +120,7 @@ impl Core {
         }
         self.counters.add(Count::CommitsRepeated, (times > 0).into());
         commits.sent.push_back(Sent { ticket, at_ns: ctx.now_ns, times: times + 1 });
-        commits.batch.push(commit);
-        Some(witnesses)
+        commits.batch.push((commit, std::array::from_fn(|at| *witnesses.get(at)?)));
+        Some(())
     }
 }

@@ -84,6 +84,8 @@ impl Core {
                         && self.udp_replies(ctx, key, slot).is_none()
                 {
                     self.update_fast_lane(ctx, (slot, side), in_fast_lane);
+                } else if side == Side::Client && (meta.opens() || key.protocol == Protocol::Udp) {
+                    self.enter_at_opening(ctx, slot);
                 }
                 Verdict::Transmit
             }

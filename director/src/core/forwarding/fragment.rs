@@ -183,6 +183,7 @@ impl Core {
                 return self.park(ctx, frame, &parsed.key);
             }
         };
+        self.table.catch_up(slot);
         let mut result = self.forward_later_fragment(ctx, frame, parsed, &key, (slot, side));
         let is_last = result.is_ok() && !parsed.fragment.more;
         let reparsed;

@@ -32,7 +32,10 @@ const MIN_MTU_V4: u16 = 68;
 
 /// The method by which the client's address is passed to a session's backend. A session uses the PROXY header that its
 /// listener used when the session opened, even if the listener is reconfigured later.
-fn address_method(session: &Session<'_>, options: Option<&ListenerOptions>) -> ClientAddress {
+pub(super) fn address_method(
+    session: &Session<'_>,
+    options: Option<&ListenerOptions>,
+) -> ClientAddress {
     let flags = session.flags();
     match (flags.has(SessionFlags::PROXY_HEADER), options.map(|o| o.client_address)) {
         (true, _) if flags.has(SessionFlags::PROXY_V1) => ClientAddress::ProxyV1,
@@ -43,7 +46,7 @@ fn address_method(session: &Session<'_>, options: Option<&ListenerOptions>) -> C
 }
 
 /// The maximum number of bytes that a director adds to one client segment.
-fn overhead(session: &Session<'_>, method: ClientAddress) -> u16 {
+pub(super) fn overhead(session: &Session<'_>, method: ClientAddress) -> u16 {
     match method {
         ClientAddress::ProxyV1 | ClientAddress::ProxyV2 => session.shift().header_len().into(),
         ClientAddress::Toa => toa::option_len(&session.key()),

@@ -232,8 +232,16 @@ impl Core {
         Ok(())
     }
 
+    /// Informs the counters and the persistence table of a completed TCP handshake.
+    pub(super) fn report_connected(&mut self, ctx: &BatchContext<'_>, slot: Slot) {
+        self.table.counter_slots().count_handshake(self.table.counter_slot(slot));
+        if ctx.tables.bindings().is_some() {
+            self.confirm_binding(ctx, slot);
+        }
+    }
+
     /// Informs the witnesses, the counters and the fast lane that a session's flags have changed to `after`.
-    pub(super) fn report_new_flags(
+    fn report_new_flags(
         &mut self,
         ctx: &BatchContext<'_>,
         tcp: bool,
@@ -245,7 +253,7 @@ impl Core {
         let newly_set = |flag| after.has(flag) && !flags.has(flag);
         if tcp && newly_set(SessionFlags::BACKEND_ANSWERED) && !after.established() {
             // The backend's sequence number lets other directors distinguish this session from a duplicate.
-            self.queue_registration(slot);
+            self.queue_update(ctx, slot);
         }
         if half_open && side == Side::Backend && newly_set(SessionFlags::RESET) {
             self.table
@@ -255,7 +263,7 @@ impl Core {
         let has_ended = |flags: SessionFlags| if direct { flags.ending() } else { flags.closing() };
         if flags.established() && has_ended(after) && !has_ended(flags) {
             // If this director fails, the witnesses would otherwise replicate the session as an open one.
-            self.queue_registration(slot);
+            self.queue_update(ctx, slot);
         }
         if newly_set(SessionFlags::CONTINUED) {
             // The witnesses' copies would otherwise yield their slots, or have done so already.
@@ -263,13 +271,10 @@ impl Core {
         }
         if newly_set(SessionFlags::ESTABLISHED) {
             if tcp {
-                self.table.counter_slots().count_handshake(self.table.counter_slot(slot));
+                self.report_connected(ctx, slot);
             }
             // Update the witnesses, because a director that takes the session over will not see the handshake.
-            self.queue_registration(slot);
-            if tcp && ctx.tables.bindings().is_some() {
-                self.confirm_binding(ctx, slot);
-            }
+            self.queue_update(ctx, slot);
             if undecided {
                 self.table.note_won_over_duplicate(slot);
             } else if tcp && side == Side::Client {

@@ -35,8 +35,12 @@ impl Pair<'_> {
     /// Removes a session if it is in the fast lane, and inserts it otherwise.
     fn toggle(&mut self, number: u32, flow: &Flow, rng: &mut SmallRng) {
         if let Some(indexes) = self.entries.remove(&number) {
+            let now_ms = monotonic_ns() / 1_000_000;
+            let cells = self.both.map(|fast_lane| fast_lane.progress(number).unwrap());
+            assert_eq!(cells[0].events(), cells[1].events(), "{flow:?}");
+            cells.iter().for_each(Progress::clear);
             for index in indexes {
-                let [real, model] = self.both.map(|fast_lane| fast_lane.remove(index));
+                let [real, model] = self.both.map(|fast_lane| fast_lane.remove(index, now_ms));
                 assert_eq!((real.seq_ack, real.seen_ms == 0), (model.seq_ack, model.seen_ms == 0));
                 let earliest = real.seen_ms.min(model.seen_ms);
                 assert!(
@@ -100,7 +104,7 @@ fn compare(packets: u32, frame_bytes: u32, is_tc: bool) {
     }
     let mut rng = SmallRng::seed_from_u64(1);
     let (mut forwarded, mut redirected, mut ticketed) = (0, 0, 0);
-    let mut most_notices = 0;
+    let mut notices = 0;
     for round in 0..packets {
         let number = rng.random_range(0..COUNT);
         let flow = &flows[number as usize];
@@ -112,15 +116,19 @@ fn compare(packets: u32, frame_bytes: u32, is_tc: bool) {
             let second = PortEntry { index, mac: MACS[1], accepts_xdp: rng.random_ratio(7, 8) };
             pair.both.iter().for_each(|fast_lane| _ = fast_lane.set_port(1, second));
         }
-        // The rings of FIN notices are read so rarely that they are sometimes full. In the beginning they are closed.
-        if round % 32_768 == 1_000 {
-            let rings = pair.both.map(|fast_lane| fast_lane.fin_ring(0).unwrap());
-            let [real, model] = rings.map(|ring| {
-                ring.accept(now_ms + 36_000_000);
-                std::iter::from_fn(|| ring.peek().inspect(|_| ring.pop())).collect::<Vec<_>>()
+        // In the beginning the rings of notices are closed.
+        if round % 1_024 == 1_000 {
+            let [real, model] = pair.both.map(|fast_lane| {
+                let mut notices = Vec::with_capacity(NOTICES);
+                for ring in fast_lane.notice_rings(0) {
+                    ring.accept(now_ms + 36_000_000);
+                    ring.take(&mut notices);
+                }
+                notices.sort_by_key(|notice| notice.slot);
+                notices
             });
             assert_eq!(real, model);
-            most_notices = most_notices.max(real.len());
+            notices += real.len();
         }
         let side = rng.random_range(0..flow.sides());
         // Some numbers lie just inside or outside of each limit on the distance from the last segment.
@@ -188,7 +196,7 @@ fn compare(packets: u32, frame_bytes: u32, is_tc: bool) {
             }
         }
     }
-    assert_eq!(most_notices, if is_tc { 0 } else { FIN_NOTICES });
+    assert!(notices > 100, "{notices} notices");
     assert_eq!(real.forwarded(), model.forwarded());
     assert_eq!(
         (real.sent_by(0), real.sent_by(1)),

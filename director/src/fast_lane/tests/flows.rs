@@ -1,6 +1,8 @@
 //! Builds sessions with every kind of rewrite, and their packets. Packets are built and checked with `etherparse`,
 //! which is independent of the code under test.
 
+use std::sync::LazyLock;
+
 use etherparse::{
     IpHeaders, Ipv4Header, Ipv6Header, NetSlice, PacketBuilder, SlicedPacket, TransportSlice,
 };
@@ -13,12 +15,15 @@ use crate::counter_slots::{COUNTER_SLOTS, CounterSlot};
 use crate::fast_lane::{FlowEntrySpec, LastPacket, StoredRewrite};
 use crate::rewrite::{Rewrite, Shift, Splice};
 use crate::tables::NextHop;
+use crate::xdp::monotonic_ns;
 
 /// The MAC addresses of the director's two interfaces.
 pub(super) const MACS: [[u8; 6]; 2] = [[2, 0, 0, 0, 0, 0xd0], [2, 0, 0, 0, 0, 0xd1]];
 
 /// A TOA option (the TCP option that carries a client's address) that a client has written itself.
 const CLIENT_TOA: [u8; 8] = [254, 8, 0, 80, 192, 0, 2, 99];
+
+static FUTURE_MS: LazyLock<u64> = LazyLock::new(|| monotonic_ns() / 1_000_000 + 36_000_000);
 
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Mode {
@@ -126,7 +131,7 @@ impl Flow {
     /// The time and numbers of the last packet before the session is inserted. A third of the sessions get a time in
     /// the future, as if a worker whose clock is ahead had written it.
     pub(super) fn last_packet(&self) -> LastPacket {
-        let seen_ms = if self.number.is_multiple_of(3) { u64::from(u32::MAX) << 8 } else { 0 };
+        let seen_ms = if self.number.is_multiple_of(3) { *FUTURE_MS } else { 0 };
         LastPacket { seen_ms, seq_ack: ((self.number << 26).wrapping_sub(1_000), 5) }
     }
 
@@ -152,6 +157,8 @@ impl Flow {
             counter_slot: self.counter_slot(),
             last_packet: self.last_packet(),
             none_in_flight: false,
+            slot: self.number,
+            is_opening: false,
         })
     }
 

@@ -1,5 +1,6 @@
 //! Tests the flow table and the XDP program.
 
+mod connections;
 mod differential;
 mod flows;
 pub(crate) mod run;
@@ -59,7 +60,7 @@ fn removed_entries_leave_no_tombstones() {
         let mut indexes: Vec<u32> =
             flows.filter_map(|flow| fast_lane.insert(&flow.spec(0, 1)?)).collect();
         while !indexes.is_empty() {
-            fast_lane.remove(indexes.swap_remove(rng.random_range(0..indexes.len())));
+            fast_lane.remove(indexes.swap_remove(rng.random_range(0..indexes.len())), 1);
         }
         for entry in 0..GROUP as u32 {
             let state = fast_lane.entry(entry).unwrap()[word::STATE].load(Ordering::Relaxed);

@@ -93,6 +93,8 @@ impl Bench {
             .override_global("sessions", &sessions, true)
             .override_global("pushed", &pushed, true)
             .map_max_entries("lines", setup[4] + 1)
+            .map_max_entries("notice_rings", cpus as u32)
+            .map_max_entries("progress_cells", crate::fast_lane::progress_cells(&setup))
             .map_max_entries("tallies", cpus as u32)
             .map_max_entries("accounts", (cpus * COUNTER_SLOTS) as u32)
             .load(PROGRAM)
@@ -114,6 +116,8 @@ impl Bench {
                     counter_slot: CounterSlot(1 + (n % 1_000) as u16),
                     last_packet: LastPacket { seen_ms: 0, seq_ack: (7, 9) },
                     none_in_flight: true,
+                    slot: n,
+                    is_opening: false,
                 };
                 entered += u32::from(fast_lane.insert(&spec).is_some());
             }

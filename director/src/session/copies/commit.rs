@@ -53,6 +53,33 @@ impl SessionTable {
         (!yields && precedes(&known, commit)).then_some(known)
     }
 
+    /// Refreshes the copy of a committed session, or creates it. Returns false if this director has another record of the
+    /// flow, because only a registration decides between sessions.
+    pub(in crate::session) fn store_update(&self, update: &SessionRecord, batch: BatchId) -> bool {
+        let (_guest, mut record) = (self.slab.epochs.guest(), update.clone());
+        if self.target(&PackedKey::new(&record.key), Wait::Yes) != Ok(None) {
+            return false;
+        }
+        let known = self.copy(&record.key).map(|copy| copy.record);
+        match &known {
+            Some(known)
+                if (known.incarnation, known.generation)
+                    != (record.incarnation, record.generation) =>
+            {
+                return false;
+            }
+            Some(known) => record.merge(known),
+            None => {}
+        }
+        let (copy, expected) =
+            (SessionCopy { record, batch }, known.map(|known| known.incarnation));
+        let is_stored = self.put_copy(&copy, expected);
+        if expected.is_none() {
+            self.registered(std::slice::from_ref(&copy.record));
+        }
+        is_stored
+    }
+
     pub(in crate::session) fn judge_commit(
         &self,
         commit: &Commit,

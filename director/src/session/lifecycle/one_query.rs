@@ -44,6 +44,11 @@ impl OneQueryCounts {
 }
 
 impl Session<'_> {
+    /// Whether exactly one opening datagram awaits an answer.
+    pub(crate) fn is_first_datagram(&self) -> bool {
+        self.record.get(word::STATE) & state::UNANSWERED == 1 << state::PROBED_AT_SHIFT
+    }
+
     /// Records a datagram of a flow whose replies pass through the directors. Returns the flags to add to the session.
     pub(crate) fn note_datagram(&self, side: Side) -> SessionFlags {
         let (bits, none) = (self.record.get(word::STATE), SessionFlags::default());

@@ -180,6 +180,9 @@ impl SessionTable {
     fn candidate(&self, slot: Slot) -> Option<Candidate> {
         let record: Record<'_> = self.record(slot);
         let version = record.live_version()?;
+        if state::may_be_forged(record.get(word::STATE)) {
+            self.catch_up(slot);
+        }
         let bits = record.get(word::STATE);
         state::may_be_forged(bits).then(|| {
             let protocol = record.key(Side::Backend).unpack().protocol;

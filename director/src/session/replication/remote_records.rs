@@ -79,7 +79,10 @@ impl SessionTable {
         visit: impl FnOnce(Record<'_>, Target) -> T,
     ) -> Result<Option<T>, OpenError> {
         let target = self.target(key, wait)?;
-        Ok(target.map(|target| visit(self.record(target.slot()), target)))
+        Ok(target.map(|target| {
+            self.catch_up(target.slot());
+            visit(self.record(target.slot()), target)
+        }))
     }
 
     fn key_state(&self, key: &PackedKey, wait: Wait) -> Result<KeyState, OpenError> {

@@ -24,6 +24,7 @@ use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord};
 use super::remote_records::Source;
 use crate::session::Side;
 use crate::session::lifecycle::syn_flood::FLOOD_THRESHOLD;
+use crate::session::lifecycle::tentative::is_udp;
 use crate::session::stats::count_many;
 use crate::session::storage::index::Wait;
 use crate::session::storage::record::{Record, TIME_BASE_MS, low, pack, state, word};
@@ -234,6 +235,14 @@ impl SessionTable {
             record,
             Transition::Recovered { never: bits & state::NEVER_REPLICATE != 0 },
         );
+        // The fast lane may have completed this handshake just before a crash. If the connection is idle, only a probe
+        // of its client can reveal that.
+        if bits & (state::OWNED | state::TENTATIVE) == state::OWNED
+            && !description.flags.is_verified()
+            && !is_udp(record)
+        {
+            self.apply_transition(record, Transition::Inherited);
+        }
         true
     }
 }

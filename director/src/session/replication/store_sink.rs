@@ -57,7 +57,6 @@ impl SessionSink for SessionTable {
         let (_guest, now) = (self.slab.epochs.guest(), self.now());
         let ended = self.with_record(&PackedKey::new(key), Wait::Yes, |record, target| {
             let version = record.live_version()?;
-            self.collect_activity(record);
             let last = record.last_local_packet();
             // Free the copy if it has forwarded no packet, or none recently. With direct server return, free it only if
             // it has never forwarded a packet, because the backend may still be sending after the client's FIN.
@@ -184,7 +183,6 @@ impl SessionSink for SessionTable {
         let found = self.with_record(&key, Wait::Yes, |record, _| {
             record.live_version()?;
             // The session exists, so the answer must not be "no such session", even if the record cannot be sent.
-            self.collect_activity(record);
             let answer = record.query_answer(now);
             Some(answer.map_or(SessionLookup::Inconclusive, |answer| {
                 SessionLookup::Session(Box::new(answer))
@@ -225,7 +223,6 @@ impl SessionTable {
             return false;
         }
         let limit = record.flags().idle_limit_ms(high(record.get(word::TIMES)));
-        self.collect_activity(record);
         let last_packet_time = record.last_local_packet();
         last_packet_time != 0 && age(now, last_packet_time) < limit
     }

@@ -10,6 +10,8 @@
 
 use std::sync::Arc;
 
+use crossbeam_utils::CachePadded;
+
 use super::changed_slots::ChangedSlots;
 use super::quiescence::Epochs;
 use super::record::{Record, word};
@@ -67,9 +69,9 @@ pub(in crate::session) struct Slab {
     prefaulted: AtomicU32,
     /// The head of the free list. The low half is the first slot's index plus one, and the high half counts changes to
     /// prevent the ABA problem.
-    free: AtomicU64,
+    free: CachePadded<AtomicU64>,
     /// The head of the limbo list: the first slot's index plus one.
-    limbo: AtomicU64,
+    limbo: CachePadded<AtomicU64>,
     pending: Mutex<Pending>,
     pub(in crate::session) epochs: Arc<Epochs>,
     /// The slots that the sweep has to visit.
@@ -90,8 +92,8 @@ impl Slab {
             links: zeros(capacity as usize),
             capacity,
             prefaulted: AtomicU32::new(0),
-            free: AtomicU64::new(0),
-            limbo: AtomicU64::new(0),
+            free: AtomicU64::new(0).into(),
+            limbo: AtomicU64::new(0).into(),
             pending: Mutex::default(),
             epochs: Arc::default(),
             changed: ChangedSlots::new(capacity as usize),
@@ -145,6 +147,10 @@ impl Slab {
     fn index_of(&self, record: Record<'_>) -> usize {
         let first = self.words.as_ptr().wrapping_add(HEADER_WORDS);
         record.0.as_ptr().addr().wrapping_sub(first.addr()) / size_of_val(record.0)
+    }
+
+    pub(in crate::session) fn slot_of(&self, record: Record<'_>) -> Slot {
+        Slot(self.index_of(record) as u32)
     }
 
     /// Makes the sweep's next pass visit a record. Call this method after changing the record.

@@ -78,7 +78,7 @@ fn random_event(table: &SessionTable, rng: &mut SmallRng, now_ms: u64) {
         5 => _ = table.remove(slot, &key(n)),
         6 => table.set_owner(session.record, owner, 1),
         7 => table.propose_again(session.record),
-        8 => _ = session.record.mark_in_fast_lane(),
+        8 => _ = session.record.mark_in_fast_lane(None),
         9 => _ = table.apply_transition(session.record, Transition::Tentative),
         10 => table.mark_due(session.record),
         _ => session.touch(Side::Client, now_ms, 1, 2),

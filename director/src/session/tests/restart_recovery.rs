@@ -64,6 +64,19 @@ fn unreplicated_sessions_are_recovered_after_restart() {
 }
 
 #[test]
+fn client_of_recovered_handshake_is_probed() {
+    let table = start_process(ME, 1_000);
+    table.open(new_session(1, 1, OPENED), 1_000).unwrap();
+    table.open(new_session(2, 2, established()), 1_000).unwrap();
+    let (next, mut out) = (restart(&table, 3_000).0, Vec::new());
+    let mut sweeper = crate::session::Sweeper::new(&next);
+    let tables = crate::tables::fixture::tables(&crate::tables::fixture::cluster(&[1]), ME.0);
+    sweeper.step(&next, &tables, 3_000, &crate::session::SweepPolicy::STEADY, 64, &mut out);
+    let probed = sweeper.take_probes().map(|probe| next.session(probe.slot()).key());
+    assert_eq!(Vec::from_iter(probed), [key(1)]);
+}
+
+#[test]
 fn subscriber_keeps_ports_reserved_until_the_listing() {
     // Local ports 1 and 17 belong to shard 1, and port 2 belongs to shard 2.
     let table = start_process(ME, 1_000);

@@ -5,7 +5,7 @@
 //! established sessions without a worker thread.
 
 use std::os::fd::OwnedFd;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use holdfast_admin::{FastLaneStatus, HookStatus};
@@ -109,7 +109,6 @@ pub struct Forwarder {
     pub discovery_version: AtomicU64,
     /// The number of forwarding tables that were installed.
     pub tables_installed: AtomicU64,
-    opens_sessions: AtomicBool,
     /// Changes when a worker terminates.
     failures: watch::Receiver<()>,
 }
@@ -159,22 +158,11 @@ impl Forwarder {
         config.previous_link = previous_link;
         config.sessions = Some(sessions);
         config.query_limits = query_limits(spec);
-        let (discovery_version, tables_installed, opens_sessions) = Default::default();
+        let (discovery_version, tables_installed) = Default::default();
         let director = Director::start(config, tables)?;
         let (sender, failures) = watch::channel(());
         director.on_failure().set(move || sender.send_replace(()));
-        Ok(Forwarder { director, discovery_version, tables_installed, opens_sessions, failures })
-    }
-
-    /// Whether the workers have opened a session in the last few seconds. `Node::changes` signals when this value
-    /// changes.
-    pub fn opens_sessions(&self) -> bool {
-        self.opens_sessions.load(Ordering::Acquire)
-    }
-
-    /// Sets the result of [`Forwarder::opens_sessions`], and returns whether it has changed.
-    pub fn set_opens_sessions(&self, opens: bool) -> bool {
-        self.opens_sessions.swap(opens, Ordering::AcqRel) != opens
+        Ok(Forwarder { director, discovery_version, tables_installed, failures })
     }
 
     /// The traffic forwarded since the start.

@@ -17,7 +17,7 @@ use holdfast_schema::copies::RESYNC_INTERVAL_MS;
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::protection::Plan;
 use holdfast_schema::session::{ForwardingMode, SessionRecord};
-use holdfast_schema::witness::WitnessTable;
+use holdfast_schema::witness::{TRANSITION_MS, WitnessTable};
 
 use crate::codec::wire::Register;
 
@@ -41,10 +41,6 @@ const DEFERRED_BURST: u64 = 50;
 /// The idle time after which an empty batch is sent as a heartbeat, in milliseconds. It is slightly shorter than the
 /// interval of the heartbeats between directors, so that both can share a packet.
 pub const HEARTBEAT_MS: u64 = 90;
-
-/// The time for which the previous witnesses still receive registrations and queries after the assignment has changed,
-/// in milliseconds.
-pub const TRANSITION_MS: u64 = 10_000;
 
 /// The delay of the full resync after a queue overflow, in milliseconds. Without the delay, the queue would overflow
 /// again at once.

@@ -52,20 +52,23 @@ impl Process {
 
     /// Releases the held packets whose wait has ended, and sends the commits that are due.
     pub(super) fn advance_commits(&mut self, now_us: u64, out: &mut Effects) {
-        let was_holding = self.packets.held() > 0;
+        let was_busy = self.packets.held() + self.packets.updates() > 0;
         self.packets.advance_commits(
             &self.tables,
             now_us * 1_000,
             |sent| out.sent.push(sent),
             |to, datagram| match datagram {
                 Datagram::Commits(origin, commits) if self.without == Some(Without::Commits) => {
-                    let verdicts = commits.iter().map(|c| (c.ticket, CommitVerdict::Stored));
+                    let verdicts = commits.iter().map(|commit| match commit.is_update {
+                        true => (commit.ticket, CommitVerdict::Updated(false)),
+                        false => (commit.ticket, CommitVerdict::Stored),
+                    });
                     self.table.deliver(origin, verdicts.collect());
                 }
                 datagram => out.messages.push((to, Message::Datagram(datagram))),
             },
         );
-        if was_holding {
+        if was_busy {
             self.take_opened(now_us);
         }
     }

@@ -225,8 +225,8 @@ impl Sweeper {
             *since = has_quorum.then(|| since.unwrap_or(now));
         }
         let quorum_everywhere = Bucket::all().all(|b| policy.quorum.contains(shards.shard(b)));
-        let opened = || table.counts.opened.load(Ordering::Relaxed);
-        self.outage = (!quorum_everywhere).then(|| Outage::observe(self.outage, opened(), now));
+        self.outage =
+            (!quorum_everywhere).then(|| Outage::observe(self.outage, table.opened(), now));
         let progress = SweepProgress::default();
         self.probes.clear();
         self.probe_budget.refill(now);
@@ -376,7 +376,10 @@ impl Step<'_> {
         bits: u64,
         due: u64,
     ) -> u64 {
-        self.table.collect_activity(record);
+        self.table.catch_up(slot);
+        if record.get(word::STATE) & state::FLAGS != bits & state::FLAGS {
+            return 0;
+        }
         if bits & state::EXPIRING != 0 {
             return self.advance_expiry(slot, record, version, bits, due);
         }

@@ -1,5 +1,5 @@
 //! Runs the thread that empties the queues of the workers. This thread handles the workers' queries about unknown
-//! sessions, and registers new sessions with their witnesses. A query wakes the thread, because a packet is waiting for
+//! sessions, and registers the new sessions that the workers' own commits and updates do not cover. A query wakes the thread, because a packet is waiting for
 //! the answer. The thread finds new sessions by polling. After a short time without new sessions, it becomes *dormant*:
 //! it wakes only for the heartbeats to the witnesses, and for the next new session.
 //!
@@ -31,7 +31,7 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(2);
 /// The time without work after which the thread becomes dormant, in milliseconds.
 const DORMANT_AFTER_MS: u64 = 100;
 
-/// How long [`Forwarder::opens_sessions`] stays true after a new session, in milliseconds.
+/// How long `opens_sessions` of the forwarder stays true after a new session, in milliseconds.
 const OPENING_MS: u64 = 4_000;
 
 /// The maximum numbers of queries and of new sessions that one poll takes from the queues. The limits prevent either
@@ -59,6 +59,7 @@ pub fn run(sessions: &Sessions, misses: &Misses) {
     let mut registration = Registration::default();
     let (mut more, mut pause) = (false, BUSY_INTERVAL);
     let (mut dormant, mut worked_ms) = (false, mono_ms());
+    let (mut opened, mut opened_ms) = (0, 0);
     if let Some(link) = node.store.commit_link() {
         forwarder.set_commit_link(link);
     }
@@ -91,7 +92,10 @@ pub fn run(sessions: &Sessions, misses: &Misses) {
         if dormant != was_dormant {
             forwarder.set_dormant(dormant);
         }
-        if forwarder.set_opens_sessions(now_ms < worked_ms + OPENING_MS) {
+        if std::mem::replace(&mut opened, table.opened()) != opened {
+            opened_ms = now_ms;
+        }
+        if forwarder.set_opens_sessions(now_ms < worked_ms.max(opened_ms) + OPENING_MS) {
             node.notify();
         }
         pause = if is_busy || more {
@@ -112,6 +116,7 @@ struct Registration {
     walk: Option<YoungScan>,
     records: Vec<SessionRecord>,
     lost: u64,
+    is_sole: bool,
     /// Whether the last poll found sessions to register.
     has_new_sessions: bool,
 }
@@ -146,7 +151,10 @@ impl Registration {
         // Check whether the workers have dropped any registrations before sending anything to the witnesses. A witness
         // that missed a registration must not tell other directors that a session does not exist.
         let lost = forwarder.count(Count::RegistrationsDropped);
-        if lost != self.lost {
+        // The workers of a sole director register nothing, until their tables name a second director.
+        let is_sole = forwarder.tables().directors() == 1;
+        let has_gained_peer = std::mem::replace(&mut self.is_sole, is_sole) && !is_sole;
+        if lost != self.lost || has_gained_peer {
             self.lost = lost;
             registrar.on_sessions_dropped();
         }

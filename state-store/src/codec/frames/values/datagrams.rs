@@ -11,12 +11,14 @@ impl Samples {
         let commits = (3u32..).zip(self.sessions()).map(|(ticket, record)| Commit {
             ticket,
             replaces: ticket == 4,
+            is_update: ticket == 3,
             record,
         });
         let verdicts = values(each!(self.0, CommitVerdict {
             11 CommitVerdict::Stored => CommitVerdict::Stored,
             11 CommitVerdict::Full => CommitVerdict::Full,
             11 CommitVerdict::Preceded(_) => CommitVerdict::Preceded(nth_wrapping(&self.sessions(), 0)),
+            11 CommitVerdict::Updated(_) => CommitVerdict::Updated(true),
         }));
         let all = each!(self.0, Datagram {
             11 Datagram::Commits(..) => Datagram::Commits(origin, commits.collect()),
