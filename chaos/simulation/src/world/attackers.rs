@@ -34,7 +34,7 @@ const FORGED_DATA: &[u8] = b"anything";
 pub(super) struct Attackers {
     rng: Rng,
     /// Number of active floods. `flooded` is true if any flood has started during the run.
-    floods: u32,
+    pub(super) floods: u32,
     flooded: bool,
     /// The sequence numbers of all forged segments.
     forged: BTreeSet<u32>,

@@ -30,7 +30,7 @@ impl World {
     fn note_dropped(&mut self, id: u32, flow: u64, reason: DropReason, packet: &[u8]) {
         match reason {
             DropReason::MissUnknown | DropReason::MissTimeout => {
-                self.note_unknown(flow, packet);
+                self.note_unknown(id, flow, packet);
             }
             DropReason::ReplyDenied => self.note_rejected_reply(id, flow, packet),
             _ => {}

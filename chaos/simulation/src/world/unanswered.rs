@@ -1,5 +1,6 @@
 //! Records the segments that a director drops because a SYN flood has evicted their half-open session.
 
+use holdfast_director::session::SessionTable;
 use holdfast_schema::flow::{FlowKey, Protocol};
 
 use super::World;
@@ -9,17 +10,29 @@ use crate::director::frame;
 use crate::endpoint::packet::{Packet, TCP};
 
 impl World {
-    /// Records that a director dropped a client's packet because the other directors could not say whether the packet's
-    /// session exists. During a SYN flood, such a drop is permitted for TCP, because directors evict sessions whose
+    /// Records that director `id` dropped a client's packet because the other directors could not say whether the
+    /// packet's session exists. During a SYN flood, such a drop is permitted for TCP, because directors evict sessions whose
     /// handshake is not completed in time. A UDP flow or a client with a SYN cookie must always be served.
-    pub(super) fn note_unknown(&mut self, flow: FlowId, packet: &[u8]) {
-        if self.may_be_evicted(flow, packet) && self.witnesses_are_flooded() {
+    pub(super) fn note_unknown(&mut self, id: u32, flow: FlowId, packet: &[u8]) {
+        if !self.may_be_evicted(flow, packet) {
+            return;
+        }
+        let are_witnesses_flooded = self.witnesses_are_flooded();
+        if are_witnesses_flooded {
             self.losses.flooded(flow, self.queue.now_us());
-            // With direct server return, record the eviction here. `note_rejected_reply` cannot detect it, because the
-            // backend's packets bypass the directors.
-            if self.plan.forwarding.mode.is_direct() && !self.is_known(flow) {
-                self.losses.evicted.insert(flow);
-            }
+        }
+        // A director that is cut off from its witnesses evicts sessions although no witness is flooded.
+        let evicts =
+            |table: &SessionTable| table.is_flooded() && table.stats().half_open_evicted > 0;
+        let is_evicting =
+            || self.attackers.floods > 0 && self.process(id).is_some_and(|p| evicts(&p.table));
+        // With direct server return, record the eviction here. `note_rejected_reply` cannot detect it, because the
+        // backend's packets bypass the directors.
+        if self.plan.forwarding.mode.is_direct()
+            && (are_witnesses_flooded || is_evicting())
+            && !self.is_known(flow)
+        {
+            self.losses.evicted.insert(flow);
         }
     }
 
