@@ -148,6 +148,8 @@ pub struct Plan {
     /// A client socket to trace in detail. The trace then also shows which directors have the client's session. This
     /// field affects only the trace.
     pub watch: Option<u64>,
+    /// Whether the network loses all updates of committed sessions, so that they must be registered.
+    pub loses_updates: bool,
     /// Whether the plan was drawn without the harsher faults ([`Plan::mild`]).
     pub mild: bool,
     /// The cluster's initial format. If the format is not the newest, the directors start with the software release
@@ -360,6 +362,7 @@ impl Plan {
             seed,
             without: None,
             watch: None,
+            loses_updates: false,
             mild: false,
             format: Format::NEWEST,
             lan: None,

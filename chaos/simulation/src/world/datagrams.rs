@@ -27,7 +27,10 @@ impl Datagrams {
 }
 
 impl World {
-    pub(super) fn send_datagram(&mut self, from: u32, to: u32, message: Message) {
+    pub(super) fn send_datagram(&mut self, from: u32, to: u32, mut message: Message) {
+        if let Message::Datagram(Datagram::Commits(_, commits)) = &mut message {
+            commits.retain(|commit| !(commit.is_update && self.plan.loses_updates));
+        }
         if let Some(delay_us) = self.route_datagram(from, to) {
             if let Message::Datagram(Datagram::Verdicts(_, verdicts)) = &message {
                 let preceded =

@@ -29,9 +29,10 @@ fn loses_nothing(points: &[CoveragePoint], plan: impl Fn(u64) -> Plan) {
     points.iter().for_each(|point| assert!(coverage.count(*point) > 0, "no run reaches {point:?}"));
 }
 
-/// Stalls the registrations of director 1 just before it fails, so that its witnesses have only the commits.
+/// Loses all updates, and stalls the registrations of director 1 just before it fails, so that its witnesses have only
+/// the commits.
 fn unregistered(seed: u64, failure: Fault) -> Plan {
-    Plan::scheduled(seed, 3, 180, 13_000..17_000)
+    Plan { loses_updates: true, ..Plan::scheduled(seed, 3, 180, 13_000..17_000) }
         .during(14_000..17_000, Fault::StallStream(1, 2, Stream::Control))
         .during(14_000..17_000, Fault::StallStream(1, 3, Stream::Control))
         .during(14_400..17_000, failure)
