@@ -135,7 +135,7 @@ impl SessionTable {
                 fast_lane.insert(&direction)
             };
             // An entry with IPv6 addresses may need the room of two others.
-            // An unproven client displaces nobody.
+            // A half-open session may be forged, so it displaces no other session.
             let displaced = if flags.established() { 2 } else { 0 };
             let entry = fast_lane.insert(&direction).or_else(|| (0..displaced).find_map(displace));
             entry.map_or(0, |entry| entry + 1)

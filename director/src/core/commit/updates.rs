@@ -1,5 +1,5 @@
-//! Tells the witnesses how committed sessions continue. A worker sends these *updates* itself, mostly in the datagrams of
-//! its next commits.
+//! Sends the state changes of committed sessions to their witnesses. A worker puts these *updates* in the datagrams of
+//! its next commits, or sends them alone.
 //!
 //! An update only refreshes a copy. If a witness knows another session of the flow, or does not answer, the session is
 //! registered instead, which is reliable and resolves duplicates.
