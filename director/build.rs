@@ -19,9 +19,9 @@ fn multiarch_include() -> Option<PathBuf> {
     folder.join("asm/types.h").exists().then_some(folder)
 }
 
-fn compile(clang: &str, source: &Path, object: &Path) -> Result<(), String> {
+fn compile(clang: &str, source: &Path, object: &Path, flags: &[&str]) -> Result<(), String> {
     let mut command = Command::new(clang);
-    command.args(["-O2", "-g", "-target", "bpf", "-Wall", "-Werror"]);
+    command.args(["-O2", "-g", "-target", "bpf", "-Wall", "-Werror"]).args(flags);
     // Keep the build machine's paths out of the object's debug information.
     command.arg(format!("-fdebug-prefix-map={}=.", source.parent().unwrap_or(source).display()));
     if let Some(folder) = multiarch_include() {
@@ -58,9 +58,16 @@ fn main() -> ExitCode {
     };
     let clang = env::var("CLANG").unwrap_or_else(|_| "clang".to_owned());
     let (bpf, out) = (PathBuf::from(root).join("bpf"), PathBuf::from(out));
-    for program in PROGRAMS {
-        let object = out.join(program).with_extension("o");
-        if let Err(message) = compile(&clang, &bpf.join(program), &object) {
+    // On arm64 the programs need barriers (`bpf/helpers.h`). Older kernels reject those, and get an object without them.
+    let is_arm64 = env::var("CARGO_CFG_TARGET_ARCH").is_ok_and(|arch| arch == "aarch64");
+    let flags: &[&str] = if is_arm64 { &["-DWEAK_ORDERING"] } else { &[] };
+    let mut objects = PROGRAMS.map(|program| (program, program, flags)).to_vec();
+    if is_arm64 {
+        objects.push(("steer.bpf.c", "unordered.bpf.o", &[]));
+    }
+    for (program, name, flags) in objects {
+        let object = out.join(name).with_extension("o");
+        if let Err(message) = compile(&clang, &bpf.join(program), &object, flags) {
             for line in message.lines() {
                 println!("cargo::error={line}");
             }

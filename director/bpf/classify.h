@@ -244,10 +244,12 @@ static __always_inline int is_denied(const struct address *vip, __u32 kind, cons
 		return 0;
 	client_key.table = listener->list;
 	id = listener->listener;
+	order_accesses(); /* the daemon writes a list before the filter that refers to it */
 	rule = bpf_map_lookup_elem(&clients, &client_key);
 	if (!rule || rule->admitted)
 		return 0;
 	/* If the VIP has a new filter by now, the daemon may have removed the prefix that admits this client. */
+	order_accesses();
 	current_kind = bpf_map_lookup_elem(&addresses, vip);
 	if (!current_kind || *current_kind != kind)
 		return 0;

@@ -141,6 +141,7 @@ static __always_inline int is_in_order(struct context *ctx, struct flow_entry *e
 	 */
 	if ((__u16)(sent - order) < (__s32)(sent - (__u32)done) && order / TICKETED <= MAX_IN_A_ROW)
 		return 0;
+	order_accesses(); /* the caller reads the time that the worker has recorded for those packets */
 	ONCE(entry->order) = CLEAR;
 	return 1;
 }

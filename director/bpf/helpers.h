@@ -47,8 +47,23 @@ static long (*const bpf_xdp_load_bytes)(struct xdp_md *ctx, __u32 offset, void *
 #define ONCE(value) (*(volatile typeof(value) *)&(value))
 #define barrier() asm volatile("" ::: "memory")
 
-/* Orders accesses to the memory that the daemon shares, except for a store and a later load. x86-64 keeps that order. */
+/*
+ * Orders accesses to the memory that the daemon shares, except for a store and a later load. x86-64 keeps that order.
+ *
+ * BPF has no barrier instruction, but an atomic exchange is fully ordered, whatever its address. The arm64 JIT emits it
+ * as SWPAL, or without LSE as an exclusive pair and DMB ISH. The stack slot keeps processors from sharing a cache line.
+ */
+#ifdef WEAK_ORDERING
+#define order_accesses()                                         \
+	do {                                                     \
+		volatile __u64 slot = 0;                         \
+		barrier();                                       \
+		__atomic_exchange_n(&slot, 0, __ATOMIC_SEQ_CST); \
+		barrier();                                       \
+	} while (0)
+#else
 #define order_accesses() barrier()
+#endif
 
 /*
  * A pointer to an element of an array whose length is a power of two. The index is masked in assembly, so that the

@@ -92,6 +92,7 @@ static __always_inline int find_events(struct context *ctx, const struct progres
 	if (is_opening && !(seen & (ESTABLISHED | ADDRESS_ACKED))) {
 		__u32 awaited = ONCE(progress->permitted) & ~seen;
 
+		order_accesses(); /* `first` must not be older than `permitted` */
 		if (!r->from_backend)
 			return awaited & ESTABLISHED && completes_handshake(progress, p, r, seen) ? ESTABLISHED : TO_WORKER;
 		if (awaited & ANSWERED)

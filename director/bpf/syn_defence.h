@@ -1,8 +1,8 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
  * Recognizes the SYNs that are handled without creating a session. syn_cookie.h answers them, and syn_hash.h forwards
- * them. A SYN that this code cannot handle is passed to the worker, which applies the same defence. Like the fast lane,
- * this code runs only on x86-64.
+ * them. A SYN that this code cannot handle is passed to the worker, which applies the same defence. This code runs
+ * only if the fast lane is enabled.
  */
 #ifndef HOLDFAST_SYN_DEFENCE_H
 #define HOLDFAST_SYN_DEFENCE_H
@@ -156,6 +156,7 @@ static __always_inline int recognize_syn(struct context *ctx, struct syn *syn, c
 	syn->version = ONCE(syn->plan->version);
 	if (!syn->version || (void *)(tcp + 1) > end || (tcp->flags & (SYN | ACK | RST | FIN)) != SYN)
 		return 0;
+	order_accesses();
 	WORD64(key.vip) = address_half(ip, 1, 0, is_v6);
 	WORD64(key.vip + 2) = address_half(ip, 1, 1, is_v6);
 	key.high_byte = hf_htons(tcp->ports[1]) >> 8;
@@ -219,7 +220,7 @@ static __always_inline int has_flow_entry(void *ip, const int is_v6)
 /* Whether the plan is unchanged since `syn->version` was read. If so, all values read from it are consistent. */
 static __always_inline int is_plan_unchanged(const struct syn *syn)
 {
-	barrier();
+	order_accesses();
 	return ONCE(syn->plan->version) == syn->version;
 }
 
