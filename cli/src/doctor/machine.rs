@@ -10,6 +10,8 @@ use super::report::{Check, Report};
 use crate::machine::{ARP_INSPECTION, Facts, Link, Route, list};
 
 const OLDEST_KERNEL: (u32, u32) = (5, 9);
+/// The first kernel whose arm64 JIT compiles the fast lane's barriers.
+const OLDEST_ARM64_FAST_LANE: (u32, u32) = (5, 18);
 /// The first kernel whose AF_XDP sockets receive frames of several buffers.
 const MULTI_BUFFER_KERNEL: (u32, u32) = (6, 6);
 const MAX_MTU: u32 = 9_216;
@@ -88,11 +90,15 @@ fn kernel(facts: &Facts, subject: &Subject, report: &mut Report) {
         let remedy = "install a kernel with CONFIG_XDP_SOCKETS";
         report.problem(Check::Kernel, "the kernel has no AF_XDP sockets", remedy);
     }
-    if architecture != "x86_64" {
+    if architecture == "aarch64" && kernel_version(facts) < OLDEST_ARM64_FAST_LANE {
+        let message =
+            format!("on arm64, Linux {kernel} has no fast lane, so workers forward every packet");
+        report.warning(Check::Kernel, message, "install Linux 5.18 or newer for high packet rates");
+    } else if !["x86_64", "aarch64"].contains(&architecture.as_str()) {
         let message = format!(
             "the fast lane is unavailable on {architecture}, so workers forward every packet"
         );
-        report.warning(Check::Kernel, message, "use an x86-64 machine for high packet rates");
+        report.warning(Check::Kernel, message, "use x86-64 or arm64 for high packet rates");
     }
     if subject.mode != Some(AnnounceMode::Bgp) {
         return;
@@ -398,7 +404,12 @@ mod tests {
         assert_eq!(faults(|f, _| f.kernel = "5.10.0".into()), []);
         assert_eq!(faults(|f, _| f.kernel = "5.4.0-9".into()), [(Check::Kernel, Problem)]);
         assert_eq!(faults(|f, _| f.has_af_xdp = false), [(Check::Kernel, Problem)]);
-        assert_eq!(faults(|f, _| f.architecture = "aarch64".into()), [(Check::Kernel, Warning)]);
+        let on = |architecture: &str, kernel: &str| {
+            faults(|f, _| (f.architecture, f.kernel) = (architecture.into(), kernel.into()))
+        };
+        assert_eq!(on("aarch64", "5.18.0"), []);
+        assert_eq!(on("aarch64", "5.17.0"), [(Check::Kernel, Warning)]);
+        assert_eq!(on("riscv64", "6.12.0"), [(Check::Kernel, Warning)]);
         assert_eq!(faults(|f, _| f.links[0].mtu = 9_000), [(Check::Mtu, Problem)]);
         assert_eq!(faults(|f, _| (f.links[0].mtu, f.kernel) = (9_000, "6.12".into())), []);
         assert_eq!(faults(|f, _| f.links[0].queues = 128), []);

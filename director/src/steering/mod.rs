@@ -22,6 +22,7 @@ use std::sync::Arc;
 use aya::maps::{HashMap, Map, MapData, PerCpuArray};
 use aya::programs::ProgramType;
 use aya::sys::{BpfHelper, is_helper_supported};
+use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
 use holdfast_schema::flow::Addr;
 use parking_lot::Mutex;
@@ -44,6 +45,13 @@ static PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/s
 
 /// The same program for multi-buffer frames, which not every kernel supports.
 static JUMBO_PROGRAM: &[u8] = aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/jumbo.bpf.o"));
+
+/// [`PROGRAM`] for a disabled fast lane. It has no barriers, because Linux 5.10 rejects them even in unreachable code.
+#[cfg(target_arch = "aarch64")]
+static UNORDERED_PROGRAM: &[u8] =
+    aya::include_bytes_aligned!(concat!(env!("OUT_DIR"), "/unordered.bpf.o"));
+#[cfg(not(target_arch = "aarch64"))]
+static UNORDERED_PROGRAM: &[u8] = PROGRAM;
 
 /// Maximum number of VIPs and LIPs together. Must match `bpf/classify.h`.
 pub const MAX_ADDRESSES: usize = 16_384;
@@ -132,11 +140,12 @@ impl Steering {
     /// the frame layout of the sockets.
     pub fn load(sessions: u32, layout: FrameLayout, wiring: Wiring) -> Result<Steering, XdpError> {
         let key = random_key();
-        let (program, hint) = match layout.is_multi_buffer() {
-            true => (JUMBO_PROGRAM, " (with this MTU it needs Linux 6.6)"),
-            false => (PROGRAM, ""),
-        };
-        let load_exactly = |sessions, enabled| {
+        let load_exactly = |sessions, enabled: bool| {
+            let (program, hint) = match (layout.is_multi_buffer(), enabled) {
+                (true, _) => (JUMBO_PROGRAM, " (with this MTU it needs Linux 6.6)"),
+                (false, true) => (PROGRAM, ""),
+                (false, false) => (UNORDERED_PROGRAM, ""),
+            };
             let mut setup = FastLane::setup(sessions, layout.chunk_bytes, key, enabled);
             let copies_headers = !enabled
                 && is_helper_supported(ProgramType::Xdp, BpfHelper::BPF_FUNC_xdp_load_bytes)
@@ -158,11 +167,9 @@ impl Steering {
                 result => break result,
             }
         };
-        // BPF has no memory barriers, so the program reads the fast lane's flow entries without barriers. That is safe
-        // only on x86-64.
-        if !cfg!(target_arch = "x86_64") {
+        if let Some(reason) = missing_barriers() {
             let steering = load(sessions, false)?;
-            steering.fast_lane.close("it is not supported on this CPU architecture yet");
+            steering.fast_lane.close(reason);
             return Ok(steering);
         }
         // A kernel that rejects the fast lane, or lacks the memory for it, may still accept the program with the fast
@@ -337,6 +344,19 @@ impl Steering {
             dropped_overload: sum(7)?,
             dropped_in_pair: 0,
         })
+    }
+}
+
+/// The reason why the program cannot order its accesses to shared memory on this machine, if it cannot.
+fn missing_barriers() -> Option<&'static str> {
+    if cfg!(target_arch = "x86_64") {
+        None
+    } else if cfg!(target_arch = "aarch64") {
+        // Linux 5.12 to 5.17 may accept the barriers, but would then interpret the whole program.
+        let is_old = KernelVersion::current().is_ok_and(|v| v < KernelVersion::new(5, 18, 0));
+        is_old.then_some("on arm64 it needs Linux 5.18")
+    } else {
+        Some("it is not supported on this CPU architecture yet")
     }
 }
 

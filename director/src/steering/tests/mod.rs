@@ -147,7 +147,7 @@ fn for_each_case(program: &str, frame_bytes: u32, check: impl Fn(&OwnedFd, &str,
         return;
     }
     let mut steering = Steering::for_test(16, frame_bytes);
-    assert!(!cfg!(target_arch = "x86_64") || steering.fast_lane().closed_reason().is_none());
+    assert!(super::missing_barriers().is_some() || steering.fast_lane().closed_reason().is_none());
     let _socket = steering.add_idle_socket();
     let both = |host| [false, true].map(|is_v6| Addr::from(address(host, is_v6)));
     steering.set_addresses(both(VIP), []).unwrap();

@@ -155,7 +155,7 @@ struct Pair {
 
 impl Pair {
     fn load(frame_bytes: u32) -> Option<Pair> {
-        (privileged() && cfg!(target_arch = "x86_64")).then_some(())?;
+        (privileged() && crate::steering::missing_barriers().is_none()).then_some(())?;
         let steering = Steering::for_test(1_024, frame_bytes);
         assert_eq!(steering.fast_lane().closed_reason(), None);
         let table = Arc::new(SessionTable::seeded(1_024, 256, DirectorId(1), 1, 1));
