@@ -11,6 +11,7 @@ use holdfast_schema::cluster::{ClusterState, LipAssignment};
 use holdfast_schema::config::{ClientAddress, ListenerOptions, Tunnel};
 use holdfast_schema::flow::Protocol::{self, Tcp, Udp};
 use holdfast_schema::prefix::Prefix;
+use holdfast_schema::protection::{CommitTable, Mode, Plan};
 use holdfast_schema::session::ForwardingMode::{self, Dnat, DsrL2, DsrTunnel, FullNat};
 use holdfast_schema::session::{SessionFlags, SessionSink};
 
@@ -122,6 +123,19 @@ fn collect_notices(case: &mut Case) {
 fn like(packet: &[u8], tcp: (u8, u32, u32)) -> Vec<u8> {
     let seen = read(packet);
     write(&PacketSpec { src: seen.src, dst: seen.dst, protocol: Tcp, tcp, payload: b"" })
+}
+
+#[test]
+fn worker_handles_the_opening_handshake_below_format_11() {
+    for (mode, in_fast_lane) in [(Mode::Forward, true), (Mode::Off, false)] {
+        let mut case = Case::new(FullNat, (false, false), ListenerOptions::default());
+        case.lab.table.set_plan(&Plan { mode, ..Plan::OFF });
+        collect_notices(&mut case);
+        let syn = case.lab.sent(&write(&case.to_vip(Tcp, (SYN, 100, 0), b"")));
+        assert_eq!(read(&syn).tcp.0, SYN);
+        let key = case.session(Tcp).unwrap().key;
+        assert_eq!(case.lab.table.is_in_fast_lane(&key), in_fast_lane, "{mode:?}");
+    }
 }
 
 #[test]

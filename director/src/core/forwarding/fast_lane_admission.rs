@@ -3,6 +3,7 @@
 
 use holdfast_schema::config::ClientAddress;
 use holdfast_schema::flow::Protocol;
+use holdfast_schema::protection::Mode;
 use holdfast_schema::session::SessionFlags;
 
 use super::listener_edits::{address_method, overhead};
@@ -85,7 +86,8 @@ impl Core {
     }
 
     /// Leaves the rest of a session's opening to the fast lane, after a worker has forwarded the client's first packet.
-    /// The sessions of a flood are excluded, because few of them continue.
+    /// The sessions of a flood are excluded, because few of them continue. Below format 11 all sessions are, because their
+    /// registrations must not wait for notices: a witness of an older release may be unable to recover a handshake.
     #[inline(never)]
     pub(in crate::core) fn enter_at_opening(&mut self, ctx: &BatchContext<'_>, slot: Slot) {
         let session = self.table.session(slot);
@@ -93,6 +95,7 @@ impl Core {
         let listener = ctx.tables.listener_by_id(session.listener());
         let opening = listener.and_then(|listener| first_steps(&session, listener));
         if opening.is_some_and(|opening| opening.permitted != 0)
+            && self.commits.plan.mode != Mode::Off
             && !session.is_in_flood()
             && self.permits_fast_lane(ctx, &session)
         {

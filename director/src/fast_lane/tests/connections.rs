@@ -9,6 +9,7 @@ use etherparse::{PacketBuilder, TcpHeader};
 use holdfast_schema::cluster::{ClusterState, DirectorId, LipAssignment, ListenerId};
 use holdfast_schema::config::{BackendSpec, ClientAddress, ListenerOptions, ListenerSpec};
 use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::protection::{CommitTable, Mode, Plan};
 use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord, SessionSink};
 
 use super::flows::MACS;
@@ -206,6 +207,7 @@ impl Director {
         let tables = ForwardingTables::build(&case.cluster(), DirectorId(1), &|_| true, hops, None);
         let table = Arc::new(SessionTable::seeded(SESSIONS, SESSIONS, DirectorId(1), 1, 1));
         table.configure(tables.configured());
+        table.set_plan(&Plan { mode: Mode::Forward, ..Plan::OFF });
         if let Some(fast_lane) = fast_lane {
             fast_lane.prepare(&tables);
             fast_lane.activate(&tables);
