@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use crate::StoreError;
 use crate::codec::disk::Identity;
 use crate::liveness::{CommittedMember, Decision, Liveness, Timing};
-use crate::peer::{PeerInfo, PeerLiveness, TrafficClass};
+use crate::peer::{PeerInfo, PeerLiveness, Reader, TrafficClass};
 use crate::pki::JoinToken;
 use crate::transport::{Connector, Receiver, Transport};
 
@@ -102,8 +102,9 @@ impl Inner {
     /// Delivers a datagram and its replies on the calling thread.
     fn send_datagram(&self, from: &Node, to: DirectorId, frame: &[u8]) {
         if let Some(peer) = self.reach(from, to).filter(|_| !self.loses_message()) {
-            peer.receiver
-                .datagram(from.id, frame, &mut |reply| self.send_datagram(&peer, from.id, reply));
+            peer.receiver.datagram(from.id, frame, &mut |_, reply| {
+                self.send_datagram(&peer, from.id, reply)
+            });
         }
     }
 
@@ -237,7 +238,7 @@ impl Transport for MemoryTransport {
         }
     }
 
-    fn send_datagram(&self, to: DirectorId, frame: &[u8]) {
+    fn send_datagram(&self, to: DirectorId, _reader: Reader, frame: &[u8]) {
         self.inner.send_datagram(&self.node, to, frame);
     }
 

@@ -2,6 +2,7 @@
 //! network.
 
 use std::net::SocketAddr;
+use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use holdfast_schema::cluster::DirectorId;
 use crate::StoreError;
 use crate::codec::disk::Identity;
 use crate::liveness::Decision;
-use crate::peer::{NetMetrics, PeerInfo, PeerLiveness, TrafficClass};
+use crate::peer::{NetMetrics, PeerInfo, PeerLiveness, Reader, Reply, TrafficClass};
 use crate::pki::JoinToken;
 
 /// Sends messages and requests to other directors. No method blocks: those that need to wait return a future.
@@ -21,7 +22,15 @@ pub trait Transport: Send + Sync {
     fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes);
     /// Sends a frame of at most [`crate::codec::datagram::MAX_FRAME_BYTES`], which can be lost or reordered. Workers
     /// call this method, so on a real network it neither allocates nor waits.
-    fn send_datagram(&self, _to: DirectorId, _frame: &[u8]) {}
+    fn send_datagram(&self, _to: DirectorId, _reader: Reader, _frame: &[u8]) {}
+    /// See [`crate::peer::Network::start_readers`].
+    fn start_readers(&self, _workers: u16) -> std::io::Result<()> {
+        Ok(())
+    }
+    /// See [`crate::peer::Network::receive_datagrams`].
+    fn receive_datagrams(&self, _worker: u16, _take: &mut dyn FnMut(&[u8])) -> Option<RawFd> {
+        None
+    }
     /// Sends a periodic message of the class `Control`. The transport may delay it by up to 100 ms, so that it shares a
     /// packet with other messages.
     fn send_periodic(&self, to: DirectorId, message: Bytes) {
@@ -105,7 +114,7 @@ pub trait Receiver: Send + Sync {
         false
     }
     /// Handles a frame from [`Transport::send_datagram`]. `reply` sends a frame back in the same way.
-    fn datagram(&self, _from: DirectorId, _frame: &[u8], _reply: &mut dyn FnMut(&[u8])) {}
+    fn datagram(&self, _from: DirectorId, _frame: &[u8], _reply: &mut Reply<'_>) {}
     /// Reports whether the cluster is *steady*: no member is down, and every member has recent heartbeats from all
     /// others. The heartbeat thread calls this method at every heartbeat.
     fn steady(&self, steady: bool);

@@ -40,6 +40,17 @@ pub(crate) struct Inbox {
     pub(crate) wake: Hook,
 }
 
+impl Inbox {
+    pub(crate) fn push(&self, ticket: u32, verdict: CommitVerdict) {
+        match verdict {
+            CommitVerdict::Updated(is_stored) => {
+                _ = self.acknowledgements.push((ticket, is_stored))
+            }
+            verdict => _ = self.verdicts.push((ticket, verdict)),
+        }
+    }
+}
+
 /// A table's state about commits.
 pub(crate) struct Commits {
     plan: RwLock<Plan>,
@@ -228,12 +239,7 @@ impl CommitTable for SessionTable {
             let mut is_urgent = false;
             for (ticket, verdict) in verdicts {
                 is_urgent |= verdict != CommitVerdict::Updated(true);
-                match verdict {
-                    CommitVerdict::Updated(is_stored) => {
-                        _ = inbox.acknowledgements.push((ticket, is_stored))
-                    }
-                    verdict => _ = inbox.verdicts.push((ticket, verdict)),
-                }
+                inbox.push(ticket, verdict);
             }
             if is_urgent {
                 inbox.wake.call();

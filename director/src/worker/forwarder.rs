@@ -3,6 +3,7 @@
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
+use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -121,6 +122,7 @@ pub(crate) struct Forwarder {
     notices_due_ns: u64,
     /// The number of sessions that the core had opened by the last iteration.
     opened: u64,
+    verdict_socket: Option<RawFd>,
 }
 
 /// The Unix time, in milliseconds, at which the monotonic clock was 0.
@@ -156,6 +158,7 @@ impl Forwarder {
             clock_read_ns: now_ns,
             notices_due_ns: 0,
             opened: 0,
+            verdict_socket: None,
         }
     }
 
@@ -219,9 +222,10 @@ impl PacketCore for Forwarder {
         if self.core.parked() > 0 || received == 0 {
             self.core.poll(tables, now_ns, release);
         }
-        let link = &self.outgoing.consumer.commit_link;
+        let link = self.outgoing.consumer.commit_link.get();
+        self.verdict_socket = link.and_then(|link| self.core.receive_verdicts(&**link));
         self.core.advance_commits(tables, now_ns, release, &mut |to, origin, commits| {
-            link.get().inspect(|link| link.send(to, origin, commits));
+            link.inspect(|link| link.send(to, origin, commits));
         });
         let probes = self.shared.probes.len().min(BATCH);
         for _ in 0..probes {
@@ -284,6 +288,10 @@ impl PacketCore for Forwarder {
 
     fn awaits_commits(&self) -> bool {
         self.core.held() > 0
+    }
+
+    fn verdict_socket(&self) -> Option<RawFd> {
+        self.verdict_socket.filter(|_| self.awaits_commits())
     }
 
     fn suspend(&mut self) -> bool {

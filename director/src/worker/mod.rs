@@ -20,6 +20,8 @@ pub(crate) mod queue_pair;
 mod run;
 mod unsent;
 
+use std::os::fd::RawFd;
+
 use crate::core::{DropReason, Frame, Verdict};
 
 pub use control::Waker;
@@ -59,6 +61,11 @@ pub trait PacketCore: Send {
     /// Whether packets are waiting for commits. They too need frequent calls, but cannot be overtaken in the fast lane.
     fn awaits_commits(&self) -> bool {
         false
+    }
+
+    /// A socket that must wake the worker, because [`PacketCore::run_pending`] reads the verdicts of commits from it.
+    fn verdict_socket(&self) -> Option<RawFd> {
+        None
     }
 
     /// Prepares for a long sleep, which lasts until a frame arrives or the worker's [`Waker`] is called. Returns false

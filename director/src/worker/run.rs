@@ -172,8 +172,8 @@ impl<C: PacketCore> Worker<C> {
             };
         add(&self.control.counters.waits, 1);
         let sockets = self.channels.iter().map(|channel| channel.endpoint.socket.as_fd());
-        let ready =
-            sys::wait(&mut self.poll_entries, sockets, self.control.wake.as_fd(), timeout_ms);
+        let (verdicts, wake) = (self.core.verdict_socket(), self.control.wake.as_fd());
+        let ready = sys::wait(&mut self.poll_entries, sockets, verdicts, wake, timeout_ms);
         if timeout_ms == LONG_WAIT_MS {
             self.control.asleep.store(false, Ordering::Release);
             self.core.resume();

@@ -1,6 +1,6 @@
 //! Tests the wait for a session's second copy, with a second session table as the witness.
 
-use std::sync::Arc;
+use std::sync::{Arc, Barrier};
 
 use holdfast_director::core::{CoreConfig, Count, DropReason, Verdict};
 use holdfast_director::session::SessionTable;
@@ -132,6 +132,30 @@ fn split_syn_reaches_one_backend_from_one_port() {
         assert_eq!(complete(&mut second, &third), original);
         let key = first.table.session_of(at(CLIENT, 1), at(VIP, WEB)).key;
         assert_eq!(third.table.copy(&key).unwrap().record.owner, OTHER);
+    }
+}
+
+#[test]
+fn concurrent_witness_threads_store_one_of_two_competing_commits() {
+    let competing = [ME, OTHER].map(|id| {
+        let mut lab = director(id);
+        (1..=32).for_each(|port| hold(&mut lab, &syn(port)));
+        (BatchId { director: id, boot: 1, number: 0 }, advance(&mut lab).1)
+    });
+    assert_eq!(competing[0].1[0].record.reply, competing[1].1[0].record.reply);
+    for _ in 0..200 {
+        let (table, start) = (&director(THIRD).table, &Barrier::new(2));
+        let [first, second] = std::thread::scope(|scope| {
+            let threads = competing.each_ref().map(|(batch, commits)| {
+                let is_stored = move |commit| {
+                    start.wait();
+                    table.store_commit(commit, *batch) == Some(CommitVerdict::Stored)
+                };
+                scope.spawn(move || Vec::from_iter(commits.iter().map(is_stored)))
+            });
+            threads.map(|thread| thread.join().unwrap())
+        });
+        assert!(first.iter().zip(&second).all(|(first, second)| first != second));
     }
 }
 

@@ -15,6 +15,7 @@ use holdfast_director::director::{Director, DirectorConfig, WorkerId};
 use holdfast_director::tables::ForwardingTables;
 use holdfast_director::worker::DEFAULT_CHUNKS;
 use holdfast_schema::config::XdpMode;
+use holdfast_schema::protection::{CommitTable, Mode, Plan};
 use holdfast_test_support::link::{ETHTOOL_SGRO, Link, PEER_MAC, wait_for};
 use holdfast_test_support::privileged;
 
@@ -81,6 +82,7 @@ fn assert_serves_traffic(workers: u16) {
     let backend = server.local_addr().unwrap();
     let echo = link.peer.run(|| UdpSocket::bind(backend).unwrap());
     let director = start(&link, workers, ready_tables(&[backend]));
+    director.sessions().set_plan(&Plan { mode: Mode::Forward, ..Plan::OFF });
 
     // Each TCP connection carries more than one window of data in each direction.
     let data: Vec<u8> = (0..3_000_000u32).map(|n| (n % 251) as u8).collect();

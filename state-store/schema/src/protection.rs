@@ -3,6 +3,8 @@
 //! The store observes the peers, and gives the session table a [`Plan`]. Each worker follows the plan, and sends its
 //! commits through a [`CommitLink`]. See docs/internals/protection.md.
 
+use std::os::fd::RawFd;
+
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -169,10 +171,13 @@ pub enum Datagram {
     Stopping,
 }
 
-/// Sends a worker's commits.
+/// Sends a worker's commits, and receives their verdicts.
 pub trait CommitLink: Send + Sync + std::fmt::Debug {
     /// Sends [`Datagram::Commits`], best effort. It neither allocates nor waits.
     fn send(&self, to: DirectorId, origin: Origin, commits: &mut dyn Iterator<Item = &Commit>);
+    /// Passes on the verdicts in the worker's own socket, and returns that socket for polling. It neither allocates nor
+    /// waits. Refusals and relayed verdicts arrive through [`CommitTable::deliver`] instead.
+    fn receive(&self, origin: Origin, take: &mut dyn FnMut(u32, CommitVerdict)) -> Option<RawFd>;
 }
 
 /// A session table's part in commits, as an owner and as a witness.

@@ -3,14 +3,14 @@
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
-use bincode::{Decode, Encode, encode_into_slice};
-use holdfast_schema::protection::{Commit, Datagram, Origin};
+use bincode::{Decode, Encode, decode_from_slice, encode_into_slice};
+use holdfast_schema::protection::{Commit, CommitVerdict, Datagram, Origin};
 
 use super::compact::{Difference, Previous};
-use super::{CONFIG, Framed, HEADER_BYTES, Kind, write_header};
+use super::{CONFIG, Framed, HEADER_BYTES, Kind, split, write_header};
 
 /// The largest frame. Even when sealed and relayed, it fits into the 1,200 bytes that every QUIC path carries.
-pub const MAX_FRAME_BYTES: usize = 1_149;
+pub const MAX_FRAME_BYTES: usize = 1_148;
 
 const LAYOUT: u16 = 11;
 
@@ -120,6 +120,24 @@ pub fn encode_commits(
     encode_list(COMMITS, origin, commits, compact, send);
 }
 
+/// Passes on the verdicts of a frame, without allocating. Returns `None` unless it is [`Datagram::Verdicts`] for `origin`.
+pub fn decode_verdicts(
+    frame: &[u8],
+    origin: Origin,
+    take: &mut dyn FnMut(u32, CommitVerdict),
+) -> Option<()> {
+    fn next<T: Decode<()>>(body: &mut &[u8]) -> Option<T> {
+        let (value, used) = decode_from_slice(body, CONFIG).ok()?;
+        body.split_off(..used).map(|_| value)
+    }
+    let (kind, layout, mut body) = split(frame).ok()?;
+    let (tag, recipient, count): (u8, Origin, u16) = next(&mut body)?;
+    if (kind, layout, tag, recipient) != (Kind::Datagram as u16, LAYOUT, VERDICTS, origin) {
+        return None;
+    }
+    (0..count).try_for_each(|_| next(&mut body).map(|(ticket, verdict)| take(ticket, verdict)))
+}
+
 fn encode_list<T: Copy, Item: Encode>(
     tag: u8,
     origin: Origin,
@@ -147,8 +165,6 @@ fn encode_list<T: Copy, Item: Encode>(
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::protection::CommitVerdict;
-
     use super::*;
     use crate::codec::{decode, encode};
     use crate::shard::tests::record;
@@ -190,6 +206,19 @@ mod tests {
             }
         }
         assert_eq!(received, sent);
+    }
+
+    #[test]
+    fn worker_reads_only_its_own_verdicts() {
+        let sent = vec![(1, CommitVerdict::Preceded(record(1, 1, 0))), (2, CommitVerdict::Stored)];
+        let read = |datagram, origin| {
+            let (frame, mut taken) = (encode(&DatagramFrame(datagram)), Vec::new());
+            decode_verdicts(&frame, origin, &mut |ticket, verdict| taken.push((ticket, verdict)));
+            taken
+        };
+        assert_eq!(read(Datagram::Verdicts(ORIGIN, sent.clone()), ORIGIN), sent);
+        assert_eq!(read(Datagram::Verdicts(ORIGIN, sent), Origin { boot: 4, ..ORIGIN }), []);
+        assert_eq!(read(Datagram::Probe(1), ORIGIN), []);
     }
 
     #[test]

@@ -4,17 +4,22 @@
 //! TLS session, and it uses the connection's addresses, so it also passes through NAT. Two members normally have two
 //! channels, and either one suffices while the other connection is replaced.
 
+use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use holdfast_schema::cluster::DirectorId;
+use nix::sys::socket::{MsgFlags, recv};
 use parking_lot::RwLock;
 use quinn::Connection;
 use tokio::sync::mpsc;
 
 use super::metrics::{NetMetrics, add};
 use super::network::Shared;
+use super::readers::{Reader, Sockets};
+use super::relay::Relay;
 use super::seal::{Keys, MAX_BYTES, SECRET_BYTES};
 
 const _: () = assert!(MAX_BYTES + super::relay::OVERHEAD as usize <= 1_200);
@@ -27,6 +32,9 @@ const MAX_QUEUED: usize = 1_024;
 
 /// The number of datagrams after which heartbeats and the socket get their turn.
 const MAX_TURN: usize = 8;
+
+/// The number of datagrams after which a worker returns to its packets. It exceeds the replies to one batch.
+const MAX_WORKER_TURN: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct Channel {
@@ -96,10 +104,13 @@ impl Channels {
         Some(OpenChannel { channels: self, channel })
     }
 
+    fn find(&self, datagram: &[u8]) -> Option<Arc<Channel>> {
+        self.open.read().iter().find(|channel| channel.keys.matches(datagram)).cloned()
+    }
+
     /// Queues a datagram from the socket. The caller holds QUIC's locks, so the handler must not run here.
     pub(super) fn receive(&self, datagram: &[u8]) {
-        let channel =
-            self.open.read().iter().find(|c| c.keys.matches(datagram)).map(Arc::downgrade);
+        let channel = self.find(datagram).as_ref().map(Arc::downgrade);
         let Some(channel) = channel else { return add(&self.metrics.datagrams_rejected, 1) };
         if self.queue.try_send((channel, datagram.to_vec())).is_err() {
             add(&self.metrics.datagrams_unhandled, 1);
@@ -108,13 +119,13 @@ impl Channels {
 }
 
 /// Sends a frame on the peer's newest channel, because an older one may belong to a process that has ended.
-pub(super) fn send(shared: &Shared, to: DirectorId, frame: &[u8]) {
+pub(super) fn send(shared: &Shared, to: DirectorId, reader: Reader, frame: &[u8]) {
     let (mut buffer, mut sealed) = ([0; MAX_BYTES], None);
     if let Some(open) = shared.channels.open.try_read()
         && let Some(channel) =
             open.iter().rfind(|c| c.peer == to && c.is_confirmed.load(Ordering::Relaxed))
     {
-        sealed = channel.keys.seal(frame, &mut buffer).zip(Some(channel.address));
+        sealed = channel.keys.seal(reader, frame, &mut buffer).zip(Some(channel.address));
     }
     transmit(shared, sealed);
 }
@@ -148,8 +159,56 @@ pub(super) async fn run(shared: Arc<Shared>, mut received: mpsc::Receiver<Receiv
 fn handle(shared: &Shared, channel: &Channel, datagram: &mut [u8]) -> Option<()> {
     let frame = channel.keys.open(datagram)?;
     add(&shared.metrics.datagrams_in, 1);
-    shared.handler.datagram(channel.peer, frame, &mut |reply| {
-        transmit(shared, channel.keys.seal(reply, &mut [0; MAX_BYTES]).zip(Some(channel.address)));
+    shared.handler.datagram(channel.peer, frame, &mut |reader, reply| {
+        let buffer = &mut [0; MAX_BYTES];
+        transmit(shared, channel.keys.seal(reader, reply, buffer).zip(Some(channel.address)));
     });
     Some(())
+}
+
+/// Opens the sockets of the [readers](super::readers), and starts the witness threads.
+pub(super) fn start_readers(shared: &Arc<Shared>, workers: u16) -> io::Result<()> {
+    let Some(relay) = shared.relay.upgrade().filter(|relay| relay.readers.get().is_none()) else {
+        return Ok(());
+    };
+    let sockets = Sockets::open(&relay.plain, workers)?;
+    for (number, _) in relay.readers.get_or_init(|| sockets).of_witnesses().enumerate() {
+        let (shared, relay) = (shared.clone(), relay.clone());
+        std::thread::Builder::new()
+            .name(format!("hf-witness-{number}"))
+            .spawn(move || run_witness(&shared, &relay, number))?;
+    }
+    Ok(())
+}
+
+fn run_witness(shared: &Shared, relay: &Relay, number: usize) -> Option<()> {
+    (shared.on_thread_start)();
+    // The further byte reveals a datagram that is too long.
+    let (socket, mut buffer) =
+        (relay.readers.get()?.of_witnesses().nth(number)?, [0; MAX_BYTES + 1]);
+    while !*shared.stopping.borrow() {
+        let Ok(length @ 1..) = socket.recv(&mut buffer) else { continue };
+        let datagram = &mut buffer[..length];
+        let channel = shared.channels.find(datagram);
+        if channel.and_then(|channel| handle(shared, &channel, datagram)).is_none() {
+            add(&shared.metrics.datagrams_rejected, 1);
+        }
+    }
+    Some(())
+}
+
+/// Passes on the frames in a worker's socket, and returns the socket. Neither allocates nor waits.
+pub(super) fn receive(shared: &Shared, worker: u16, take: &mut dyn FnMut(&[u8])) -> Option<RawFd> {
+    let (relay, metrics) = (shared.relay.upgrade()?, &shared.metrics);
+    let socket = relay.readers.get()?.of_worker(worker)?.as_raw_fd();
+    let (open, mut buffer) = (shared.channels.open.try_read()?, [0; MAX_BYTES + 1]);
+    for _ in 0..MAX_WORKER_TURN {
+        let Ok(length) = recv(socket, &mut buffer, MsgFlags::MSG_DONTWAIT) else { break };
+        let datagram = buffer.get_mut(..length)?;
+        let channel = open.iter().find(|channel| channel.keys.matches(datagram));
+        let frame = channel.and_then(|channel| channel.keys.open(datagram));
+        add(if frame.is_some() { &metrics.datagrams_in } else { &metrics.datagrams_rejected }, 1);
+        frame.inspect(|frame| take(frame));
+    }
+    Some(socket)
 }

@@ -42,7 +42,8 @@
 //! drops its oldest message. Requests have a deadline. QUIC keep-alives and idle timeouts only tear down dead
 //! connections; [`crate::liveness`] alone decides which directors are alive.
 //!
-//! Datagrams ([`Network::send_datagram`]) share the socket, but bypass QUIC. They can be lost or reordered.
+//! Datagrams ([`Network::send_datagram`]) share the port, but bypass QUIC. They can be lost or reordered, and each
+//! names its [`Reader`].
 //!
 //! # Wire format
 //!
@@ -63,6 +64,7 @@ mod metrics;
 mod network;
 mod pacer;
 mod queue;
+mod readers;
 mod registry;
 mod relay;
 mod request;
@@ -90,6 +92,7 @@ pub use join::{is_running, join};
 pub use metrics::{ClassMetrics, GeneralMetrics, HandshakeFailure, NetMetrics};
 pub use network::Network;
 pub use queue::QueueLimits;
+pub use readers::Reader;
 pub use snapshot::SnapshotReader;
 
 /// The subset of a cluster member's record that the transport uses.
@@ -151,7 +154,7 @@ pub struct NetworkConfig {
     pub limits: Limits,
     /// The timing parameters of failure detection.
     pub timing: Timing,
-    /// A function that the threads `hf-peers` and `hf-messages` call when they start.
+    /// A function that the transport's threads call when they start.
     pub on_thread_start: fn(),
 }
 
@@ -219,6 +222,9 @@ pub struct PeerLiveness {
     pub error: Option<String>,
 }
 
+/// Sends a frame back to a datagram's sender at once.
+pub type Reply<'r> = dyn FnMut(Reader, &[u8]) + 'r;
+
 /// The handler for incoming traffic. Its methods are called on the runtime of [`Network::bind`], unless stated
 /// otherwise.
 pub trait Inbound: Send + Sync + 'static {
@@ -229,8 +235,8 @@ pub trait Inbound: Send + Sync + 'static {
     fn try_message(&self, _from: DirectorId, _class: TrafficClass, _message: &Bytes) -> bool {
         false
     }
-    /// Handles a datagram on the thread `hf-peers`. Must not block. `reply` sends a frame back at once.
-    fn datagram(&self, _from: DirectorId, _frame: &[u8], _reply: &mut dyn FnMut(&[u8])) {}
+    /// Handles a datagram on `hf-peers` or on a witness thread. Must not block.
+    fn datagram(&self, _from: DirectorId, _frame: &[u8], _reply: &mut Reply<'_>) {}
     /// Answers a request on the thread `hf-peers`, if that is possible without waiting. Otherwise the request is passed
     /// to [`Inbound::request`].
     fn try_request(&self, _from: DirectorId, _request: &[u8]) -> Option<Bytes> {

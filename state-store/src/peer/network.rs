@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::RawFd;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -26,8 +27,8 @@ use super::registry::Registry;
 use super::relay::Relay;
 use super::tls::Tls;
 use super::{
-    Inbound, Limits, NetworkConfig, PeerInfo, PeerLiveness, TrafficClass, accept, heartbeat,
-    request, snapshot, tls,
+    Inbound, Limits, NetworkConfig, PeerInfo, PeerLiveness, Reader, TrafficClass, accept,
+    heartbeat, request, snapshot, tls,
 };
 use crate::liveness::{CommittedMember, Decision, Liveness};
 use crate::pki::{ClusterId, Fingerprint, Identity};
@@ -81,6 +82,7 @@ pub(super) struct Shared {
     /// The runtime of the thread `hf-peers`.
     pub(super) peer_runtime: Handle,
     pub(super) stopping: watch::Sender<bool>,
+    pub(super) on_thread_start: fn(),
     started: Instant,
 }
 
@@ -177,6 +179,9 @@ impl StopOnDrop {
             endpoint.close(close::SHUTDOWN, b"the director is shutting down");
         }
         shared.stopping.send_replace(true);
+        if let Some(relay) = shared.relay.upgrade() {
+            relay.readers.get().inspect(|sockets| sockets.interrupt());
+        }
         // Drop all connections, because any remaining connection would keep the socket open.
         shared.peers.write().clear();
         shared.registry.close_where(|_| true, close::SHUTDOWN, "the director is shutting down");
@@ -267,6 +272,7 @@ impl Network {
             message_runtime,
             peer_runtime: runtime.handle().clone(),
             stopping,
+            on_thread_start: config.on_thread_start,
             started: Instant::now(),
         });
         shared.spawn(&shared.peer_runtime, accept::run(shared.clone(), endpoint.clone()));
@@ -385,8 +391,19 @@ impl Network {
 
     /// Seals a frame and sends it from the calling thread, best effort. Neither allocates nor waits. The peer must
     /// support format 11.
-    pub fn send_datagram(&self, to: DirectorId, frame: &[u8]) {
-        datagram::send(&self.shared, to, frame);
+    pub fn send_datagram(&self, to: DirectorId, reader: Reader, frame: &[u8]) {
+        datagram::send(&self.shared, to, reader, frame);
+    }
+
+    /// Gives each worker a socket and a witness thread. Until then, `hf-peers` handles all datagrams.
+    pub fn start_readers(&self, workers: u16) -> std::io::Result<()> {
+        datagram::start_readers(&self.shared, workers)
+    }
+
+    /// Passes on the frames for [`Reader::Worker`]. Neither allocates nor waits. Returns the socket to poll for more,
+    /// which closes when the transport stops.
+    pub fn receive_datagrams(&self, worker: u16, take: &mut dyn FnMut(&[u8])) -> Option<RawFd> {
+        datagram::receive(&self.shared, worker, take)
     }
 
     /// Queues a periodic message for the control connection. If [`Network::allow_deferral`] permits it, the message

@@ -8,9 +8,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{SocketAddr, UdpSocket};
-use std::os::fd::{AsRawFd, RawFd};
+use std::os::fd::AsRawFd;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
@@ -23,6 +23,7 @@ use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 
 use super::datagram::Channels;
 use super::metrics::{NetMetrics, add};
+use super::readers::Sockets;
 use super::seal;
 use crate::liveness::links::{Broken, Links};
 
@@ -51,8 +52,10 @@ struct State {
 pub(super) struct Relay {
     me: DirectorId,
     socket: Arc<dyn AsyncUdpSocket>,
-    /// The descriptor that `socket` owns.
-    descriptor: RawFd,
+    /// The same socket, without quinn's wrapper.
+    pub(super) plain: UdpSocket,
+    /// The further sockets close together with the first, because the kernel would renumber those that remain.
+    pub(super) readers: OnceLock<Sockets>,
     channels: Arc<Channels>,
     metrics: Arc<NetMetrics>,
     started: Instant,
@@ -72,7 +75,8 @@ impl Relay {
     ) -> io::Result<Relay> {
         Ok(Relay {
             me,
-            descriptor: socket.as_raw_fd(),
+            plain: socket.try_clone()?,
+            readers: OnceLock::new(),
             socket: TokioRuntime.wrap_udp_socket(socket)?,
             channels,
             metrics,
@@ -110,7 +114,7 @@ impl Relay {
             *self.detours.write() = detours;
         }
         for (peer, is_silent) in &broken {
-            let is_sent = self.send(address(*peer), [MAGIC, &[u8::from(*is_silent)]]);
+            let is_sent = send(&self.plain, address(*peer), [MAGIC, &[u8::from(*is_silent)]]);
             add(&self.metrics.relay_drops, (!is_sent).into());
         }
         broken
@@ -129,14 +133,11 @@ impl Relay {
         let detour = self.detours.try_read().map(|detours| detours.get(&destination).copied());
         detour.is_some_and(|detour| match detour {
             Some((to, relay)) => self.send_wrapped(relay, [self.me, to], MAX_RELAYS, datagram),
-            None => self.send(destination, [datagram]),
+            None => {
+                let socket = self.readers.get().and_then(|sockets| sockets.sender_of(datagram));
+                send(socket.unwrap_or(&self.plain), destination, [datagram])
+            }
         })
-    }
-
-    /// Bypasses quinn's socket, which locks and logs after an error.
-    fn send<const N: usize>(&self, destination: SocketAddr, parts: [&[u8]; N]) -> bool {
-        let (parts, address) = (parts.map(IoSlice::new), SockaddrStorage::from(destination));
-        sendmsg(self.descriptor, &parts, &[], MsgFlags::MSG_DONTWAIT, Some(&address)).is_ok()
     }
 
     fn send_wrapped(
@@ -147,7 +148,7 @@ impl Relay {
         content: &[u8],
     ) -> bool {
         let [from, to] = ends.map(|id| id.0.to_be_bytes());
-        let is_sent = self.send(next, [MAGIC, &from, &to, &[hops], content]);
+        let is_sent = send(&self.plain, next, [MAGIC, &from, &to, &[hops], content]);
         add(&self.metrics.relayed, 1);
         add(&self.metrics.relay_drops, (!is_sent).into());
         is_sent
@@ -198,6 +199,12 @@ impl Relay {
             }
         }
     }
+}
+
+/// Bypasses quinn's socket, which locks and logs after an error.
+fn send<const N: usize>(socket: &UdpSocket, destination: SocketAddr, parts: [&[u8]; N]) -> bool {
+    let (parts, address) = (parts.map(IoSlice::new), SockaddrStorage::from(destination));
+    sendmsg(socket.as_raw_fd(), &parts, &[], MsgFlags::MSG_DONTWAIT, Some(&address)).is_ok()
 }
 
 impl AsyncUdpSocket for Relay {

@@ -1,19 +1,21 @@
 //! Encrypts and authenticates datagrams with ChaCha20-Poly1305, and rejects replays. This module does no I/O.
 //!
-//! A sealed datagram consists of [`PREFIX`], the key's ID, a counter, the encrypted frame and a tag. The counter is the
-//! nonce. Each direction has its own key.
+//! A sealed datagram consists of [`PREFIX`], its [`Reader`], the key's ID, a counter, the encrypted frame and a tag. The
+//! counter is the nonce. Each direction has its own key.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 
+use super::Reader;
 use crate::codec::datagram::MAX_FRAME_BYTES;
 
 /// It looks like a QUIC long header with a version that QUIC does not use.
-pub(super) const PREFIX: &[u8] = b"\xc0HFs1";
+pub(super) const PREFIX: &[u8; 5] = b"\xc0HFs1";
 
 const ID_BYTES: usize = 8;
-const COUNTER_OFFSET: usize = PREFIX.len() + ID_BYTES;
+const ID_OFFSET: usize = PREFIX.len() + 1;
+const COUNTER_OFFSET: usize = ID_OFFSET + ID_BYTES;
 const HEADER_BYTES: usize = COUNTER_OFFSET + 8;
 const TAG_BYTES: usize = 16;
 
@@ -23,8 +25,8 @@ pub(super) const MAX_BYTES: usize = HEADER_BYTES + MAX_FRAME_BYTES + TAG_BYTES;
 /// The size of one direction's secret: the key's ID, and then the key.
 pub(super) const SECRET_BYTES: usize = ID_BYTES + 32;
 
-/// A datagram may be rejected once this many later ones have overtaken it.
-const WINDOW: usize = 256;
+/// A datagram may be rejected once this many later ones have overtaken it. Its reader may be slower than the others.
+const WINDOW: usize = 4_096;
 
 #[derive(Debug)]
 struct Key {
@@ -75,6 +77,7 @@ impl Keys {
     /// Returns the sealed datagram, unless the frame is too long.
     pub(super) fn seal<'b>(
         &self,
+        reader: Reader,
         frame: &[u8],
         buffer: &'b mut [u8; MAX_BYTES],
     ) -> Option<&'b [u8]> {
@@ -83,7 +86,8 @@ impl Keys {
         let (content, trailer) = rest.split_at_mut(frame.len());
         let (key, counter) = (&self.outgoing, self.next_counter.fetch_add(1, Ordering::Relaxed));
         header[..PREFIX.len()].copy_from_slice(PREFIX);
-        header[PREFIX.len()..COUNTER_OFFSET].copy_from_slice(&key.id);
+        header[PREFIX.len()] = reader.byte();
+        header[ID_OFFSET..COUNTER_OFFSET].copy_from_slice(&key.id);
         header[COUNTER_OFFSET..].copy_from_slice(&counter.to_be_bytes());
         content.copy_from_slice(frame);
         let tag = key
@@ -96,7 +100,7 @@ impl Keys {
 
     /// Whether a datagram has the incoming key's ID and is not too long. This does not authenticate it.
     pub(super) fn matches(&self, datagram: &[u8]) -> bool {
-        datagram.get(PREFIX.len()..COUNTER_OFFSET) == Some(&self.incoming.id[..])
+        datagram.get(ID_OFFSET..COUNTER_OFFSET) == Some(&self.incoming.id[..])
             && datagram.len() <= MAX_BYTES
     }
 
@@ -121,7 +125,7 @@ mod tests {
     }
 
     fn sealed(keys: &Keys) -> Vec<u8> {
-        keys.seal(b"frame", &mut [0; MAX_BYTES]).unwrap().to_vec()
+        keys.seal(Reader::Transport, b"frame", &mut [0; MAX_BYTES]).unwrap().to_vec()
     }
 
     fn opens(keys: &Keys, datagram: &[u8]) -> bool {

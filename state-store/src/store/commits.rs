@@ -1,5 +1,6 @@
 //! Connects the commits of new sessions to the transport, and publishes the resulting protection.
 
+use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -7,15 +8,16 @@ use std::time::Duration;
 use holdfast_schema::cluster::{ClusterState, ControlFormation, DirectorId};
 use holdfast_schema::format::Format;
 use holdfast_schema::protection::{
-    Commit, CommitLink, Datagram, Origin, Protection, SecondCopy, Shortfall,
+    Commit, CommitLink, CommitVerdict, Datagram, Origin, Protection, SecondCopy, Shortfall,
 };
 use holdfast_schema::session::SessionSink;
 
 use super::Store;
 use super::member::Member;
 use crate::codec;
-use crate::codec::datagram::{DatagramFrame, encode_commits, encode_frames};
+use crate::codec::datagram::{DatagramFrame, decode_verdicts, encode_commits, encode_frames};
 use crate::metrics::count;
+use crate::peer::{Reader, Reply};
 use crate::transport::Transport;
 use crate::witness::Surroundings;
 
@@ -29,14 +31,37 @@ impl std::fmt::Debug for Link {
 
 impl CommitLink for Link {
     fn send(&self, to: DirectorId, origin: Origin, commits: &mut dyn Iterator<Item = &Commit>) {
-        encode_commits(origin, commits, &mut |frame| self.0.send_datagram(to, frame));
+        let reader = Reader::Witness(origin.worker);
+        encode_commits(origin, commits, &mut |frame| self.0.send_datagram(to, reader, frame));
+    }
+
+    fn receive(&self, origin: Origin, take: &mut dyn FnMut(u32, CommitVerdict)) -> Option<RawFd> {
+        self.0
+            .receive_datagrams(origin.worker, &mut |frame| _ = decode_verdicts(frame, origin, take))
+    }
+}
+
+/// The reader of a reply. A refusal may change the plan, and must wake the worker even if it holds no packets.
+fn reader_of(reply: &Datagram) -> Reader {
+    use CommitVerdict::{Full, Updated};
+    match reply {
+        Datagram::Verdicts(origin, verdicts)
+            if verdicts.iter().all(|(_, verdict)| !matches!(verdict, Full | Updated(false))) =>
+        {
+            Reader::Worker(origin.worker)
+        }
+        _ => Reader::Transport,
     }
 }
 
 impl Store {
-    /// The link for the workers' commits. `None` until this director is a member.
-    pub fn commit_link(&self) -> Option<Arc<dyn CommitLink>> {
-        Some(Arc::new(Link(self.shared.member()?.transport.clone())))
+    /// Opens the link for the commits of this number of workers. Returns `None` until this director is a member.
+    pub fn open_commit_link(&self, workers: u16) -> Option<Arc<dyn CommitLink>> {
+        let transport = self.shared.member()?.transport.clone();
+        if let Err(error) = transport.start_readers(workers) {
+            tracing::warn!(%error, "cannot give each worker a socket, so one thread handles all second copies");
+        }
+        Some(Arc::new(Link(transport)))
     }
 
     /// The protection of the sessions that open now. It is `None` for a non-member, a tie-breaker, and a director that
@@ -67,12 +92,7 @@ impl Store {
     }
 
     /// Handles a datagram whatever the local format, because its sender may have applied the switch first.
-    pub(super) fn handle_datagram(
-        &self,
-        from: DirectorId,
-        frame: &[u8],
-        reply: &mut dyn FnMut(&[u8]),
-    ) {
+    pub(super) fn handle_datagram(&self, from: DirectorId, frame: &[u8], reply: &mut Reply<'_>) {
         let Some(member) = self.shared.member() else { return };
         let Ok(DatagramFrame(datagram)) = codec::decode(frame) else {
             return count(&self.shared.metrics.messages_malformed);
@@ -80,7 +100,10 @@ impl Store {
         let sink = self.shared.sink.read().clone();
         let (young, table) = (&member.young, sink.as_deref().and_then(SessionSink::commits));
         match young.roles.on_datagram(young.now_us(), from, datagram, table) {
-            Some(answer) => encode_frames(answer, reply),
+            Some(answer) => {
+                let reader = reader_of(&answer);
+                encode_frames(answer, &mut |frame| reply(reader, frame));
+            }
             None if table.is_some() => member.publish_protection(),
             None => {}
         }
@@ -98,7 +121,9 @@ impl Member {
     }
 
     fn send_datagram(&self, to: DirectorId, datagram: Datagram) {
-        encode_frames(datagram, &mut |frame| self.transport.send_datagram(to, frame));
+        encode_frames(datagram, &mut |frame| {
+            self.transport.send_datagram(to, Reader::Transport, frame)
+        });
     }
 
     fn publish_protection(&self) {

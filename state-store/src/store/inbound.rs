@@ -19,6 +19,7 @@ use crate::codec::wire::{
     ReplicaConfig, Replies, Request, Response,
 };
 use crate::metrics::count;
+use crate::peer::Reply;
 use crate::transport::Receiver;
 
 /// How long a leader waits for the outcome of a forwarded command.
@@ -64,7 +65,7 @@ impl Receiver for Inbox {
         is_quick
     }
 
-    fn datagram(&self, from: DirectorId, frame: &[u8], reply: &mut dyn FnMut(&[u8])) {
+    fn datagram(&self, from: DirectorId, frame: &[u8], reply: &mut Reply<'_>) {
         if let Some(store) = self.store() {
             store.handle_datagram(from, frame, reply);
         }

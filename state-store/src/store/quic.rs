@@ -1,6 +1,7 @@
 //! Implements the [`Transport`] trait for the real network, using the QUIC connections of [`crate::peer`].
 
 use std::net::SocketAddr;
+use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +16,8 @@ use crate::codec::wire::SnapshotHeader;
 use crate::error::StoreError;
 use crate::liveness::Decision;
 use crate::peer::{
-    self, Inbound, NetMetrics, Network, NetworkConfig, PeerInfo, PeerLiveness, SnapshotReader,
-    TrafficClass,
+    self, Inbound, NetMetrics, Network, NetworkConfig, PeerInfo, PeerLiveness, Reader, Reply,
+    SnapshotReader, TrafficClass,
 };
 use crate::pki::{self, DirectorKey, JoinToken, PkiError};
 use crate::transport::{Connector, Receiver, Transport};
@@ -70,8 +71,16 @@ impl Transport for Network {
         Network::send(self, to, class, message);
     }
 
-    fn send_datagram(&self, to: DirectorId, frame: &[u8]) {
-        Network::send_datagram(self, to, frame);
+    fn send_datagram(&self, to: DirectorId, reader: Reader, frame: &[u8]) {
+        Network::send_datagram(self, to, reader, frame);
+    }
+
+    fn start_readers(&self, workers: u16) -> std::io::Result<()> {
+        Network::start_readers(self, workers)
+    }
+
+    fn receive_datagrams(&self, worker: u16, take: &mut dyn FnMut(&[u8])) -> Option<RawFd> {
+        Network::receive_datagrams(self, worker, take)
     }
 
     fn suggest_address(&self, director: DirectorId, address: SocketAddr) {
@@ -186,7 +195,7 @@ impl Inbound for Adapter {
         self.0.try_message(from, message)
     }
 
-    fn datagram(&self, from: DirectorId, frame: &[u8], reply: &mut dyn FnMut(&[u8])) {
+    fn datagram(&self, from: DirectorId, frame: &[u8], reply: &mut Reply<'_>) {
         self.0.datagram(from, frame, reply);
     }
 

@@ -31,7 +31,7 @@ async fn partner_acknowledges_commits_until_it_stops() {
     };
     let commits = Vec::from_iter((0..100).map(commit));
     let origin = Origin { boot: owner.store.incarnation(), worker: 0 };
-    owner.store.commit_link().unwrap().send(witness.id(), origin, &mut commits.iter());
+    owner.store.open_commit_link(1).unwrap().send(witness.id(), origin, &mut commits.iter());
     assert_eq!(*witness.table.commits.stored.lock(), commits);
     let verdicts = Vec::from_iter((0..100u32).map(|ticket| (ticket, CommitVerdict::Stored)));
     assert_eq!(*owner.table.commits.verdicts.lock(), verdicts);

@@ -38,7 +38,7 @@ fn clients_connect_and_director_drains_during_syn_flood() -> Result<()> {
         let order = [niceness("hf-worker-0")?, niceness(thread)?, niceness("hf-runtime")?];
         ensure!(order[0] == order[2] || order.is_sorted_by(|a, b| a < b), "{thread}: {order:?}");
     }
-    for thread in ["hf-young", "hf-peers", "hf-messages"] {
+    for thread in ["hf-young", "hf-peers", "hf-messages", "hf-witness-0"] {
         let (thread_nice, worker_nice) =
             (nice(director.daemon, thread)?, nice(director.daemon, "hf-worker-0")?);
         ensure!(

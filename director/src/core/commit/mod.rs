@@ -5,11 +5,12 @@ mod send;
 mod updates;
 
 use std::collections::VecDeque;
+use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use holdfast_schema::flow::{FlowKey, Protocol};
-use holdfast_schema::protection::{Commit, CommitVerdict, Mode, Plan};
+use holdfast_schema::protection::{Commit, CommitLink, CommitVerdict, Mode, Plan};
 use holdfast_schema::session::ForwardingMode;
 
 use self::queue::{Held, Queue};
@@ -187,6 +188,15 @@ impl Core {
     /// The hook that is called when verdicts have arrived.
     pub fn on_verdicts(&self) -> &Hook {
         &self.commits.inbox.wake
+    }
+
+    /// Takes the verdicts from this worker's socket, if it awaits any. Returns the socket that must then wake the worker.
+    pub(crate) fn receive_verdicts(&self, link: &dyn CommitLink) -> Option<RawFd> {
+        let inbox = &self.commits.inbox;
+        if self.held() + self.updates() == 0 {
+            return None;
+        }
+        link.receive(inbox.origin, &mut |ticket, verdict| inbox.push(ticket, verdict))
     }
 
     /// Releases the packets whose wait has ended, and sends the commits that are due. Call this method after each batch,

@@ -16,7 +16,7 @@ use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::copies::{BatchId, CopyStats, CopyTable, SessionCopy};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{Incarnation, SessionRecord};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 
 use self::quota::Quota;
 use super::storage::index::Wait;
@@ -40,6 +40,8 @@ pub(super) struct Copies {
     /// Set when a director goes down or restarts, until the sweep has noticed.
     has_lost_owner: AtomicBool,
     inherited: AtomicU64,
+    /// Make [`CopyTable::put_copy`] atomic for a flow, because several threads store commits and registrations.
+    writers: [Mutex<()>; 64],
 }
 
 impl Copies {
@@ -49,6 +51,7 @@ impl Copies {
             resyncs: RwLock::default(),
             has_lost_owner: AtomicBool::new(false),
             inherited: AtomicU64::new(0),
+            writers: [const { Mutex::new(()) }; 64],
         }
     }
 
@@ -178,6 +181,8 @@ impl CopyTable for SessionTable {
 
     fn put_copy(&self, copy: &SessionCopy, expected: Option<Incarnation>) -> bool {
         let (_guest, remote) = (self.slab.epochs.guest(), &copy.record);
+        let writers = &self.copies.writers;
+        let _writer = writers[usize::from(remote.key.src_port) % writers.len()].lock();
         let present = self.find_copy(&remote.key);
         if present.map(|(slot, _)| self.record(slot).incarnation()) != expected {
             return false;

@@ -5,7 +5,7 @@ mod mapping;
 
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use holdfast_schema::flow::Addr;
 
@@ -76,16 +76,18 @@ pub(crate) struct Ready {
 
 /// Waits until one of the sockets or `wake` is readable, for at most `timeout_ms`.
 ///
-/// `fds` is memory that successive calls reuse.
+/// `fds` is memory that successive calls reuse. `other` is a further socket, whose errors are ignored, because its owner
+/// may have closed it.
 pub(crate) fn wait<'f>(
     fds: &mut Vec<libc::pollfd>,
     sockets: impl Iterator<Item = BorrowedFd<'f>>,
+    other: Option<RawFd>,
     wake: BorrowedFd<'_>,
     timeout_ms: i32,
 ) -> io::Result<Ready> {
     let entry = |fd: i32| libc::pollfd { fd, events: libc::POLLIN, revents: 0 };
     fds.clear();
-    fds.push(entry(wake.as_raw_fd()));
+    fds.extend([wake.as_raw_fd(), other.unwrap_or(-1)].map(entry));
     fds.extend(sockets.map(|socket| entry(socket.as_raw_fd())));
     // SAFETY: `fds` is a valid array of `fds.len()` entries for the duration of the call.
     let result =
@@ -94,7 +96,7 @@ pub(crate) fn wait<'f>(
     match result {
         Ok(_) => Ok(Ready {
             socket: fds[1..].iter().any(|fd| reports(fd, libc::POLLIN)),
-            failed: fds[1..].iter().any(|fd| reports(fd, libc::POLLERR | libc::POLLNVAL)),
+            failed: fds[2..].iter().any(|fd| reports(fd, libc::POLLERR | libc::POLLNVAL)),
             woken: reports(&fds[0], libc::POLLIN),
         }),
         Err(e) if e.kind() == io::ErrorKind::Interrupted => {
@@ -195,9 +197,10 @@ mod tests {
 
     #[test]
     fn signal_ends_wait_until_cleared() {
-        let [first, second, wake] = [0; 3].map(|_| EventFd::new().unwrap());
+        let [first, second, other, wake] = [0; 4].map(|_| EventFd::new().unwrap());
         let wait = |ms| {
-            wait(&mut Vec::new(), [first.as_fd(), second.as_fd()].into_iter(), wake.as_fd(), ms)
+            let sockets = [first.as_fd(), second.as_fd()].into_iter();
+            wait(&mut Vec::new(), sockets, Some(other.as_fd().as_raw_fd()), wake.as_fd(), ms)
                 .unwrap()
         };
         let idle = Ready { socket: false, failed: false, woken: false };
@@ -207,7 +210,10 @@ mod tests {
         assert_eq!(wait(1_000), Ready { woken: true, ..idle });
         wake.clear();
         assert_eq!(wait(0), idle);
-        second.signal();
-        assert_eq!(wait(1_000), Ready { socket: true, ..idle });
+        for socket in [&second, &other] {
+            socket.signal();
+            assert_eq!(wait(1_000), Ready { socket: true, ..idle });
+            socket.clear();
+        }
     }
 }

@@ -123,11 +123,17 @@ impl Inbound for RecordingHandler {
         message.len() == 20
     }
 
-    /// Answers a frame that begins with `ask` with the rest of that frame.
-    fn datagram(&self, from: DirectorId, frame: &[u8], reply: &mut dyn FnMut(&[u8])) {
+    /// Answers a frame that begins with `ask` with the rest of that frame. Answers `thread` and a worker's number with
+    /// the name of the current thread, which it sends to that worker.
+    fn datagram(&self, from: DirectorId, frame: &[u8], reply: &mut Reply<'_>) {
         self.0.datagrams.lock().push((from, frame.to_vec()));
         if let Some(rest) = frame.strip_prefix(b"ask") {
-            reply(rest);
+            reply(Reader::Transport, rest);
+        } else if let Some([worker]) = frame.strip_prefix(b"thread") {
+            reply(
+                Reader::Worker((*worker).into()),
+                std::thread::current().name().unwrap().as_bytes(),
+            );
         }
     }
 

@@ -60,7 +60,7 @@ pub fn run(sessions: &Sessions, misses: &Misses) {
     let (mut more, mut pause) = (false, BUSY_INTERVAL);
     let (mut dormant, mut worked_ms) = (false, mono_ms());
     let (mut opened, mut opened_ms) = (0, 0);
-    if let Some(link) = node.store.commit_link() {
+    if let Some(link) = node.store.open_commit_link(node.spec.workers) {
         forwarder.set_commit_link(link);
     }
     let [mut probes_from, mut probes_by] = [Instant::now(); 2];
