@@ -91,7 +91,7 @@ fn shortfall_texts(coverage: Coverage, shortfall: Shortfall, directors: &str) ->
                 ),
                 _ => format!("no {peer} responds"),
             },
-            "start the directors that are down, or repair the network between the directors",
+            "start the directors that are down, or repair the network; firewalls must permit any UDP on the peers' port, not only QUIC",
         ),
         Shortfall::Refused => (
             format!("no {peer} accepts copies"),
