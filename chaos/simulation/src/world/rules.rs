@@ -51,6 +51,14 @@ pub enum Rule {
     Gap,
     /// When all faults have healed, a LAN has one holder for each address, and the directors have one configuration.
     OneHolder,
+    /// When all faults have healed, no director accepts a token that one of them has removed.
+    Revoked,
+    /// A removed member stops as soon as a member can reach it, and no other member stops for good.
+    Removal,
+    /// Neither an orderly stop nor a broken link leaves a running member without a leader, if that is avoidable.
+    Majority,
+    /// No two directors forward to different backends of a `single-active` group.
+    OneActive,
     /// When all faults have healed, the shards are spread evenly, and each Raft group consists of its shard's directors.
     Placement,
     /// Every replica of a shard has all of that shard's replicated sessions. Any other director has only the sessions
@@ -105,6 +113,10 @@ impl fmt::Display for Rule {
             Rule::OneHolder => {
                 "LAN: a healed network has one holder for each address, and one configuration"
             }
+            Rule::Removal => "membership: exactly the removed members stop for good",
+            Rule::Majority => "membership: an orderly stop or a broken link costs no majority",
+            Rule::OneActive => "single-active: one backend at a time",
+            Rule::Revoked => "membership: a revoked token stays revoked",
             Rule::Placement => "placement: when faults have healed, the shards are spread evenly",
             Rule::Copies => "placement: a session is on its replicas and its forwarders only",
             Rule::Steady => "steady traffic: new clients are served at the first attempt",
