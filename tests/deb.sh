@@ -99,10 +99,12 @@ done
 DPKG_ROOT=$tree director-scripts/postinst configure >/dev/null
 ! find "$tree/etc" -type f -name '*.service' | grep . || fail "these units override those of the director's package"
 
-# The guests follow the quick start, so the README must show the same file and the same commands.
-# shellcheck source=tests/kernels/quickstart/page.sh
-. "$root/tests/kernels/quickstart/page.sh"
-for language in toml sh; do
-    lines=$(blocks 'Two directors on a plain LAN' "$language" | grep '^[^#]')
-    ! grep -vxFf <(sed 's/  *# .*//' "$root/README.md") <<<"$lines" || fail "the README lacks these lines of the quick start"
-done
+# A downgrade is refused if the older release could not open the data.
+install -D /dev/stdin "$tree/var/lib/holdfast/oldest-release" <<<0.6.0
+DPKG_ROOT=$tree director-scripts/prerm upgrade 0.10.0-1
+output=$(DPKG_ROOT=$tree director-scripts/prerm upgrade 0.5.0-1 2>&1) && fail "an impossible downgrade was not refused"
+[[ $output == *"holdfast cluster backup"* ]] || fail "the refusal of a downgrade names no way out: $output"
+ls "$work"/holdfast-director_*.deb | DPKG_ROOT=$tree "$tree/usr/share/holdfast/check-downgrade.sh" --apt
+echo 99.0.0 >"$tree/var/lib/holdfast/oldest-release"
+! ls "$work"/holdfast-director_*.deb | DPKG_ROOT=$tree "$tree/usr/share/holdfast/check-downgrade.sh" --apt 2>/dev/null ||
+    fail "apt would install a release that cannot start"

@@ -10,14 +10,14 @@ use serde_json::json;
 use crate::client::Client;
 use crate::commands::{
     apply, backend, capture, certificate, cluster, config, context, discovery, events, explain,
-    group, import, listener, node, owner, persistence, proxy, session, status, support_bundle,
-    token, top,
+    group, import, listener, node, owner, persistence, proxy, session, site, status,
+    support_bundle, token, top,
 };
 use crate::contexts;
 use crate::failure::Failure;
 use crate::output::{Context, Format, Output};
 
-/// Layer-4 load balancing whose connections do not break
+/// Load balancing whose connections do not break
 ///
 /// Connects to a director's admin API over its unix socket, or from another machine with a token. You can use any director
 /// of the cluster.
@@ -81,6 +81,9 @@ pub enum Command {
     /// Proxies, which serve http, https and tls listeners: list, add, drain, undrain, remove
     #[command(subcommand)]
     Proxy(proxy::ProxyCommand),
+    /// Sites, which combine a group, a certificate and listeners: add
+    #[command(subcommand)]
+    Site(site::SiteCommand),
     /// Listeners: list, add, set, remove
     #[command(subcommand)]
     Listener(listener::ListenerCommand),
@@ -170,6 +173,7 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::SupportBundle(args) => support_bundle::run(&context, args).await,
         Command::Node(command) => node::run(&context, command).await,
         Command::Proxy(command) => proxy::run(&context, command).await,
+        Command::Site(command) => site::run(&context, command).await,
         Command::Listener(command) => listener::run(&context, command).await,
         Command::Group(command) => group::run(&context, command).await,
         Command::Backend(command) => backend::run(&context, command).await,

@@ -13,7 +13,7 @@ for package in holdfast{,-director,-proxy,-backend,-kubernetes}; do
     dpkg-deb --extract "$debs/$package"_*.deb "$package"
     (
         cd "$package"
-        rm -r usr/share/lintian usr/share/doc/*/changelog.Debian.gz
+        rm -rf etc/apt && rm -r usr/share/lintian usr/share/doc/*/changelog.Debian.gz
         mv usr/share/zsh/{vendor-completions,site-functions}
         [ ! -d lib ] || { cp -rl lib usr && rm -r lib; }
         find . -mindepth 1 ! -type d -printf '/%P\n' -o -path '*holdfast*' -printf '%%dir /%P\n'

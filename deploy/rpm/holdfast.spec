@@ -53,6 +53,10 @@ cp -a holdfast*/* %{buildroot}
 
 %files director -f holdfast-director.files
 %preun director -f %{_builddir}/director.preun
+%pre director
+[ ! -x /usr/share/holdfast/check-downgrade.sh ] || /usr/share/holdfast/check-downgrade.sh %{version}
+%triggerprein director -- holdfast-director < 0.6.0
+/usr/share/holdfast/check-downgrade.sh 0.5.0
 %post director
 %restart try-restart holdfastd.service holdfast-tie-breaker.service
 

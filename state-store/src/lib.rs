@@ -42,6 +42,8 @@
 //! | [`placement`] | the choice of the directors that store each shard, without I/O |
 //! | [`witness`] | the logic that registers, stores and queries young sessions, without I/O |
 //! | [`liveness`] | the logic of failure detection, without I/O |
+//! | [`life`] | the decisions from a member's start to its stop or removal, without I/O |
+//! | [`permissions`] | what each role may request, without I/O |
 //! | [`raft`] | the Raft groups (built on raft-rs), their logs and the threads that drive them |
 //! | [`storage`] | RocksDB, the director's identity |
 //! | [`peer`], [`pki`] | QUIC between directors, keys and certificates |
@@ -56,12 +58,14 @@ pub mod control;
 mod error;
 pub mod history;
 pub mod keyring;
+pub mod life;
 mod limits;
 pub mod liveness;
 pub mod membership;
 pub mod memory;
 pub mod metrics;
 pub mod peer;
+pub mod permissions;
 pub mod pki;
 pub mod placement;
 pub mod raft;
@@ -71,9 +75,11 @@ pub mod simulation;
 pub mod storage;
 mod store;
 pub mod transport;
+mod view;
 pub mod witness;
 
 pub use error::{Busy, StoreError};
 pub use limits::Limits;
 pub use store::types::{Fsync, GroupStatus, PeerCalls, PeerStatus, Phase, StoreConfig};
 pub use store::{RegistrarHandle, Store, authority_expiry_s};
+pub use view::View;

@@ -86,6 +86,8 @@ counters! {
         messages_dropped,
         /// Messages from peers that could not be decoded.
         messages_malformed,
+        /// Messages and requests from peers whose role does not permit them.
+        messages_forbidden,
         /// Queries for unknown sessions (misses).
         misses_asked,
         /// Misses answered with a record.

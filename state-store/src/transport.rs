@@ -23,6 +23,8 @@ pub trait Transport: Send + Sync {
     /// Sends a frame of at most [`crate::codec::datagram::MAX_FRAME_BYTES`], which can be lost or reordered. Workers
     /// call this method, so on a real network it neither allocates nor waits.
     fn send_datagram(&self, _to: DirectorId, _reader: Reader, _frame: &[u8]) {}
+    /// Sends one datagram to a removed member, which passes it to [`Receiver::notice`].
+    fn send_notice(&self, _to: SocketAddr, _notice: &[u8]) {}
     /// See [`crate::peer::Network::start_readers`].
     fn start_readers(&self, _workers: u16) -> std::io::Result<()> {
         Ok(())
@@ -128,6 +130,10 @@ pub trait Receiver: Send + Sync {
     fn duplicated(&self, _cause: String) {}
     /// Handles a peer's report that this director was removed from the cluster.
     fn removed(&self, by: DirectorId);
+    /// Handles a datagram from [`Transport::send_notice`], which anyone may have sent.
+    fn notice(&self, _notice: &[u8]) {}
+    /// Notes a connection attempt under the ID of a removed member.
+    fn former_member(&self, _id: DirectorId) {}
     /// Handles a join request from an unauthenticated peer with a token.
     fn join(&self, request: Bytes) -> BoxFuture<'static, Bytes>;
     /// Answers a request, if that is possible without waiting.

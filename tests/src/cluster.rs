@@ -158,9 +158,10 @@ impl<'a> Cluster<'a> {
         })
     }
 
-    /// Waits until the cluster uses the newest format, which takes a minute after the last director's upgrade.
-    pub fn wait_for_newest_format(&self) -> Result<()> {
-        eventually("the format switches", 3 * TIMEOUT, || {
+    /// Switches the cluster to the newest format, as soon as all directors support it.
+    pub fn switch_format(&self) -> Result<()> {
+        eventually("the format switches", TIMEOUT, || {
+            self.holdfast("cluster switch-format")?;
             let format = self.status()?.format.context("the status has no format")?;
             ensure!(format.in_use == format.newest, "{format:?}");
             Ok(())

@@ -6,7 +6,7 @@
 //! network and machines ([`world`]); and each director's I/O ([`director`]). A seed determines the whole run
 //! ([`plan`]). [`run`] runs one seed and reports violated rules, [`soak`] runs many seeds, and [`budget`] limits the
 //! number of connections that may be lost to injected faults. [`scale`] measures the work of a director in large clusters.
-//! [`demo`] describes one crash in plain words.
+//! [`members`] runs the members' lives without traffic. [`demo`] describes one crash in plain words.
 //!
 //! [`holdfast_state_store`] defines the store's terms, such as shard, young session, witness, owner and miss.
 //!
@@ -31,6 +31,7 @@ pub mod budget;
 pub mod demo;
 pub mod director;
 pub mod endpoint;
+pub mod members;
 pub mod plan;
 pub mod rng;
 pub mod run;

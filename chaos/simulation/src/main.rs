@@ -70,6 +70,9 @@ enum Command {
         /// Run only the seeds that store each shard on a subset of the directors: 10, 26, 42 and so on.
         #[arg(long, conflicts_with_all = ["mild", "marks", "lan"])]
         placed: bool,
+        /// Run only the members' lives, without traffic.
+        #[arg(long, conflicts_with_all = ["mild", "marks", "lan", "placed", "distant"])]
+        members: bool,
         /// Stop at the first failure.
         #[arg(long)]
         stop: bool,
@@ -149,7 +152,7 @@ fn print_costs() -> Result<(), String> {
 
 /// Runs a plan, prints the details, and returns whether it passed.
 fn replay(plan: Plan) -> bool {
-    let mut outcome = run::plan(plan.clone());
+    let mut outcome = run::plan_and_lives(plan.clone());
     // Run again with a detailed trace of the affected flow.
     let watch = outcome.violation.as_ref().and_then(|violation| violation.flow);
     if watch.is_some() {
@@ -208,6 +211,7 @@ fn main() -> ExitCode {
             distant,
             lan,
             placed,
+            members,
             stop,
             marks,
             reaching,
@@ -216,8 +220,19 @@ fn main() -> ExitCode {
                 std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
             });
             let without = without.map(|disabled| disabled.0);
-            let soak =
-                Soak { from, seeds, jobs, without, mild, distant, lan, placed, stop, reaching };
+            let soak = Soak {
+                from,
+                seeds,
+                jobs,
+                without,
+                mild,
+                distant,
+                lan,
+                placed,
+                members,
+                stop,
+                reaching,
+            };
             let last_printed = std::sync::Mutex::new(Duration::ZERO);
             let interval = match std::io::stderr().is_terminal() {
                 true => Duration::from_millis(200),

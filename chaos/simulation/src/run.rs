@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::plan::{Plan, Without};
+use crate::rng::Rng;
 use crate::world::World;
 use crate::world::coverage::Coverage;
 use crate::world::losses::LossCounts;
@@ -72,6 +73,29 @@ pub fn plan(plan: Plan) -> Outcome {
     run(plan, World::run)
 }
 
+/// Runs a seed's plan, and then the [members' lives](crate::members) of the same seed.
+pub fn plan_and_lives(plan: Plan) -> Outcome {
+    add_lives(plan.without, self::plan(plan))
+}
+
+/// Runs only the members' lives of a plan's seed.
+pub fn lives(plan: Plan) -> Outcome {
+    add_lives(plan.without, run(plan, |_| {}))
+}
+
+fn add_lives(without: Option<Without>, mut outcome: Outcome) -> Outcome {
+    if outcome.violation.is_none() {
+        let (started, lives) = (Instant::now(), crate::members::run(outcome.seed, without));
+        outcome.coverage.add(&lives.coverage);
+        outcome.elapsed += started.elapsed();
+        outcome.hash.0 ^= Rng::new(0, &lives.trace).draw();
+        if lives.violation.is_some() {
+            (outcome.violation, outcome.trace) = (lives.violation, lives.trace);
+        }
+    }
+    outcome
+}
+
 /// Runs a plan until its last client has left. This is faster than a full run. It checks every rule except the rule
 /// that no session state remains at the end.
 pub fn until_clients_leave(plan: Plan) -> Outcome {
@@ -129,7 +153,7 @@ fn checked_out(dir: &Path) -> Option<String> {
     Some(if clean { commit } else { format!("{commit}-dirty") })
 }
 
-fn panic_message(panic: &(dyn Any + Send)) -> String {
+pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panic").to_owned()
 }

@@ -36,6 +36,8 @@ pub struct Soak {
     /// Whether to run only seeds that store each shard on a subset of the directors. If set, each seed number is mapped
     /// through [`placement::nth_seed`].
     pub placed: bool,
+    /// Whether to run only the [members' lives](crate::members), without traffic.
+    pub members: bool,
     /// Whether to stop at the first failure.
     pub stop: bool,
     /// Coverage points for which the report lists the seeds that reach them.
@@ -87,6 +89,7 @@ impl Soak {
         let stopped = AtomicBool::new(false);
         let tally = Mutex::new(Tally::default());
         let started = Instant::now();
+        let run_seed = if self.members { run::lives } else { run::plan_and_lives };
         let work = || {
             while !stopped.load(Ordering::Relaxed) {
                 let seed = next.fetch_add(1, Ordering::Relaxed);
@@ -103,8 +106,8 @@ impl Soak {
                     Plan::from_seed(seed)
                 };
                 let plan = Plan { without: self.without, ..plan };
-                let outcome = run::plan(plan.clone());
-                let again = seed.is_multiple_of(REPEAT_ONE_IN).then(|| run::plan(plan).hash);
+                let outcome = run_seed(plan.clone());
+                let again = seed.is_multiple_of(REPEAT_ONE_IN).then(|| run_seed(plan).hash);
                 let mut tally = tally.lock().unwrap_or_else(PoisonError::into_inner);
                 if again.is_some_and(|hash| hash != outcome.hash) {
                     tally.nondeterministic.push(seed);

@@ -214,6 +214,21 @@ pub struct NodeAddRequest {
     /// The lifetime of the token, in seconds.
     #[cfg_attr(test, schemars(range(min = 1, max = 2_678_400)))]
     pub expires_in_s: u64,
+    /// Whether the token admits only a tie-breaker. It does not apply to proxies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tie_breaker: bool,
+}
+
+/// The result of removing a stolen machine.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct StolenMachine {
+    /// The configuration's revision.
+    pub revision: u64,
+    /// The proxies of that machine, which were removed too.
+    pub removed_proxies: Vec<String>,
+    /// What the operator must still do.
+    pub to_do: Vec<String>,
 }
 
 /// Response that contains the token for a new director or proxy.

@@ -226,6 +226,9 @@ routes! {
     UndrainNode: POST "/v1/nodes/{name}/undrain", Admin, Refused, -> 200 ChangeResponse;
     /// Removes a director.
     RemoveNode: DELETE "/v1/nodes/{name}", Admin, Refused, body(ForceRequest) -> 200 ChangeResponse;
+    /// Removes a stolen machine's director and proxies, and replaces the secrets that its disk held. This removes all
+    /// tokens.
+    RemoveStolenNode: POST "/v1/nodes/{name}/stolen", Admin, Refused, -> 200 StolenMachine;
 
     "Proxies":
     /// Lists the proxies.
@@ -254,6 +257,8 @@ routes! {
     Init: POST "/v1/cluster/init", Admin, Refused, body(InitRequest) -> 200 ChangeResponse;
     /// Sets or clears this director's hold, which keeps the cluster at its current format.
     HoldFormat: PUT "/v1/cluster/format", Admin, Refused, body(HoldRequest) -> 200 ChangeResponse;
+    /// Switches the cluster to the newest format. Directors cannot be downgraded afterwards.
+    SwitchFormat: POST "/v1/cluster/format", Admin, Refused, -> 200 ChangeResponse;
     /// Replaces the cluster's CA, and removes all tokens.
     RotateCa: POST "/v1/cluster/authority", Admin, Refused, -> 200 ChangeResponse;
     /// Issues a certificate for `holdfast-backend`.

@@ -218,6 +218,13 @@ pub struct FormatStatus {
     pub newest: Format,
     /// The reasons why the newest format is not in use yet.
     pub waits_for: Vec<String>,
+    /// The seconds until the cluster switches by itself, if nothing else delays that. Releases up to 0.5.0 do not report
+    /// this field, and switch after a minute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub switches_in_s: Option<u64>,
+    /// What the cluster lacks until the switch.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub postponed: Vec<String>,
 }
 
 /// Remaining lifetime of a certificate.

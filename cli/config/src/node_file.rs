@@ -28,7 +28,9 @@ fn node(top: &Table<'_, '_>) -> NodeSpec {
     if !top.has("max-young-sessions") {
         spec.max_young_sessions = spec.max_sessions / 4;
     }
-    let ip = spec.peer_address.ip();
+    // An IPv4-mapped address would differ from the sender's address that the peers see.
+    let ip = spec.peer_address.ip().to_canonical();
+    spec.peer_address.set_ip(ip);
     if fields.contains_key("peer-address") && (ip.is_unspecified() || ip.is_multicast()) {
         let message = format!("is {}, which no other director can send to", spec.peer_address);
         let hint = "use an address of this machine that the other directors can reach";

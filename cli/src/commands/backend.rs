@@ -15,7 +15,7 @@ use super::{Context, backend_drain, discovery, group, node, status, unknown_name
 use crate::failure::Failure;
 use crate::flags::{self, Flags, Unset};
 use crate::operations::edit::{BackendId, Committed, Item};
-use crate::operations::readiness;
+use crate::operations::{readiness, servers};
 use crate::values;
 
 /// Backends.
@@ -31,9 +31,9 @@ pub enum BackendCommand {
     Add {
         #[command(flatten)]
         id: BackendId,
-        /// The backend's address, with or without a port
-        #[arg(value_parser = values::endpoint)]
-        address: SocketAddr,
+        /// The backend's address, with or without a port; a host name becomes a source of the type dns
+        #[arg(value_parser = target)]
+        address: Target,
         #[command(flatten)]
         flags: Flags<flags::Backend>,
         #[command(flatten)]
@@ -94,6 +94,18 @@ pub enum BackendCommand {
     },
 }
 
+#[derive(Clone, Debug)]
+pub enum Target {
+    Address(SocketAddr),
+    /// A host name, with or without a port.
+    Host(String),
+}
+
+fn target(text: &str) -> Result<Target, String> {
+    let host = || servers::is_host(text).then(|| Target::Host(text.to_owned()));
+    values::endpoint(text).map(Target::Address).or_else(|hint| host().ok_or(hint))
+}
+
 #[derive(Args, Debug)]
 pub struct DrainedBackend {
     /// The backend's group
@@ -114,7 +126,27 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
     let editor = |options| Editor::new(context, options);
     match command {
         BackendCommand::List { group } => list(context, group.as_deref()).await,
-        BackendCommand::Add { id, address, flags, health, note } => {
+        BackendCommand::Add { id, address: Target::Host(host), flags, health, note } => {
+            if !flags.fields.is_empty() || !health.fields.is_empty() {
+                let hint =
+                    format!("use `holdfast discovery add {} {} --type dns`", id.group, id.name);
+                return Err(Failure::usage("a host name takes no options here", hint));
+            }
+            let row = format!("name,address\n{},{host}", id.name);
+            editor(note.options())
+                .edit(Item::Group(&id.group), &format!("discovery source {id} added"), |spec| {
+                    let group = group::find(spec, &id.group)?;
+                    if group.discovery.iter().any(|source| source.name == id.name) {
+                        return Err(already_exists(
+                            &format!("discovery source \"{id}\""),
+                            "choose another name".to_owned(),
+                        ));
+                    }
+                    servers::add(group, &row, None).map_err(|cause| Failure::usage(cause, ""))
+                })
+                .await
+        }
+        BackendCommand::Add { id, address: Target::Address(address), flags, health, note } => {
             let mut backend = BackendSpec::new(&id.name, address);
             flags.apply(&mut backend)?;
             backend.health = health.fields.clone();

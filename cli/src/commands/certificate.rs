@@ -17,6 +17,7 @@ use hyper::Method;
 
 use super::Context;
 use super::editing::Force;
+use crate::client::Client;
 use crate::failure::Failure;
 use crate::operations::certificate_files::{DEFAULT_DIRECTORY, Unreadable, to_pem};
 use crate::operations::edit;
@@ -52,44 +53,71 @@ pub enum CertificateCommand {
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("source").required(true).args(["chain", "ca", "acme"])))]
-#[command(group(ArgGroup::new("dns").args(["dns_key", "dns_program"]).conflicts_with_all(["chain", "ca"])))]
 pub struct CertificateArgs {
     /// The name by which the configuration refers to the certificate
     #[arg(value_parser = values::name)]
     name: String,
+    /// A PEM or DER file with CA certificates, for `client-ca` or `backend-ca`
+    #[arg(long, value_name = "FILE", conflicts_with_all = KEY_OPTIONS)]
+    ca: Option<PathBuf>,
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+/// The options that only a certificate with a private key has.
+pub const KEY_OPTIONS: [&str; 11] = [
+    "key",
+    "agree_terms",
+    "contact",
+    "directory",
+    "directory_ca",
+    "eab_id",
+    "eab_key",
+    "dns_key",
+    "dns_program",
+    "dns_server",
+    "dns_wait",
+];
+
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("dns").args(["dns_key", "dns_program"]).conflicts_with("chain")))]
+pub struct SourceArgs {
     /// A PEM, DER or PFX file with the server's certificate and its intermediates, in any order; may be repeated
     #[arg(long, value_name = "FILE")]
-    chain: Vec<PathBuf>,
+    pub chain: Vec<PathBuf>,
     /// A PEM or DER file with the private key; not needed if the key is in the chain's file
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["ca", "acme"])]
+    #[arg(long, value_name = "FILE", conflicts_with = "acme")]
     key: Option<PathBuf>,
     /// Read the passphrase of the key or the PFX file from this file instead of prompting for it
     #[arg(long, value_name = "FILE", conflicts_with = "acme")]
     passphrase_file: Option<PathBuf>,
-    /// A PEM or DER file with CA certificates, for `client-ca` or `backend-ca`
-    #[arg(long, value_name = "FILE")]
-    ca: Option<PathBuf>,
     /// Obtain and renew a certificate for these host names, separated by commas; needs an `http` listener on port 80,
     /// --dns-key or --dns-program
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
-    acme: Vec<String>,
+    pub acme: Vec<String>,
     /// Agree to the terms of service of the ACME CA
-    #[arg(long, conflicts_with_all = ["chain", "ca"])]
+    #[arg(long, conflicts_with = "chain")]
     agree_terms: bool,
     /// The email address at which the ACME CA can reach you
-    #[arg(long, value_name = "ADDRESS", conflicts_with_all = ["chain", "ca"])]
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "chain")]
     contact: Option<String>,
     /// The directory of the ACME CA
-    #[arg(long, value_name = "URL", default_value = DEFAULT_DIRECTORY, conflicts_with_all = ["chain", "ca"])]
+    #[arg(long, value_name = "URL", default_value = DEFAULT_DIRECTORY, conflicts_with = "chain")]
     directory: String,
     /// A PEM file with the CA that has signed the directory's own certificate, if the directors' systems do not trust it
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["chain", "ca"])]
+    #[arg(long, value_name = "FILE", conflicts_with = "chain")]
     directory_ca: Option<PathBuf>,
     /// The key identifier of an external account binding, which commercial ACME CAs require
-    #[arg(long, value_name = "ID", requires = "eab_key", conflicts_with_all = ["chain", "ca"], allow_hyphen_values = true)]
+    #[arg(
+        long,
+        value_name = "ID",
+        requires = "eab_key",
+        conflicts_with = "chain",
+        allow_hyphen_values = true
+    )]
     eab_id: Option<String>,
     /// A file with the HMAC key of that binding, in base64url
-    #[arg(long, value_name = "FILE", requires = "eab_id", conflicts_with_all = ["chain", "ca"])]
+    #[arg(long, value_name = "FILE", requires = "eab_id", conflicts_with = "chain")]
     eab_key: Option<PathBuf>,
     /// Validate the names through DNS, with updates that this TSIG key signs; the file is the output of tsig-keygen
     #[arg(long, value_name = "FILE", requires = "dns_server")]
@@ -98,14 +126,14 @@ pub struct CertificateArgs {
     #[arg(long, value_name = "NAME", value_parser = values::name)]
     dns_program: Option<String>,
     /// The name server that receives the updates, and that is queried before the directors' resolvers
-    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = values::endpoint, requires = "dns", conflicts_with_all = ["chain", "ca"])]
+    #[arg(long, value_name = "ADDRESS[:PORT]", value_parser = values::endpoint, requires = "dns", conflicts_with = "chain")]
     dns_server: Option<SocketAddr>,
     /// Wait this long for the DNS records to spread, instead of querying the zone's name servers
-    #[arg(long, value_name = "DURATION", value_parser = values::time, requires = "dns", conflicts_with_all = ["chain", "ca"])]
+    #[arg(long, value_name = "DURATION", value_parser = values::time, requires = "dns", conflicts_with = "chain")]
     dns_wait: Option<u32>,
 }
 
-impl CertificateArgs {
+impl SourceArgs {
     fn uses_dns(&self) -> bool {
         self.dns_key.is_some() || self.dns_program.is_some()
     }
@@ -113,28 +141,24 @@ impl CertificateArgs {
 
 pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), Failure> {
     let client = &context.client;
-    if let CertificateCommand::Add(args) | CertificateCommand::Replace { args, .. } = &command {
-        if args.uses_dns() {
-            edit::require_level(client, DNS_KEY_LEVEL, "DNS-01").await?;
-        }
-        if args.eab_id.is_some() {
-            edit::require_level(client, edit::FORECAST_KEY_LEVEL, "--eab-id").await?;
-        }
-    }
     let response = match command {
         CertificateCommand::List => {
             let response = client.get::<CertificateList>("/v1/certificates").await?;
             return context.output.result(&response.json, || table(&response.value.certificates));
         }
         CertificateCommand::Add(args) => {
-            let request =
-                CertificateAddRequest { name: args.name.clone(), source: source(args).await? };
+            let request = CertificateAddRequest {
+                name: args.name.clone(),
+                source: source(client, args.source, args.ca).await?,
+            };
             client.send::<CertificateChanged>(Method::POST, "/v1/certificates", &request).await?
         }
         CertificateCommand::Replace { args, force } => {
             let path = format!("/v1/certificates/{}", args.name);
-            let request =
-                CertificateReplaceRequest { source: source(args).await?, force: force.force };
+            let request = CertificateReplaceRequest {
+                source: source(client, args.source, args.ca).await?,
+                force: force.force,
+            };
             client.send(Method::PUT, &path, &request).await?
         }
         CertificateCommand::Remove { name } => {
@@ -144,7 +168,18 @@ pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), F
     context.output.result(&response.json, || response.value.message)
 }
 
-async fn source(args: CertificateArgs) -> Result<CertificateSource, Failure> {
+/// Reads the files that the options name.
+pub async fn source(
+    client: &Client,
+    args: SourceArgs,
+    ca: Option<PathBuf>,
+) -> Result<CertificateSource, Failure> {
+    if args.uses_dns() {
+        edit::require_level(client, DNS_KEY_LEVEL, "DNS-01").await?;
+    }
+    if args.eab_id.is_some() {
+        edit::require_level(client, edit::FORECAST_KEY_LEVEL, "--eab-id").await?;
+    }
     let optional = |path: Option<PathBuf>| path.as_deref().map(read).transpose();
     let dns = args.uses_dns().then_some(DnsSettings {
         server: args.dns_server,
@@ -177,7 +212,7 @@ async fn source(args: CertificateArgs) -> Result<CertificateSource, Failure> {
         })
     };
     let eab_key = args.eab_key.as_deref().map(crate::files::read).transpose()?;
-    Ok(match (&args.chain[..], args.ca) {
+    Ok(match (&args.chain[..], ca) {
         (files @ [_, ..], _) => {
             let mut chain = Vec::new();
             for file in files {

@@ -61,10 +61,10 @@ pub enum ClusterCommand {
         #[arg(long, value_name = "REASON", value_parser = values::reason, requires = "lost")]
         force: Option<String>,
     },
-    /// Replace the cluster's CA, for example after a director's disk was stolen
+    /// Replace the cluster's CA; after a theft, use `node remove --stolen` instead
     ///
     /// Connections are not interrupted, and every director renews its certificate automatically. Unused join tokens
-    /// become invalid.
+    /// become invalid, and all tokens of the admin API are removed.
     RotateCa,
     /// Create a certificate with which `holdfast-backend` fetches the cluster's addresses and listeners from directors
     ///
@@ -80,11 +80,14 @@ pub enum ClusterCommand {
     },
     /// Keep the cluster at its current data format, so that directors can be downgraded to the previous release
     ///
-    /// By default, the cluster upgrades to a newer format once all directors have supported it for a minute. The hold
-    /// lasts until `release-format`, even if the director that received this command restarts.
+    /// By default, the cluster switches to a newer format when a change first needs it, or once all members have
+    /// supported it for seven days. The hold prevents both. It lasts until `release-format`, even if the director that
+    /// received this command restarts.
     HoldFormat,
-    /// Allow the cluster to upgrade to a newer data format once all directors support it
+    /// End this director's hold, and switch to the newer data format if nothing else delays that
     ReleaseFormat,
+    /// Switch to the newer data format now; directors cannot be downgraded afterwards
+    SwitchFormat,
 }
 
 pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failure> {
@@ -98,18 +101,18 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
         }
         ClusterCommand::TakeOver => recovery::take_over(context).await,
         ClusterCommand::Recover { lost, force } => recovery::recover(context, lost, force).await,
-        ClusterCommand::RotateCa => rotate_ca(context).await,
+        ClusterCommand::RotateCa => post(context, "/v1/cluster/authority").await,
         ClusterCommand::BackendCertificate { name, folder } => {
             certify_backend(context, name, &folder).await
         }
         ClusterCommand::HoldFormat => hold_format(context, true).await,
         ClusterCommand::ReleaseFormat => hold_format(context, false).await,
+        ClusterCommand::SwitchFormat => post(context, "/v1/cluster/format").await,
     }
 }
 
-async fn rotate_ca(context: &Context) -> Result<(), Failure> {
-    let response =
-        context.client.send::<ChangeResponse>(Method::POST, "/v1/cluster/authority", &()).await?;
+async fn post(context: &Context, path: &str) -> Result<(), Failure> {
+    let response = context.client.send::<ChangeResponse>(Method::POST, path, &()).await?;
     context.output.result(&response.json, || response.value.message.clone())
 }
 

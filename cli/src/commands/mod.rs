@@ -24,6 +24,7 @@ mod progress;
 pub mod proxy;
 mod recovery;
 pub mod session;
+pub mod site;
 pub mod status;
 pub mod support_bundle;
 pub mod token;

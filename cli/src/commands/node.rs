@@ -3,8 +3,10 @@
 use clap::Subcommand;
 use holdfast_admin::{
     ChangeResponse, ClusterStatus, DrainRequest, ForceRequest, NodeAddRequest, NodeAdded, Status,
+    StolenMachine,
 };
 use holdfast_schema::config::format_millis;
+use holdfast_schema::format::Format;
 use hyper::Method;
 use serde_json::json;
 
@@ -63,6 +65,8 @@ pub enum NodeCommand {
         name: String,
     },
     /// Remove a director from the cluster; revokes its key and quarantines its LIPs
+    ///
+    /// The removal is final, and the daemon stops. The next director that joins inherits the LIPs.
     Remove {
         /// The director
         #[arg(value_parser = values::name)]
@@ -70,6 +74,10 @@ pub enum NodeCommand {
         /// How long to wait until the replicas of the drained director have moved
         #[arg(long, default_value = "10m", value_name = "DURATION", value_parser = values::time)]
         timeout: u32,
+        /// The machine or its disk was stolen: also remove its proxies, replace the secrets that the disk held, and list
+        /// those that only you can replace. Removes all tokens of the admin API
+        #[arg(long)]
+        stolen: bool,
         #[command(flatten)]
         force: Force,
     },
@@ -92,7 +100,8 @@ pub async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure>
             let path = format!("/v1/nodes/{name}/undrain");
             send_and_print(context, Method::POST, &path, &ForceRequest::default()).await
         }
-        NodeCommand::Remove { name, timeout, force } => {
+        NodeCommand::Remove { name, stolen: true, .. } => remove_stolen(context, &name).await,
+        NodeCommand::Remove { name, timeout, force, .. } => {
             let (path, request) =
                 (format!("/v1/nodes/{name}"), ForceRequest { force: force.force });
             let remove = || send_and_print(context, Method::DELETE, &path, &request);
@@ -104,6 +113,20 @@ pub async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure>
             first
         }
     }
+}
+
+async fn remove_stolen(context: &Context, name: &str) -> Result<(), Failure> {
+    let path = format!("/v1/nodes/{name}/stolen");
+    let response = context.client.send::<StolenMachine>(Method::POST, &path, &()).await?;
+    context.output.result(&response.json, || {
+        let StolenMachine { removed_proxies, to_do, .. } = &response.value;
+        let proxies: String = removed_proxies.iter().map(|proxy| format!(", and so was its proxy {proxy}")).collect();
+        format!(
+            "{name} was removed{proxies}.\nThe cluster has a new CA, storage key and proxies' secret, and new keys for LAN heartbeats \
+             and PROXY headers.\nYou must still:\n- {}",
+            to_do.join("\n- ")
+        )
+    })
 }
 
 pub async fn send_and_print(
@@ -184,17 +207,17 @@ async fn add_tie_breaker(
 ) -> Result<(), Failure> {
     let status = context.client.get::<Status>("/v1/status").await?.value;
     let cluster = status.cluster.ok_or_else(|| no_cluster(&status.director))?;
-    // Require format 10, because a release with an older format would admit the tie-breaker as an ordinary director.
+    // A release without format 10 would admit the tie-breaker as an ordinary director.
     let is_supported = cluster
         .format
-        .is_some_and(|format| format.in_use >= holdfast_schema::format::Format::TENTH);
+        .is_some_and(|format| format.in_use >= Format::TENTH || format.newest > Format::TENTH);
     if !is_supported || cluster.nodes.len() != 2 || cluster.tie_breaker.is_some() {
         return Err(Failure::unhealthy(
             "a tie-breaker needs a cluster at format 10 with exactly two directors and no other tie-breaker",
             "`holdfast status` shows the members and the format",
         ));
     }
-    let request = NodeAddRequest { name, expires_in_s };
+    let request = NodeAddRequest { name, expires_in_s, tie_breaker: true };
     let mut added =
         context.client.send::<NodeAdded>(Method::POST, "/v1/nodes", &request).await?.value;
     added.command =
@@ -210,7 +233,7 @@ async fn add_tie_breaker(
 }
 
 async fn add(context: &Context, name: String, expires_in_s: u64) -> Result<(), Failure> {
-    let request = NodeAddRequest { name, expires_in_s };
+    let request = NodeAddRequest { name, expires_in_s, tie_breaker: false };
     let response = context.client.send::<NodeAdded>(Method::POST, "/v1/nodes", &request).await?;
     context.output.result(&response.json, || {
         let NodeAdded { name, token, command, expires_in_s } = response.value;

@@ -136,7 +136,7 @@ pub fn table(proxies: &[ProxyStatus]) -> String {
 }
 
 async fn add(context: &Context, name: String, expires_in_s: u64) -> Result<(), Failure> {
-    let request = NodeAddRequest { name, expires_in_s };
+    let request = NodeAddRequest { name, expires_in_s, tie_breaker: false };
     let response = context.client.send::<NodeAdded>(Method::POST, "/v1/proxies", &request).await?;
     context.output.result(&response.json, || {
         let NodeAdded { name, command, expires_in_s, .. } = response.value;

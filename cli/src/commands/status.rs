@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
+use std::io::IsTerminal;
 
 use clap::Args;
 use holdfast_admin::{
     BackendStatus, CertificateStatus, ClusterStatus, FastLaneStatus, FormatStatus, LanStatus,
     LeadingDrop, Outage, PlacementStatus, RaftGroupStatus, Status,
 };
-use holdfast_schema::cluster::{MemberState, source_of};
+use holdfast_schema::cluster::{MemberState, name_list, source_of};
 use holdfast_schema::config::endpoint_text;
 
 use super::{Context, node, proxy};
@@ -36,7 +37,9 @@ pub struct StatusArgs {
 pub async fn run(context: &Context, args: &StatusArgs) -> Result<(), Failure> {
     let response = context.client.get::<Status>("/v1/status").await?;
     let status = response.value;
-    context.output.result(&response.json, || text(&status, args.groups))?;
+    context
+        .output
+        .result(&response.json, || text(&status, args.groups, std::io::stdout().is_terminal()))?;
     let mut problems = Vec::new();
     if args.check {
         problems.extend(problems::director_problems(&status));
@@ -73,8 +76,34 @@ fn services(status: &Status) -> Result<Vec<String>, Failure> {
     })
 }
 
-fn text(status: &Status, all_groups: bool) -> String {
-    let mut out = String::new();
+/// Says whether the listeners are served, and whether their connections are protected.
+fn headline(cluster: &ClusterStatus) -> String {
+    let listeners = cluster.listeners.as_deref().unwrap_or_default();
+    let failing = listeners
+        .iter()
+        .filter(|l| l.problem.is_some() || problems::http_errors(cluster, &l.name).is_some());
+    let failing = name_list(failing.map(|listener| listener.name.as_str()));
+    let has_outage = cluster.outages.iter().flatten().next().is_some();
+    let state = match problems::service_problems(cluster) {
+        None => "not reported".to_owned(),
+        Some(_) if listeners.is_empty() => {
+            "none yet: `holdfast site add` or `holdfast apply`".to_owned()
+        }
+        Some(_) if !failing.is_empty() => format!("NOT SERVED: {failing}"),
+        Some(found) if !found.is_empty() => "NOT SERVED: all".to_owned(),
+        Some(_) if has_outage => "OUTAGE".to_owned(),
+        Some(_) => format!(
+            "served: {}",
+            name_list(listeners.iter().map(|listener| listener.name.as_str()))
+        ),
+    };
+    let sessions = protection::summary(cluster).map(|summary| format!("sessions  {summary}\n"));
+    format!("listeners {state}\n{}", sessions.unwrap_or_default())
+}
+
+/// Formats the status. For a terminal, the text begins with the headline and the problems, and ends with the details.
+fn text(status: &Status, all_groups: bool, is_terminal: bool) -> String {
+    let (mut out, mut tables, mut findings) = (String::new(), String::new(), String::new());
     let ready = if status.not_ready.is_empty() { "ready" } else { "not ready" };
     let Status { director, version, xdp_mode, .. } = status;
     // Fall back to `xdp_mode` for releases up to 0.4.0, which do not report `hooks`.
@@ -109,15 +138,21 @@ fn text(status: &Status, all_groups: bool) -> String {
     }));
     let stated =
         status.cluster.iter().flat_map(|c| &c.unprotected).filter(|entry| !entry.is_failure);
-    let notes = Vec::from_iter(stated.map(|entry| format!("{entry}\n remedy: {}", entry.remedy)));
+    let mut notes =
+        Vec::from_iter(stated.map(|entry| format!("{entry}\n remedy: {}", entry.remedy)));
+    // Programs may parse the piped output, in which a planned change has always been a problem.
+    notes.extend(
+        problems.extract_if(.., |text| is_terminal && text.starts_with("a planned change of ")),
+    );
     let mut warnings = status.warnings.clone();
     warnings.retain(|warning| outages.iter().all(|outage| outage.to_string() != *warning));
     match &status.cluster {
         None => out += "cluster   none yet: `holdfast cluster init`, or join one with a token\n",
         Some(cluster) => {
-            cluster_text(&mut out, cluster, director, all_groups);
+            cluster_text(&mut out, cluster, !is_terminal);
+            cluster_tables(&mut tables, cluster, director, all_groups);
             if let Some(lan) = status.lan.as_ref().filter(|lan| !lan.addresses.is_empty()) {
-                let _ = write!(out, "\n{}", addresses(lan));
+                let _ = write!(tables, "\n{}", addresses(lan));
             }
             problems.extend(problems::service_problems(cluster).unwrap_or_default());
             problems.extend(problems::http_problems(cluster));
@@ -126,6 +161,7 @@ fn text(status: &Status, all_groups: bool) -> String {
                 problems::domain_problems(cluster).map(|text| format!("{text}\n remedy: {remedy}")),
             );
             warnings.extend(problems::proxy_warnings(&cluster.proxies));
+            notes.extend(problems::sole_proxy(cluster));
             warnings.extend(problems::backup_warnings(cluster));
             warnings.extend(problems::backend_warnings(cluster));
             // In LAN mode, a director without a leader follows its own health checks.
@@ -133,14 +169,17 @@ fn text(status: &Status, all_groups: bool) -> String {
         }
     }
     if !problems.is_empty() || !warnings.is_empty() || !notes.is_empty() {
-        out.push('\n');
+        findings.push('\n');
     }
     for (sign, lines) in [("problem:", problems), ("warning:", warnings), ("   note:", notes)] {
         for line in lines {
-            let _ = writeln!(out, "{sign} {line}");
+            let _ = writeln!(findings, "{sign} {line}");
         }
     }
-    out
+    match status.cluster.as_ref().filter(|_| is_terminal) {
+        Some(cluster) => format!("{}{findings}{tables}\n{out}", headline(cluster)),
+        None => out + &tables + &findings,
+    }
 }
 
 /// Describes the fast lane. The text gives either the fast lane's share of the traffic or the reason why the fast lane
@@ -155,7 +194,7 @@ fn fast_lane_text(fast_lane: &FastLaneStatus) -> String {
     }
 }
 
-fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_groups: bool) {
+fn cluster_text(out: &mut String, cluster: &ClusterStatus, with_protection: bool) {
     let leader = cluster.leader.as_deref().unwrap_or("none");
     let ClusterStatus { id, revision, membership_epoch, .. } = cluster;
     let _ = writeln!(
@@ -175,7 +214,7 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
         (_, false) => "OUTAGE, not settled",
     };
     let _ = writeln!(out, "state     {state}");
-    if let Some(summary) = protection::summary(cluster) {
+    if let Some(summary) = protection::summary(cluster).filter(|_| with_protection) {
         let _ = writeln!(out, "sessions  {summary}");
     }
     if let Some(pending) = &cluster.pending {
@@ -196,6 +235,9 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, director: &str, all_g
         let moves = moves.concat();
         let _ = writeln!(out, "copies    {copies} of each replicated session{moves}");
     }
+}
+
+fn cluster_tables(out: &mut String, cluster: &ClusterStatus, director: &str, all_groups: bool) {
     let _ = write!(out, "\n{}", node::table(cluster, director));
     // Show the router table only if a director has several routers. With a single router, the list of outages already
     // gives the same information.
@@ -236,14 +278,29 @@ fn certificates_text(certificates: &[CertificateStatus]) -> String {
 
 /// Describes the cluster's data format, and why a newer format is not in use yet.
 fn format_text(format: &FormatStatus) -> String {
-    let FormatStatus { in_use, newest, waits_for } = format;
-    match (in_use < newest, waits_for.is_empty()) {
-        (false, _) => in_use.to_string(),
-        (true, true) => format!("{in_use}, upgrading to {newest} in a minute"),
-        (true, false) => {
-            format!("{in_use}, upgrade to {newest} is waiting: {}", waits_for.join(", "))
+    let FormatStatus { in_use, newest, waits_for, switches_in_s, postponed } = format;
+    let state = match (
+        in_use < newest,
+        waits_for.is_empty(),
+        switches_in_s.map(|s| s.div_ceil(3_600)),
+    ) {
+        (false, ..) => return in_use.to_string(),
+        (true, true, Some(hours @ 2..)) => {
+            format!(
+                "upgrading to {newest} in {hours} hours, or with `holdfast cluster switch-format`; a downgrade is possible until then"
+            )
         }
-    }
+        (true, true, _) if switches_in_s.is_some_and(|s| s > 60) => {
+            format!("upgrading to {newest} within an hour")
+        }
+        (true, true, _) => format!("upgrading to {newest} in a minute"),
+        (true, false, _) => format!("upgrade to {newest} is waiting: {}", waits_for.join(", ")),
+    };
+    let postponed: String = postponed
+        .iter()
+        .map(|what| format!("\n          waiting for the switch: {what}"))
+        .collect();
+    format!("{in_use}, {state}{postponed}")
 }
 
 /// Summarises the Raft groups in one line: how many groups each director leads, which groups have no leader, and which

@@ -207,6 +207,8 @@ fn announcements(status: &Status, mode: Option<AnnounceMode>, report: &mut Repor
     }
 }
 
+const PROXY_REMEDY: &str = "`holdfast proxy list` shows the proxies, whose ports 7080 and 7081 must be open; `holdfast setup --proxy` adds one";
+
 fn services(cluster: &ClusterStatus, is_lan: bool, report: &mut Report) {
     let remedy = "`holdfast backend list` shows why each backend fails its check or is unusable";
     match cluster.listeners.as_deref().map(<[_]>::len) {
@@ -220,6 +222,9 @@ fn services(cluster: &ClusterStatus, is_lan: bool, report: &mut Report) {
         match problem.starts_with("listener") {
             true if problem.contains("`holdfast certificate list`") => {
                 report.problem(Check::Services, problem, CERTIFICATE_REMEDY)
+            }
+            true if problem.contains("no proxy") => {
+                report.problem(Check::Services, problem, PROXY_REMEDY)
             }
             true => report.problem(Check::Services, problem, remedy),
             false => report.problem(

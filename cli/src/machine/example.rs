@@ -42,6 +42,8 @@ pub fn facts() -> Facts {
     Facts {
         memory_bytes: 8 << 30,
         has_firewall: false,
+        firewall_manager: None,
+        host_name: "lb1.example.org".to_owned(),
         kernel: "6.1.0-18-amd64".to_owned(),
         architecture: "x86_64".to_owned(),
         cpus: 4,

@@ -33,6 +33,8 @@ pub struct Facts {
     pub memory_bytes: u64,
     /// Whether nftables or iptables has rules.
     pub has_firewall: bool,
+    pub firewall_manager: Option<FirewallManager>,
+    pub host_name: String,
     /// Whether the kernel has AF_XDP sockets.
     pub has_af_xdp: bool,
     /// Whether `/dev/net/tun` exists.
@@ -108,6 +110,13 @@ pub struct Route {
     pub gateway: Option<IpAddr>,
     pub interface: String,
     pub metric: u64,
+}
+
+/// A running program that manages the machine's firewall.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FirewallManager {
+    Firewalld,
+    Ufw,
 }
 
 impl Facts {

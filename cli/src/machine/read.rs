@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{Facts, Link, parse};
+use super::{Facts, FirewallManager, Link, parse};
 use crate::failure::Failure;
 
 /// The time limit for a program that only reports something.
@@ -33,9 +33,20 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
 
 /// Runs a program without a shell and returns its standard output. The error describes the failure.
 pub async fn run(program: &str, arguments: &[&str], limit: Duration) -> Result<String, String> {
+    let first_line = |text: String| text.lines().next().unwrap_or_default().to_owned();
+    run_with(program, arguments, Stdio::null(), limit).await.map_err(first_line)
+}
+
+/// Like [`run`], with a standard input. The error contains all of the program's messages.
+pub async fn run_with(
+    program: &str,
+    arguments: &[&str],
+    input: Stdio,
+    limit: Duration,
+) -> Result<String, String> {
     let path = find_program(program).ok_or_else(|| format!("{program} is not installed"))?;
     let mut command = Command::new(path);
-    command.args(arguments).env("LC_ALL", "C").stdin(Stdio::null()).kill_on_drop(true);
+    command.args(arguments).env("LC_ALL", "C").stdin(input).kill_on_drop(true);
     let line = format!("`{program} {}`", arguments.join(" "));
     match tokio::time::timeout(limit, command.output()).await {
         Err(_) => Err(format!("{line} did not finish within {} s", limit.as_secs())),
@@ -45,7 +56,10 @@ pub async fn run(program: &str, arguments: &[&str], limit: Duration) -> Result<S
         }
         Ok(Ok(output)) => {
             let errors = String::from_utf8_lossy(&output.stderr);
-            Err(format!("{line} failed: {}", errors.lines().next().unwrap_or("no message")))
+            Err(format!(
+                "{line} failed: {}",
+                Some(errors.trim()).filter(|text| !text.is_empty()).unwrap_or("no message")
+            ))
         }
     }
 }
@@ -104,6 +118,8 @@ pub async fn facts() -> Result<Facts, Failure> {
     Ok(Facts {
         memory_bytes: memory_kib.unwrap_or(0) << 10,
         has_firewall,
+        firewall_manager: firewall_manager().await,
+        host_name: file("/proc/sys/kernel/hostname"),
         kernel: file("/proc/sys/kernel/osrelease"),
         architecture: std::env::consts::ARCH.to_owned(),
         cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
@@ -118,6 +134,13 @@ pub async fn facts() -> Result<Facts, Failure> {
         links,
         routes,
     })
+}
+
+async fn firewall_manager() -> Option<FirewallManager> {
+    if query("firewall-cmd", &["--state"]).await.is_some() {
+        return Some(FirewallManager::Firewalld);
+    }
+    query("ufw", &["status"]).await?.starts_with("Status: active").then_some(FirewallManager::Ufw)
 }
 
 /// Adds the properties of the interface's driver.

@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use holdfast_schema::join_token::TokenFields;
+use holdfast_schema::join_token::{ANY_NAME, TokenFields};
 
 use crate::failure::Failure;
 
@@ -27,6 +27,7 @@ pub fn parse(text: &str) -> Result<TokenFields, Failure> {
     let token = text.parse::<TokenFields>().map_err(|e| Failure::usage(e.to_string(), hint))?;
     match holdfast_schema::config::check_name(&token.name) {
         Ok(()) => Ok(token),
+        Err(_) if token.name == ANY_NAME => Ok(token),
         Err(cause) => Err(Failure::usage(format!("the name in the join token {cause}"), hint)),
     }
 }

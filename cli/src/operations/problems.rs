@@ -211,6 +211,19 @@ pub fn proxy_warnings(proxies: &[ProxyStatus]) -> impl Iterator<Item = String> {
     })
 }
 
+/// Names the proxy without which a cluster of several directors would serve no HTTP.
+pub fn sole_proxy(cluster: &ClusterStatus) -> Option<String> {
+    let mut serving = cluster.proxies.iter().filter(|proxy| proxy.state.receives_connections());
+    let sole = serving.next().filter(|_| serving.next().is_none() && cluster.nodes.len() > 1)?;
+    cluster.listeners.iter().flatten().any(|listener| listener.proxied.is_some()).then(|| {
+        format!(
+            "only proxy {} serves, so HTTP and HTTPS would fail with its machine\n remedy: undrain or start another proxy, \
+             or run `holdfast setup --proxy` on another director",
+            sole.name
+        )
+    })
+}
+
 /// Lists the listeners with many server errors.
 pub fn http_problems(cluster: &ClusterStatus) -> impl Iterator<Item = String> {
     cluster.listeners.iter().flatten().filter_map(|l| {

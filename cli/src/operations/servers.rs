@@ -124,6 +124,12 @@ impl Server {
     }
 }
 
+/// Whether the text is a host name, with or without a port.
+pub fn is_host(text: &str) -> bool {
+    Server::at(text)
+        .is_ok_and(|server| server.uses_tls.is_none() && server.host.parse::<IpAddr>().is_err())
+}
+
 fn row_with_headings(cells: &[&str], columns: &[Column]) -> Result<Server, String> {
     let mut given: Vec<_> =
         columns.iter().zip(cells).filter(|(_, cell)| !cell.is_empty()).collect();

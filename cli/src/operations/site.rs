@@ -4,8 +4,10 @@
 use std::net::SocketAddr;
 
 use holdfast_schema::config::{
-    ClusterSpec, GroupSpec, ListenerProtocol, ListenerSpec, RuleSpec, Settings,
+    CheckType, ClusterSpec, GroupSpec, ListenerProtocol, ListenerSpec, RuleSpec, Settings,
 };
+
+use super::servers;
 
 #[derive(Clone)]
 pub struct Site {
@@ -16,9 +18,84 @@ pub struct Site {
     /// The host names by which a shared listener recognises the site.
     pub hosts: Vec<String>,
     pub certificate: Option<String>,
+    /// Whether a TCP listener on port 80 may become an HTTP listener. The error is the remedy if it may not.
+    pub conversion: Result<(), &'static str>,
+}
+
+/// The remedy if a listener cannot be converted because no proxy would serve it.
+pub const NEEDS_PROXY: &str =
+    "converting it to HTTP needs a serving proxy; run `holdfast setup --proxy` on a director";
+
+/// Whether the LIP pool has addresses for this many directors.
+pub fn pool_suffices(spec: &ClusterSpec, directors: usize) -> bool {
+    let needed = directors as u64 * u64::from(spec.lips_per_director);
+    [false, true].into_iter().all(|is_v6| {
+        let prefixes = spec.lip_pool.iter().filter(|prefix| prefix.address().is_ipv6() == is_v6);
+        !(1..needed).contains(&prefixes.map(|prefix| prefix.size().min(needed)).sum::<u64>())
+    })
+}
+
+/// What an operator enters for a site.
+pub struct Entry<'t> {
+    pub name: &'t str,
+    pub protocol: ListenerProtocol,
+    /// Port 0 stands for the protocol's port.
+    pub address: SocketAddr,
+    pub hosts: Vec<String>,
+    /// A list in any form that [`servers::add`] accepts.
+    pub servers: &'t str,
+    /// The port of the servers that have none in the list.
+    pub port: Option<u16>,
+    /// The path of the health check.
+    pub check: Option<String>,
 }
 
 impl Site {
+    /// Completes an entry with the defaults. The error names a field, and its fault.
+    pub fn new(
+        entry: Entry<'_>,
+        conversion: Result<(), &'static str>,
+    ) -> Result<Site, (&'static str, String)> {
+        let Entry { name, protocol, mut address, hosts, servers: list, port, check: path } = entry;
+        address.set_port(match (address.port(), protocol) {
+            (0, ListenerProtocol::Https) => 443,
+            (0, ListenerProtocol::Http) => 80,
+            (0, _) => return Err(("address", "add a port, as in 192.0.2.10:5432".to_owned())),
+            (port, _) => port,
+        });
+        let mut group = GroupSpec::new(name);
+        let port = port.unwrap_or(if protocol.is_proxied() { 80 } else { address.port() });
+        servers::add(&mut group, list, Some(port)).map_err(|cause| ("servers", cause))?;
+        let check = &mut group.health.check;
+        if protocol == ListenerProtocol::Udp {
+            check.kind = CheckType::Udp;
+        } else if let Some(path) = path {
+            (check.kind, check.path) =
+                (if group.backend_tls { CheckType::Https } else { CheckType::Http }, path);
+        } else {
+            check.tls = group.backend_tls;
+        }
+        Ok(Site { group, protocol, address, hosts, certificate: None, conversion })
+    }
+
+    /// Whether a listener or a group has the site's name.
+    pub fn has_taken_name(&self, spec: &ClusterSpec) -> bool {
+        let mut names =
+            spec.groups.iter().map(|g| &g.name).chain(spec.listeners.iter().map(|l| &l.name));
+        names.any(|name| *name == self.group.name)
+    }
+
+    /// Turns a TCP listener on port 80 into an HTTP listener. Its group keeps the requests for other hosts.
+    fn convert(&self, old: &mut ListenerSpec) -> Result<(), String> {
+        if old.protocol == ListenerProtocol::Tcp && old.ports().only() == Some(80) {
+            self.conversion.map_err(|remedy| {
+                format!("TCP listener {} has port 80 of this address; {remedy}", old.name)
+            })?;
+            old.protocol = ListenerProtocol::Http;
+        }
+        Ok(())
+    }
+
     fn listener(&self, name: String, protocol: ListenerProtocol, port: u16) -> ListenerSpec {
         let mut listener = ListenerSpec {
             name,
@@ -46,6 +123,14 @@ impl Site {
         let rule =
             RuleSpec { name: Some(name.clone()), hosts: self.hosts.clone(), ..Default::default() };
         let forward = RuleSpec { group: Some(name.clone()), ..rule.clone() };
+        if matches!(
+            (own.protocol, own.port),
+            (ListenerProtocol::Https, 443) | (ListenerProtocol::Http, 80)
+        ) && let Some(index) =
+            position(spec, &self.listener(String::new(), ListenerProtocol::Http, 80))
+        {
+            self.convert(&mut spec.listeners[index])?;
+        }
         if (own.protocol, own.port) == (ListenerProtocol::Https, 443) {
             let (mut plain, redirect) = (
                 self.listener(format!("{name}-http"), ListenerProtocol::Http, 80),
@@ -113,6 +198,34 @@ mod tests {
     use super::*;
 
     #[test]
+    fn tcp_listener_on_port_80_is_converted_only_if_permitted() {
+        let site = |name, protocol, port, conversion| {
+            let (address, hosts) = (([192, 0, 2, 1], port).into(), vec![format!("{name}.test")]);
+            let entry = Entry {
+                name,
+                protocol,
+                address,
+                hosts,
+                servers: "192.0.2.21",
+                port: None,
+                check: None,
+            };
+            Site { certificate: Some(name.into()), ..Site::new(entry, conversion).unwrap() }
+        };
+        let mut spec = ClusterSpec::default();
+        Site { hosts: Vec::new(), ..site("web", ListenerProtocol::Tcp, 80, Ok(())) }
+            .add_to(&mut spec)
+            .unwrap();
+        let refusal =
+            site("shop", ListenerProtocol::Https, 0, Err(NEEDS_PROXY)).add_to(&mut spec.clone());
+        assert!(refusal.unwrap_err().ends_with(NEEDS_PROXY));
+        site("shop", ListenerProtocol::Https, 0, Ok(())).add_to(&mut spec).unwrap();
+        let web = &spec.listeners[0];
+        assert_eq!((web.protocol, web.group.as_str()), (ListenerProtocol::Http, "web"));
+        assert_eq!(web.options.http.rules[0].redirect.as_deref(), Some("https"));
+    }
+
+    #[test]
     fn site_on_a_shared_address_gets_all_its_requests() {
         let site = |name: &str, protocol, port, hosts: &[&str]| Site {
             group: GroupSpec::new(name),
@@ -120,6 +233,7 @@ mod tests {
             address: ([192, 0, 2, 1], port).into(),
             hosts: hosts.iter().map(ToString::to_string).collect(),
             certificate: Some(name.into()),
+            conversion: Ok(()),
         };
         let mut spec = ClusterSpec::default();
         site("plain", ListenerProtocol::Http, 80, &[]).add_to(&mut spec).unwrap();

@@ -57,6 +57,12 @@ pub struct SetupArgs {
     /// The director's name [default: the name in the token, else d1]
     #[arg(long, value_name = "NAME", value_parser = values::name)]
     pub name: Option<String>,
+    /// Name the director and its proxy after this host; the printed token then does the same for the next machine
+    #[arg(long, conflicts_with = "name")]
+    pub name_from_host: bool,
+    /// Also enrol and start this machine's proxy, which serves HTTP and HTTPS; it gets the director's name
+    #[arg(long)]
+    pub proxy: bool,
     /// The interface for VIP and LIP traffic [default: detected]
     #[arg(long, value_name = "NAME", value_parser = interface_name)]
     pub interface: Option<String>,

@@ -6,12 +6,16 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use holdfast_admin::{ChangeResponse, InitRequest, NodeAddRequest, NodeAdded, Status};
+use holdfast_admin::{
+    ChangeResponse, ForceRequest, InitRequest, NodeAddRequest, NodeAdded, Status,
+};
 use holdfast_schema::cluster::MemberState;
 use hyper::Method;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::files::{self, ENVIRONMENT};
-use super::host::{JOURNAL, PROGRAM_DIR, Root, file_failure};
+use super::host::{JOURNAL, PROGRAM_DIR, PROXY, Root, file_failure};
 use super::plan::{Plan, Replaces, Step};
 use crate::client::Client;
 use crate::doctor::printable;
@@ -38,6 +42,8 @@ pub struct Executor {
     pub has_systemd: bool,
     /// Whether the machine belonged to a cluster before this run.
     pub was_member: bool,
+    /// The Unix time at which this run began.
+    pub started_s: u64,
 }
 
 impl Executor {
@@ -83,6 +89,10 @@ impl Executor {
                 Step::JoinCluster(id) => {
                     self.confirm_cluster(id).await?;
                     progress(&format!("this machine is a member of cluster {id}"));
+                }
+                Step::EnrolProxy { name, address } => {
+                    self.enrol_proxy(name, &address.to_string()).await?;
+                    progress(&format!("proxy {name} is enrolled"));
                 }
             }
         }
@@ -144,15 +154,18 @@ impl Executor {
         }
     }
 
-    /// Reads the last error that a unit's program logged to the systemd journal in the past two minutes.
+    /// Reads the last error that a unit's program logged to the systemd journal during this run.
     async fn logged_error(&self, unit: &str) -> Option<String> {
         let prefix = match unit {
             _ if !self.has_systemd => return None,
             "bird" => "bird: ",
+            PROXY => "error: ",
             _ => "holdfastd: ",
         };
-        let arguments =
-            ["--unit", unit, "--since=-2min", "--lines=200", "--output=cat", "--no-pager"];
+        // The journal may not have processed the program's last line yet.
+        read::query("journalctl", &["--sync"]).await;
+        let since = format!("--since=@{}", self.started_s);
+        let arguments = ["--unit", unit, &since, "--lines=200", "--output=cat", "--no-pager"];
         let log = read::query("journalctl", &arguments).await?;
         log.lines().rev().find_map(|line| line.strip_prefix(prefix)).map(printable)
     }
@@ -241,11 +254,43 @@ impl Executor {
         }
     }
 
-    /// Requests a join token. Retries while the cluster has no leader, which can happen when a join changes the voters.
-    pub async fn invite(&self, name: String) -> Result<NodeAdded, Failure> {
-        let request = NodeAddRequest { name, expires_in_s: TOKEN_LIFETIME_S };
+    async fn enrol_proxy(&self, name: &str, address: &str) -> Result<(), Failure> {
+        let token = self.token("/v1/proxies", name.to_owned()).await?.token;
+        // The token goes through a pipe, because other users can see a command line.
+        let piped = io::pipe()
+            .and_then(|(reader, mut writer)| writer.write_all(token.as_bytes()).map(|()| reader));
+        let input = piped.map_err(|error| {
+            Failure::error(format!("cannot create a pipe: {error}"), RESUME_HINT)
+        })?;
+        let limit = self.deadline.saturating_duration_since(Instant::now());
+        let enrolled = read::run_with(
+            PROXY,
+            &["enrol", "--token-file", "-", "--address", address],
+            input.into(),
+            limit,
+        )
+        .await;
+        enrolled
+            .map_err(|cause| Failure::error(printable(&cause.replace('\n', " ")), RESUME_HINT))?;
+        // An earlier proxy of this name may have been drained before its machine was removed.
+        let (path, request) = (format!("/v1/proxies/{name}/undrain"), ForceRequest::default());
+        self.post::<ChangeResponse>(&path, &request).await.map(drop)
+    }
+
+    /// Requests a token for a director or a proxy.
+    pub async fn token(&self, path: &str, name: String) -> Result<NodeAdded, Failure> {
+        let request = NodeAddRequest { name, expires_in_s: TOKEN_LIFETIME_S, tie_breaker: false };
+        self.post(path, &request).await
+    }
+
+    /// Repeats a request while the cluster has no leader, which can happen when a join changes the voters.
+    async fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        request: &impl Serialize,
+    ) -> Result<T, Failure> {
         loop {
-            match self.client.send::<NodeAdded>(Method::POST, "/v1/nodes", &request).await {
+            match self.client.send::<T>(Method::POST, path, request).await {
                 Err(failure) if failure.code() == "unavailable" => {
                     self.pause(failure.message()).await?
                 }

@@ -24,6 +24,12 @@ pub const PROGRAM_DIR: &str = "/usr/local/sbin";
 
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/holdfast";
 
+/// The file that an enrolled proxy has.
+const PROXY_IDENTITY: &str = "/var/lib/holdfast-proxy/identity.json";
+
+/// The name of the proxy's program and of its unit.
+pub const PROXY: &str = "holdfast-proxy";
+
 /// The directories in which systemd looks for units.
 const UNIT_DIRS: [&str; 4] = [
     "/etc/systemd/system",
@@ -54,6 +60,11 @@ pub struct Journal {
     pub goal: Option<Goal>,
     /// The units that must restart, because their files have changed since they started.
     pub stale: BTreeSet<String>,
+    /// The options that no file records.
+    #[serde(default)]
+    pub proxy: bool,
+    #[serde(default)]
+    pub name_from_host: bool,
 }
 
 /// The state of the machine before a run.
@@ -76,6 +87,9 @@ pub struct Host {
     pub daemon: Option<PathBuf>,
     /// The programs that must be copied into [`PROGRAM_DIR`].
     pub copies: Vec<PathBuf>,
+    /// Whether the proxy's program is installed, with its unit if the machine runs systemd.
+    pub has_proxy: bool,
+    pub is_proxy_enrolled: bool,
     pub has_systemd: bool,
     pub has_networkd: bool,
     /// The running units.
@@ -149,6 +163,10 @@ impl Host {
             host.files.extend(root.read(path)?.map(|text| (path.clone(), text)));
         }
         host.find_programs(root);
+        let has_unit =
+            UNIT_DIRS.iter().any(|dir| root.locate(format!("{dir}/{PROXY}.service")).exists());
+        host.has_proxy = read::find_program(PROXY).is_some() && (has_unit || !host.has_systemd);
+        host.is_proxy_enrolled = root.locate(PROXY_IDENTITY).exists();
         host.admin_socket = match &host.node {
             Some(node) if socket == Path::new(DEFAULT_ADMIN_SOCKET) => node.admin_socket.clone(),
             _ => absolute(socket)?,
@@ -225,7 +243,8 @@ impl Host {
             Err(failure) if failure.code() == "unreachable" => {}
             Err(failure) => return Err(failure),
         }
-        for unit in ["bird", "holdfast-rules", "holdfastd"].into_iter().filter(|_| self.has_systemd)
+        for unit in
+            ["bird", "holdfast-rules", "holdfastd", PROXY].into_iter().filter(|_| self.has_systemd)
         {
             if read::query("systemctl", &["is-active", unit]).await.is_some() {
                 self.active.insert(unit.to_owned());

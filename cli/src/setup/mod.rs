@@ -17,11 +17,11 @@ mod show;
 mod tests;
 
 use std::io::IsTerminal;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 pub use args::SetupArgs;
 use execute::Executor;
-use holdfast_schema::join_token::TokenFields;
+use holdfast_schema::join_token::{ANY_NAME, TokenFields};
 use host::{Host, Root};
 use plan::Plan;
 use serde_json::{Value, json};
@@ -31,6 +31,7 @@ use crate::client::Client;
 use crate::doctor::{self, Check, Report, Severity, Subject};
 use crate::failure::Failure;
 use crate::machine::{Facts, NODE_FILE, list, probe, read, token};
+use crate::operations::{edit, site};
 use crate::output::Context;
 use crate::output::Output;
 
@@ -52,6 +53,11 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
         .socket()
         .unwrap_or(std::path::Path::new(holdfast_config::DEFAULT_ADMIN_SOCKET));
     let mut host = Host::read(&args, &root, socket).await?;
+    if let Some(unfinished) = &host.journal {
+        args.proxy |= unfinished.proxy && host.has_proxy;
+        args.name_from_host |=
+            unfinished.name_from_host && args.name.is_none() && args.join.is_none();
+    }
     if let Some(text) = host.file(NODE_FILE).filter(|_| !args.has_mode()) {
         holdfast_config::parse_node(text, NODE_FILE).map_err(|errors| Failure::config(&errors))?;
     }
@@ -88,6 +94,14 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
     });
     let mut preview = vec![show::settings(&settings, &facts) + "\n", checks.text()];
     preview.extend((!plan.steps.is_empty()).then(|| show::plan(&plan, &host, args.dry_run)));
+    let firewall = show::firewall_commands(&settings, &facts);
+    if !firewall.is_empty() && !plan.steps.is_empty() {
+        preview.push(format!(
+            "This machine has a firewall. Open the ports with:\n  {}\n",
+            firewall.join("\n  ")
+        ));
+        result["firewall_commands"] = firewall.into();
+    }
     preview.retain(|part| !part.is_empty());
     match output.is_json() {
         // Standard output is reserved for JSON, but the user must see the changes before confirming them.
@@ -112,6 +126,7 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
         deadline: Instant::now() + Duration::from_millis(args.timeout.into()),
         has_systemd: host.has_systemd,
         was_member: host.is_member,
+        started_s: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
     };
     let conclusion =
         carry_out(output, &executor, &args, &settings, &plan, &host, &mut result).await?;
@@ -233,17 +248,26 @@ async fn carry_out(
     let status = executor.wait_for_director(settings.learns_routes()).await?;
     executor.finish()?;
     let mut added = None;
-    if args.invite.is_some() || plan.journal.goal.is_some() {
-        let nodes = status.cluster.iter().flat_map(|cluster| &cluster.nodes);
-        let taken: Vec<String> = nodes.map(|node| node.name.clone()).collect();
-        let name = args
-            .invite
-            .clone()
-            .flatten()
+    let nodes = status.cluster.iter().flat_map(|cluster| &cluster.nodes);
+    let taken: Vec<String> = nodes.map(|node| node.name.clone()).collect();
+    let spec = edit::current(&executor.client).await?.value.spec;
+    if args.invite.is_some()
+        || plan.journal.goal.is_some() && site::pool_suffices(&spec, taken.len() + 1)
+    {
+        let name = (args.invite.clone().flatten())
+            .or(args.name_from_host.then(|| ANY_NAME.to_owned()))
             .unwrap_or_else(|| settings::next_name(&settings.name, &taken));
-        let context = format!("{} is set up, but no token was issued for {name}", settings.name);
-        added =
-            Some(executor.invite(name).await.map_err(|failure| failure.with_context(&context))?);
+        let context = format!(
+            "{} is set up, but no token was issued for {}",
+            settings.name,
+            show::invited(&name)
+        );
+        added = Some(
+            executor
+                .token("/v1/nodes", name)
+                .await
+                .map_err(|failure| failure.with_context(&context))?,
+        );
     }
     result["cluster"] = status.cluster.as_ref().map(|cluster| cluster.id.as_str()).into();
     result["ready"] = status.not_ready.is_empty().into();

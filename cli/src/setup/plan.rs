@@ -1,6 +1,6 @@
 //! Decides which changes turn a machine into a director with the given settings. This module does no I/O.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use holdfast_config::{NodeSpec, parse_node};
@@ -9,7 +9,7 @@ use holdfast_schema::join_token::TokenFields;
 use super::args::SetupArgs;
 use super::bird_file;
 use super::files::{self, BIRD_DROP_IN, DAEMON_DROP_IN, ENVIRONMENT, NETWORKD_DROP_IN, UNITS};
-use super::host::{Goal, Host, Journal};
+use super::host::{Goal, Host, Journal, PROXY};
 use super::settings::Settings;
 use crate::failure::Failure;
 use crate::machine::bird::{Peering, without_comments};
@@ -46,6 +46,11 @@ pub enum Step {
     CreateCluster,
     /// Waits for the daemon to join the cluster with this ID.
     JoinCluster(String),
+    /// Enrols this machine's proxy with a token from the local director.
+    EnrolProxy {
+        name: String,
+        address: IpAddr,
+    },
 }
 
 /// The changes of one run, in order.
@@ -99,7 +104,9 @@ pub fn plan(
         false => Some(goal(args, token, host)?),
     };
     let earlier = host.journal.clone().unwrap_or_default();
-    let journal = Journal { goal: goal.or(earlier.goal), stale: earlier.stale };
+    let SetupArgs { proxy: has_proxy, name_from_host, .. } = *args;
+    let journal =
+        Journal { goal: goal.or(earlier.goal), proxy: has_proxy, name_from_host, ..earlier };
     let mut plan = Plan { steps: Vec::new(), journal, daemon_runs: false };
     configuration(&mut plan, settings, host)?;
     system_files(&mut plan, settings, host)?;
@@ -109,6 +116,12 @@ pub fn plan(
         plan.steps.push(Step::StoreToken(wanted));
     }
     mark_stale_units(&mut plan, host);
+    if args.proxy && !host.has_proxy {
+        return Err(Failure::precondition(
+            "holdfast-proxy is not installed",
+            "install the package holdfast-proxy",
+        ));
+    }
     if args.writes_only() {
         return Ok(plan);
     }
@@ -135,7 +148,27 @@ pub fn plan(
         _ if goal == Some(Goal::Create) => plan.steps.push(Step::CreateCluster),
         _ => {}
     }
+    if args.proxy && plan.daemon_runs {
+        proxy(&mut plan, settings, host);
+    }
     Ok(plan)
+}
+
+fn proxy(plan: &mut Plan, settings: &Settings, host: &Host) {
+    // The proxy of a machine that is not a member was enrolled in another cluster, or before the machine's removal.
+    let enrols = !(host.is_proxy_enrolled && host.is_member);
+    if enrols {
+        plan.steps.push(Step::EnrolProxy {
+            name: settings.name.clone(),
+            address: settings.proxy_address(),
+        });
+    }
+    let verbs = [
+        ("restart", enrols || !host.active.contains(PROXY)),
+        ("enable", !host.enabled.contains(PROXY)),
+    ];
+    let needed = verbs.into_iter().filter(|(_, is_needed)| *is_needed && host.has_systemd);
+    plan.steps.extend(needed.map(|(verb, _)| Step::Systemctl(vec![verb, PROXY])));
 }
 
 /// Decides how a machine that is not a member becomes one. A cluster is created only if nothing suggests that the

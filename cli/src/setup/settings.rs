@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use holdfast_config::{PeerSpec, PolicySpec};
 use holdfast_schema::config::AnnounceMode;
 use holdfast_schema::config::limits::{DEFAULT_SESSIONS, LAN_SESSIONS};
-use holdfast_schema::join_token::TokenFields;
+use holdfast_schema::join_token::{ANY_NAME, TokenFields};
 
 use super::args::SetupArgs;
 use super::host::Host;
@@ -37,6 +37,8 @@ pub struct Settings {
     /// The BGP settings; `None` in LAN mode.
     pub peering: Option<Peering>,
     pub policies: Vec<PolicySpec>,
+    /// Whether the machine runs a proxy too.
+    pub has_proxy: bool,
 }
 
 /// The reason why the settings cannot be derived. An interactive run prompts for each variant except `Invalid`.
@@ -116,7 +118,7 @@ impl Settings {
         let port = args.port.or(node.map(|node| node.peer_address.port()));
         let port = port.or(directors.first().map(SocketAddr::port)).unwrap_or(DEFAULT_PORT);
         let (name, address) =
-            (name(args, token, host)?, address(args, facts, host, home, directors)?);
+            (name(args, token, facts, host)?, address(args, facts, host, home, directors)?);
         let mut loopbacks = if first.is_some() && facts.loopbacks().contains(&address) {
             facts.loopbacks()
         } else {
@@ -135,6 +137,7 @@ impl Settings {
                 .unwrap_or_else(|| max_sessions(facts.memory_bytes, peering.is_none())),
             admin_address: args.admin_address.or(node.and_then(|node| node.admin_address)),
             metrics_address: args.metrics_address.or(node.and_then(|node| node.metrics_address)),
+            has_proxy: args.proxy || host.is_proxy_enrolled,
             link: link.clone(),
             peering,
             policies: kept.map_or(&args.policies, |announce| &announce.policies).clone(),
@@ -144,6 +147,23 @@ impl Settings {
     /// The names of the data interfaces.
     pub fn interfaces(&self) -> impl Iterator<Item = &str> {
         std::iter::once(&self.link).chain(&self.uplinks).map(|link| link.name.as_str())
+    }
+
+    /// The address at which directors reach this machine's proxy.
+    pub fn proxy_address(&self) -> IpAddr {
+        let peer = self.peer_address.ip();
+        let is_usable = self.loopbacks.contains(&peer) || self.link.address_towards(peer).is_some();
+        self.link.addresses.first().filter(|_| !is_usable).map_or(peer, |address| address.ip)
+    }
+
+    /// The ports that must be open, each with its protocol.
+    pub fn ports(&self) -> Vec<(u16, &'static str)> {
+        let mut ports = vec![(self.peer_address.port(), "udp"), (self.peer_address.port(), "tcp")];
+        ports.extend([(7_080, "tcp"), (7_081, "tcp")].into_iter().filter(|_| self.has_proxy));
+        ports.extend([(179, "tcp"), (3_784, "udp")].into_iter().filter(|_| self.peering.is_some()));
+        let served = [self.admin_address, self.metrics_address].into_iter().flatten();
+        ports.extend(served.filter(|at| !at.ip().is_loopback()).map(|at| (at.port(), "tcp")));
+        ports
     }
 
     /// Returns the BGP peering, if it is to be declared in the node file.
@@ -176,6 +196,7 @@ impl Settings {
             }
         };
         options.extend(self.policies.iter().map(|policy| format!(" --policy {}", policy.flag())));
+        options.extend(self.has_proxy.then_some(" --proxy"));
         // Add `--interface` if the peer address is not on the data interface. Without this option, the joining machine
         // would use the interface that reaches its peers as its data interface.
         if self.peering.is_none() && self.link.address_towards(self.peer_address.ip()).is_none() {
@@ -309,12 +330,25 @@ fn link<'f>(
     }
 }
 
-fn name(args: &SetupArgs, token: Option<&TokenFields>, host: &Host) -> Result<String, Missing> {
-    match (&args.name, token.map(|token| &token.name)) {
+fn name(
+    args: &SetupArgs,
+    token: Option<&TokenFields>,
+    facts: &Facts,
+    host: &Host,
+) -> Result<String, Missing> {
+    let is_any = token.is_some_and(|token| token.name == ANY_NAME);
+    let given = match &args.name {
+        None if (args.name_from_host || is_any) && !host.is_member => {
+            Some(name_of_host(&facts.host_name)?)
+        }
+        given => given.clone(),
+    };
+    match (&given, token.map(|token| &token.name).filter(|_| !is_any)) {
         (Some(given), Some(in_token)) if given != in_token => Err(invalid(
             format!("the token is for director {in_token}, not {given}"),
             format!(
-                "omit --name, or run `holdfast setup --invite {given}` on a director for another token"
+                "omit {}, or run `holdfast setup --invite {given}` on a director for another token",
+                if args.name.is_some() { "--name" } else { "--name-from-host" }
             ),
         )),
         (given, in_token) => {
@@ -322,6 +356,19 @@ fn name(args: &SetupArgs, token: Option<&TokenFields>, host: &Host) -> Result<St
             Ok(name.map_or("d1", String::as_str).to_owned())
         }
     }
+}
+
+/// The first label of a host name.
+fn name_of_host(host_name: &str) -> Result<String, Missing> {
+    let label = host_name.split('.').next().unwrap_or_default();
+    let checked = if label == "localhost" {
+        Err("is \"localhost\"".to_owned())
+    } else {
+        crate::values::name(label)
+    };
+    checked.map_err(|cause| {
+        invalid(format!("the host's name {cause}"), "give the machine its own name, or pass --name")
+    })
 }
 
 /// Selects the address at which the other directors reach this machine.

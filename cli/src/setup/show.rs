@@ -5,6 +5,7 @@ use std::path::Path;
 
 use holdfast_admin::{NodeAdded, Status};
 use holdfast_config::PeerSpec;
+use holdfast_schema::join_token::ANY_NAME;
 use serde_json::{Value, json};
 
 use super::files::{self, DAEMON_DROP_IN, ENVIRONMENT};
@@ -13,7 +14,7 @@ use super::plan::{Plan, Replaces, Step};
 use super::settings::Settings;
 use crate::doctor::printable;
 use crate::machine::bird::{PASSWORD, Peering};
-use crate::machine::{ARP_INSPECTION, Facts, NODE_FILE, list};
+use crate::machine::{ARP_INSPECTION, Facts, FirewallManager, NODE_FILE, list};
 
 /// Describes the detected and chosen settings.
 pub fn settings(settings: &Settings, facts: &Facts) -> String {
@@ -69,6 +70,7 @@ fn describe(step: &Step) -> (&'static str, String) {
             ("create", "a NEW cluster (to join an existing one, pass --join TOKEN)".to_owned())
         }
         Step::JoinCluster(id) => ("join", format!("cluster {id}")),
+        Step::EnrolProxy { name, address } => ("enrol", format!("proxy {name} at {address}")),
     };
     (action, printable(&object))
 }
@@ -143,6 +145,7 @@ pub fn manual_start(settings: &Settings, plan: &Plan, host: &Host) -> String {
         Some(Goal::Join) => format!("env $(grep ^HOLDFAST_JOIN_TOKEN= {ENVIRONMENT}) {daemon}"),
         _ => daemon,
     });
+    commands.extend(settings.has_proxy.then(|| "holdfast-proxy run".to_owned()));
     format!(
         "This machine does not run systemd. Have its service manager run these commands now and at boot, in place of \
          any running instances:\n\n  {}\n\nThen run `holdfast setup` again to finish.",
@@ -152,7 +155,26 @@ pub fn manual_start(settings: &Settings, plan: &Plan, host: &Host) -> String {
 
 /// Builds the command that joins the next machine to the cluster.
 pub fn join_command(settings: &Settings, added: &NodeAdded) -> String {
-    format!("holdfast setup --join {} {}", added.token, settings.shared_options())
+    let naming = if added.name == ANY_NAME { " --name-from-host" } else { "" };
+    format!("holdfast setup --join {} {}{naming}", added.token, settings.shared_options())
+}
+
+/// Describes the director for which a token is issued.
+pub fn invited(name: &str) -> String {
+    if name == ANY_NAME { "a further director".to_owned() } else { format!("director {name}") }
+}
+
+/// The commands that open the machine's ports, if firewalld or ufw runs.
+pub fn firewall_commands(settings: &Settings, facts: &Facts) -> Vec<String> {
+    let ports = settings.ports().into_iter().map(|(port, protocol)| format!("{port}/{protocol}"));
+    match facts.firewall_manager {
+        None => Vec::new(),
+        Some(FirewallManager::Ufw) => ports.map(|port| format!("ufw allow {port}")).collect(),
+        Some(FirewallManager::Firewalld) => {
+            let options: String = ports.map(|port| format!(" --add-port={port}")).collect();
+            vec![format!("firewall-cmd --permanent{options}"), "firewall-cmd --reload".to_owned()]
+        }
+    }
 }
 
 /// Reports the director's state and lists the next steps.
@@ -172,7 +194,9 @@ pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded
         next.push("If you have edited the node file:\n  systemctl restart holdfastd".to_owned());
     }
     if listeners.next().is_none() {
-        next.push("Configure the services:\n  holdfast apply -f cluster.toml".to_owned());
+        let site =
+            if settings.has_proxy { "\nOr add one site:\n  holdfast site add --help" } else { "" };
+        next.push(format!("Configure the services:\n  holdfast apply -f cluster.toml{site}"));
     }
     if settings.declared().is_some_and(|peering| peering.peers[0].is_local()) {
         next.push("Connect this machine's FRR, and give further directors the AS of their own FRR in --peer (docs/how-to/topologies.md):\n  holdfast router-config frr >holdfast.frr && vtysh -f holdfast.frr && vtysh -w".to_owned());
@@ -187,8 +211,8 @@ pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded
     }
     if let Some(added) = added {
         next.push(format!(
-            "To add director {}, run this on its machine within an hour. The token is as secret as a password.\n  {}",
-            added.name,
+            "To add {}, run this on its machine within an hour. The token is as secret as a password.\n  {}",
+            invited(&added.name),
             join_command(settings, added)
         ));
     }

@@ -12,7 +12,7 @@ use super::plan::{Plan, Step, plan};
 use super::settings::{Missing, Settings, next_name};
 use crate::machine::bird::Peering;
 use crate::machine::example::{address, facts, ip, link, route};
-use crate::machine::{Facts, NODE_FILE};
+use crate::machine::{Facts, FirewallManager, NODE_FILE};
 
 const BIRD: &str = "/etc/bird/bird.conf";
 
@@ -236,4 +236,39 @@ fn next_name_continues_the_numbering() {
     assert_eq!(next("lb-09", &[]), "lb-10");
     assert_eq!(next("lb-01", &[]), "lb-02");
     assert_eq!(next("alpha", &["d3"]), "d4");
+}
+
+#[test]
+fn proxy_is_enrolled_once_under_the_host_name() {
+    let args = SetupArgs { proxy: true, name_from_host: true, ..lan() };
+    assert!(try_plan(&args, &facts(), &fresh()).unwrap_err().contains("not installed"));
+    let enrolment = Step::EnrolProxy { name: "lb1".to_owned(), address: ip("192.0.2.11") };
+    let steps =
+        |host: Host| try_plan(&args, &facts(), &Host { has_proxy: true, ..host }).unwrap().steps;
+    assert!(steps(fresh()).contains(&enrolment));
+    let member = || director(&SetupArgs { name_from_host: true, ..lan() }, &facts());
+    assert!(steps(member()).contains(&enrolment));
+    assert!(!steps(Host { is_proxy_enrolled: true, ..member() }).contains(&enrolment));
+    let unnamed = Facts { host_name: "localhost.localdomain".to_owned(), ..facts() };
+    assert!(try_plan(&args, &unnamed, &fresh()).unwrap_err().contains("localhost"));
+}
+
+#[test]
+fn firewall_commands_open_every_port() {
+    let commands = |firewall_manager| {
+        let (args, facts) =
+            (SetupArgs { proxy: true, ..lan() }, Facts { firewall_manager, ..facts() });
+        let settings =
+            Settings::derive(&args, None, &facts, &fresh()).map_err(Missing::into_failure);
+        super::show::firewall_commands(&settings.unwrap(), &facts).join("; ")
+    };
+    assert_eq!(commands(None), "");
+    assert_eq!(
+        commands(Some(FirewallManager::Ufw)),
+        "ufw allow 7400/udp; ufw allow 7400/tcp; ufw allow 7080/tcp; ufw allow 7081/tcp"
+    );
+    assert!(
+        commands(Some(FirewallManager::Firewalld))
+            .ends_with("--add-port=7081/tcp; firewall-cmd --reload")
+    );
 }

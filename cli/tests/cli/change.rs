@@ -460,3 +460,16 @@ fn apply_reports_invalid_files_and_director_refusals() {
         "error: backend web/web-2 has 12 sessions\n hint: drain it, or --force REASON\n"
     );
 }
+
+#[test]
+fn backend_with_a_host_name_becomes_a_dns_source() {
+    let fake = with_config(example(), 0);
+    fake.run(&["backend", "add", "web", "app", "app.example.org:8080"]).ok();
+    let source = last_put_body(&fake)["spec"]["groups"][0].to_string();
+    assert!(source.contains("app.example.org") && source.contains("8080"), "{source}");
+    assert!(
+        fake.run(&["backend", "add", "web", "app", "other.example.org"])
+            .failed(1)
+            .contains("exists")
+    );
+}

@@ -176,8 +176,8 @@ fn wrong_usage_exits_with_2() {
     let add = ["listener", "add", "x", "--port", "80", "--group", "g", "--vip"];
     for (args, remedy) in [
         (
-            &["backend", "add", "g", "b", "web1:80"][..],
-            "for a host name, add a [[group.discovery]]",
+            &["backend", "add", "g", "b", "web1:80", "--weight", "5"][..],
+            "holdfast discovery add g b --type dns",
         ),
         (&["backend", "add", "g", "b", "10.0.0.5:0"], "use 1 to 65535"),
         (&[&add[..], &["1.2.3.4/32"]].concat(), "without a prefix length: \"1.2.3.4\""),

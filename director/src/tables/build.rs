@@ -152,7 +152,7 @@ impl ForwardingTables {
             hash: 0,
             has_unknown_keys: !cluster.spec.keys_above(KEY_LEVEL).is_empty(),
             bucket_key: cluster.bucket_key,
-            header_key: HeaderKey::derive(&cluster.bucket_key),
+            header_key: HeaderKey::derive(cluster.authentication_secret()),
             shards: cluster.shards.clone(),
             boot_counts: cluster.members.values().map(|m| (m.id, m.incarnation)).collect(),
             witnesses: WitnessTable::from_cluster(cluster),

@@ -22,7 +22,7 @@ use holdfast_state_store::StoreError;
     version = holdfast_version::version!(),
     about,
     after_help = "Logging: HOLDFAST_LOG=debug (or as in RUST_LOG).\nExit codes: 0 ok, 1 error, 2 usage, \
-                  3 the data directory is lost or is a copy."
+                  3 the director was removed, or its data directory is lost or is a copy."
 )]
 struct Arguments {
     /// The node file (`kind = "node"`).

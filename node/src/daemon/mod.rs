@@ -17,7 +17,7 @@ use futures_util::future::LocalBoxFuture;
 use holdfast_config::NodeSpec;
 use holdfast_node_api::{admin, events, metrics};
 use holdfast_node_backends::{discovery, facts};
-use holdfast_node_cluster::{Node, Shutdown, confirmation, format, planned, saved, take_over};
+use holdfast_node_cluster::{Node, Shutdown, confirmation, format, planned, saved};
 use holdfast_node_http::proxies;
 use holdfast_node_http::site_certificates::{acme, keys};
 use holdfast_node_os::disk::Disk;
@@ -67,6 +67,7 @@ async fn run_tasks(
         // Exit, so that the whole daemon is restarted. A failed Raft replica or worker cannot be restarted
         // individually, and the other directors would wait for it as long as this daemon appears alive.
         cause = api.node.store.failed() => Err(anyhow::Error::msg(cause)),
+        removal = api.node.store.removed() => Err(removal.into()),
         () = disk_recovered(&api.node) => Err(anyhow::anyhow!("the disk can be written again; restarting to rejoin the cluster")),
         Err(error) = tasks.serve(token, &mut running) => Err(error),
     };
@@ -216,7 +217,6 @@ impl Tasks {
             self.essential("the LAN thread").spawn_thread("hf-lan", respond)?;
         }
         tokio::spawn(saved::run(node()));
-        tokio::spawn(take_over::run(node()));
         tokio::spawn(events::run(api.clone()));
         tokio::spawn(readiness.clone().watch_rules(netlink.clone(), routing.clone()));
         let outages = api.outages.clone();

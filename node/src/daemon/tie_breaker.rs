@@ -10,6 +10,7 @@ use anyhow::Context;
 use futures_util::future::BoxFuture;
 use holdfast_node_backends::single_active::TieBreakerGrants;
 use holdfast_node_cluster::recovery;
+use holdfast_node_os::clock::mono_ms;
 use holdfast_schema::cluster::{DirectorId, tie_breaker_marker};
 use holdfast_state_store::pki::JoinToken;
 use holdfast_state_store::storage::spare;
@@ -18,7 +19,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::inbox::wire;
 
-#[derive(Default)]
 struct Inbox {
     store: OnceLock<Store>,
     grants: Arc<TieBreakerGrants>,
@@ -38,8 +38,14 @@ impl PeerCalls for Inbox {
                     let cluster =
                         store.cluster().borrow().clone().filter(|_| store.has_current_cluster());
                     let cluster = cluster.context("the tie-breaker has not caught up")?;
-                    wire::encode(grants.respond(&cluster, from, serde_json::from_slice(&request)?))
+                    wire::encode(grants.respond(
+                        &cluster,
+                        from,
+                        serde_json::from_slice(&request)?,
+                        mono_ms(),
+                    ))
                 }
+                Some("newest-format") => wire::encode(holdfast_schema::format::Format::NEWEST),
                 _ => anyhow::bail!("this member is a tie-breaker"),
             }
         };
@@ -122,17 +128,17 @@ pub fn run(
     // Fail early if the address cannot be bound. A join records the address in the cluster before the store listens on
     // it, so a later failure would leave an unusable address recorded.
     UdpSocket::bind(address).with_context(|| format!("cannot listen on {address}"))?;
-    let inbox = Arc::new(Inbox::default());
+    let inbox = Arc::new(Inbox {
+        store: OnceLock::new(),
+        grants: Arc::new(TieBreakerGrants::new(mono_ms())),
+    });
     let mut config = StoreConfig::new(data_dir, name, address, inbox.clone());
     config.connected = vec![tie_breaker_marker()];
     tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?.block_on(
         async {
             let (mut terminate, mut interrupt) =
                 (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-            let store = Store::open(config).await.map_err(|error| match error {
-                StoreError::Identity { cause, .. } if cause.contains("removed") => removed(cause),
-                other => other,
-            })?;
+            let store = Store::open(config).await?;
             let result = tokio::select! {
                 _ = terminate.recv() => Ok(()),
                 _ = interrupt.recv() => Ok(()),

@@ -45,6 +45,18 @@ impl Format {
     pub const ELEVENTH: Format = Format(11);
     /// The newest format that this release reads and writes.
     pub const NEWEST: Format = Format::ELEVENTH;
+
+    /// The oldest release that can read this format.
+    pub fn oldest_release(self) -> &'static str {
+        match self.0 {
+            ..=1 => "0.1.0",
+            2..=3 => "0.2.0",
+            4..=6 => "0.3.0",
+            7..=9 => "0.4.0",
+            10 => "0.5.0",
+            11.. => "0.6.0",
+        }
+    }
 }
 
 impl Default for Format {

@@ -37,6 +37,9 @@ pub const MAX_ADDRESSES: usize = 4;
 /// The maximum length of a slot's name, in bytes.
 pub const MAX_NAME: usize = 63;
 
+/// The name of the slot whose token lets a director choose its own name. No director can have this name.
+pub const ANY_NAME: &str = "_any";
+
 /// The maximum length of a token's text.
 pub const MAX_TEXT_BYTES: usize = 400;
 

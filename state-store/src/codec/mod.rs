@@ -44,10 +44,26 @@ const UNAUTHENTICATED_CONFIG: Configuration<
     Limit<MAX_UNAUTHENTICATED_BODY_BYTES>,
 > = bincode::config::legacy().with_limit::<MAX_UNAUTHENTICATED_BODY_BYTES>();
 
-/// The types of frame. Numbers are never reused.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[repr(u16)]
-pub enum Kind {
+macro_rules! kinds {
+    ($($(#[$doc:meta])* $name:ident = $number:literal,)*) => {
+        /// The types of frame. Numbers are never reused.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        #[repr(u16)]
+        pub enum Kind {
+            $($(#[$doc])* $name = $number,)*
+        }
+
+        /// The type of a frame, if this release knows it.
+        pub fn kind(frame: &[u8]) -> Option<Kind> {
+            match u16::from_le_bytes(*frame.first_chunk()?) {
+                $($number => Some(Kind::$name),)*
+                _ => None,
+            }
+        }
+    };
+}
+
+kinds! {
     /// [`wire::RaftBatch`]
     RaftBatch = 0x4801,
     /// [`wire::Forward`]

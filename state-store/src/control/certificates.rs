@@ -61,6 +61,23 @@ pub(super) fn change(stored: &mut Certificates, change: &CertificateChange) -> C
     Ok(Some(version))
 }
 
+pub(super) fn reseal(
+    stored: &mut Certificates,
+    name: &str,
+    expected: u64,
+    content: &CertificateContent,
+) -> CommandResult {
+    let version = stored.version + 1;
+    let item = find(stored, name)?;
+    if item.changed != expected {
+        let message = format!("certificate {name} was changed meanwhile");
+        return refuse(RefusalCode::RevisionConflict, message, "repeat the command");
+    }
+    (item.changed, item.content) = (version, content.clone());
+    stored.version = version;
+    Ok(Some(version))
+}
+
 fn find<'s>(stored: &'s mut Certificates, name: &str) -> Result<&'s mut Certificate, Refusal> {
     match stored.items.get_mut(name) {
         Some(item) => Ok(item),

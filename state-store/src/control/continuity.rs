@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 use holdfast_schema::cluster::ControlFormation;
 
 use super::MAX_REQUESTS;
+use super::take_over::is_take_over;
 use crate::codec::wire::LogState;
 
 /// The result of comparing two control logs.
@@ -82,6 +83,31 @@ pub fn is_outvoted(own: &LogState, peers: &[LogState], members: usize) -> bool {
     others().any(|one| others().filter(|log| !diverge(one, log)).count() * 2 > members)
 }
 
+/// Whether a member of a cluster that is not a bare pair may join the generation of a take-over. The director that took
+/// over has either removed members after the last entry of `own`, or has missed a join.
+pub fn may_follow(own: &LogState, newer: &LogState, has_leader: bool) -> bool {
+    match own.requests.iter().rposition(|id| newer.requests.contains(id)) {
+        Some(shared) => shared + 1 == own.requests.len(),
+        // The logs are too far apart to compare.
+        None => !has_leader,
+    }
+}
+
+/// Returns the generation that overrules this director's take-over: a majority of that generation's voters has
+/// responded, and has applied entries that this director lacks. The caller has checked that it is no longer a pair.
+pub fn overruling_generation(own: &LogState, peers: &[LogState]) -> Option<u32> {
+    let overrules = |log: &&LogState| {
+        let is_voter = |peer: &&LogState| {
+            peer.generation == log.generation && log.voters.contains(&peer.replica)
+        };
+        is_take_over(log.generation, own.generation)
+            && log.applied == log.index
+            && log.requests.last().is_some_and(|id| !own.requests.contains(id))
+            && 2 * peers.iter().filter(is_voter).count() > log.voters.len()
+    };
+    peers.iter().find(overrules).map(|log| log.generation)
+}
+
 #[cfg(test)]
 mod tests {
     use holdfast_schema::cluster::RequestId;
@@ -100,6 +126,29 @@ mod tests {
             voters: vec![],
             requests,
         }
+    }
+
+    #[test]
+    fn take_over_is_followed_only_if_it_continues_the_own_log() {
+        let follows = |newer, has_leader| may_follow(&log(&[1, 2, 3]), &log(newer), has_leader);
+        assert!(follows(&[2, 3, 9], true));
+        assert!(!follows(&[1, 2, 9], false));
+        assert!(follows(&[8, 9], false) && !follows(&[8, 9], true));
+    }
+
+    #[test]
+    fn only_a_majority_of_voters_overrules_a_take_over() {
+        let own = LogState { generation: 1 << 14, ..log(&[1, 9]) };
+        let peer = |replica, voters: &[u64], requests| LogState {
+            replica,
+            voters: voters.into(),
+            ..log(requests)
+        };
+        let overrules = |peers: &[LogState]| overruling_generation(&own, peers);
+        assert_eq!(overrules(&[peer(2, &[2], &[1, 2])]), Some(1));
+        assert_eq!(overrules(&[peer(2, &[2], &[1])]), None, "the take-over continues that log");
+        assert_eq!(overrules(&[peer(2, &[1, 2, 3], &[1, 2])]), None);
+        assert_eq!(overrules(&[2, 3].map(|id| peer(id, &[1, 2, 3], &[1, 2]))), Some(1));
     }
 
     #[test]

@@ -5,9 +5,14 @@ use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::{Choices, ClusterState, Drain, ExtensionCommand, RefusalCode};
 
-use super::{CommandResult, refuse};
+use super::{CommandResult, certificates, proxies, refuse};
 
 pub(super) fn apply(cluster: &mut ClusterState, command: &ExtensionCommand) -> CommandResult {
+    if let ExtensionCommand::Stop(member, incarnation) = command
+        && cluster.control_member(*member).is_none_or(|m| m.incarnation != *incarnation)
+    {
+        return Ok(None);
+    }
     let stored = &mut cluster.extensions;
     match command {
         ExtensionCommand::Choose(new) => {
@@ -16,15 +21,23 @@ pub(super) fn apply(cluster: &mut ClusterState, command: &ExtensionCommand) -> C
             }
             stored.choices = Choices { version: new.version + 1, ..new.clone() };
         }
-        ExtensionCommand::Stop(director, incarnation) => {
-            if cluster.members.get(director).is_some_and(|m| m.incarnation == *incarnation) {
-                stored.stopped.insert(*director);
-            }
-        }
+        ExtensionCommand::Stop(member, _) => _ = stored.stopped.insert(*member),
         ExtensionCommand::RequireHeaderMac => {
             stored.header_mac_pending = None;
             // Advance the position, so that a lagging director cannot withdraw the key from a proxy.
             cluster.discovery.version += 1;
+        }
+        ExtensionCommand::SuspendHeaderMac => proxies::suspend_header_mac(cluster),
+        ExtensionCommand::ReplaceSecret(secret) => {
+            stored.secret = Some(secret.clone());
+            cluster.certificates.accounts.clear();
+            // An unused token would make its proxy trust the stolen CA.
+            cluster.proxies.tokens.clear();
+            cluster.certificates.version += 1;
+            proxies::suspend_header_mac(cluster);
+        }
+        ExtensionCommand::Reseal(name, expected, content) => {
+            return certificates::reseal(&mut cluster.certificates, name, *expected, content);
         }
         ExtensionCommand::CountDown(times) => {
             for drain in stored.drains.backends.values_mut() {

@@ -1,69 +1,67 @@
 //! Decides when the cluster switches to a newer format. Each member announces the newest format that its software
 //! release can read.
 
-use std::collections::BTreeMap;
-
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::format::Format;
 
-/// The cluster switches to a newer format only after all members have announced that format for this many milliseconds.
-/// To roll a director back to the previous release, an operator has to stop the director first. A stopped director
-/// announces no format, so the switch is postponed.
-const SWITCH_DELAY_MS: u64 = 60_000;
+/// How long an upgrade can be undone, unless the operator or a change asks for the switch.
+const UNDO_MS: u64 = 7 * 86_400_000;
 
-/// Tracks the newest format that each member can read, and the time at which the member began to announce that format.
-pub struct FormatSwitch {
-    announced: BTreeMap<DirectorId, (Format, u64)>,
-    delay_ms: u64,
+/// The delay for a cluster whose format cannot store every configuration. It leaves the time to set a hold.
+const OUTDATED_MS: u64 = 60_000;
+
+/// The newest format that all members can read, if it is newer than the cluster's. `readable_format` returns `None` for
+/// a member that has not reported recently, and the result is then an error.
+pub fn readable_by_all(
+    cluster: &ClusterState,
+    readable_format: impl Fn(DirectorId) -> Option<Format>,
+) -> Result<Option<Format>, DirectorId> {
+    let reports =
+        || cluster.control_members().map(|member| readable_format(member.id).ok_or(member.id));
+    let oldest = reports().flatten().fold(Format::NEWEST, Format::min);
+    match reports().find_map(Result::err) {
+        _ if oldest <= cluster.format => Ok(None),
+        Some(silent) => Err(silent),
+        None => Ok(Some(oldest)),
+    }
 }
 
-impl Default for FormatSwitch {
-    fn default() -> Self {
-        FormatSwitch::with_delay(SWITCH_DELAY_MS)
-    }
+/// Measures how long all members have been able to read a newer format. The time does not count while a member is
+/// silent, and begins again when a member is downgraded.
+#[derive(Default)]
+pub struct FormatSwitch {
+    /// The time so far.
+    pub waited_ms: u64,
+    /// The format, and the time of the last observation of it.
+    readable: Option<(Format, u64)>,
+    delay_ms: Option<u64>,
 }
 
 impl FormatSwitch {
-    /// Creates a tracker that waits for `delay_ms` before a switch, instead of the default of one minute.
+    /// Creates a tracker that waits for `delay_ms` before a switch, whatever the format.
     pub fn with_delay(delay_ms: u64) -> FormatSwitch {
-        FormatSwitch { announced: BTreeMap::new(), delay_ms }
+        FormatSwitch { delay_ms: Some(delay_ms), ..FormatSwitch::default() }
     }
 
-    /// Records the format that each member currently announces. `readable_format` returns that format, or `None` for a
-    /// member whose heartbeats do not arrive. `now_ms` is from a monotonic clock.
-    pub fn observe(
-        &mut self,
-        cluster: &ClusterState,
-        now_ms: u64,
-        readable_format: impl Fn(DirectorId) -> Option<Format>,
-    ) {
-        self.announced.retain(|id, _| cluster.members.contains_key(id));
-        for id in cluster.members.keys() {
-            match readable_format(*id) {
-                Some(format) => {
-                    let known = self.announced.entry(*id).or_insert((format, now_ms));
-                    if known.0 != format {
-                        *known = (format, now_ms);
-                    }
-                }
-                None => {
-                    self.announced.remove(id);
-                }
-            }
+    /// Records the result of [`readable_by_all`]. `now_ms` is from a monotonic clock.
+    pub fn observe(&mut self, now_ms: u64, readable: Result<Option<Format>, DirectorId>) {
+        match (readable, self.readable) {
+            (Ok(None), _) => self.waited_ms = 0,
+            (Ok(Some(_)), Some((_, since_ms))) => self.waited_ms += now_ms - since_ms,
+            _ => {}
         }
+        self.readable = readable.ok().flatten().map(|format| (format, now_ms));
+    }
+
+    /// The time until the switch, if all members keep reporting.
+    pub fn remaining_ms(&self, cluster: &ClusterState) -> u64 {
+        let usual = if cluster.format >= Format::NINTH { UNDO_MS } else { OUTDATED_MS };
+        self.delay_ms.unwrap_or(usual).saturating_sub(self.waited_ms)
     }
 
     /// The format to switch to now, if all members have been able to read it for long enough.
-    pub fn due(&self, cluster: &ClusterState, now_ms: u64) -> Option<Format> {
-        let mut oldest = Format::NEWEST;
-        for id in cluster.control_members().map(|member| &member.id) {
-            let (format, since_ms) = self.announced.get(id)?;
-            if now_ms < since_ms + self.delay_ms {
-                return None;
-            }
-            oldest = oldest.min(*format);
-        }
-        (oldest > cluster.format).then_some(oldest)
+    pub fn due(&self, cluster: &ClusterState) -> Option<Format> {
+        self.readable.map(|(format, _)| format).filter(|_| self.remaining_ms(cluster) == 0)
     }
 }
 
@@ -72,39 +70,43 @@ mod tests {
     use super::*;
     use crate::control::tests::Cluster;
 
-    #[test]
-    fn format_switches_one_minute_after_all_members_support_it() {
-        let mut cluster = Cluster::of(3).record.cluster;
-        cluster.format = Format::FIRST;
-        let all = |_| Some(Format::SECOND);
-        let mut switch = FormatSwitch::default();
-        switch.observe(&cluster, 0, |id| {
-            Some(if id.0 == 3 { Format::FIRST } else { Format::SECOND })
-        });
-        assert_eq!(switch.due(&cluster, 70_000), None, "d3 runs the previous release");
-        switch.observe(&cluster, 100_000, all);
-        assert_eq!(switch.due(&cluster, 159_999), None);
-        assert_eq!(switch.due(&cluster, 160_000), Some(Format::SECOND));
-
-        switch.observe(&cluster, 160_000, |id| (id.0 != 2).then_some(Format::SECOND));
-        assert_eq!(switch.due(&cluster, 300_000), None, "d2 sends no heartbeats");
-        switch.observe(&cluster, 300_000, all);
-        assert_eq!(
-            switch.due(&cluster, 359_999),
-            None,
-            "d2 may have restarted with another release"
-        );
-        assert_eq!(switch.due(&cluster, 360_000), Some(Format::SECOND));
-        cluster.format = Format::SECOND;
-        assert_eq!(switch.due(&cluster, 360_000), None);
+    fn cluster(format: Format) -> ClusterState {
+        ClusterState { format, ..Cluster::of(3).record.cluster }
     }
 
     #[test]
-    fn cluster_never_switches_beyond_newest_known_format() {
-        let mut cluster = Cluster::of(2).record.cluster;
-        cluster.format = Format::FIRST;
-        let mut switch = FormatSwitch::default();
-        switch.observe(&cluster, 0, |_| Some(Format(99)));
-        assert_eq!(switch.due(&cluster, 60_000), Some(Format::NEWEST));
+    fn format_switches_after_seven_days_without_a_downgrade() {
+        let (cluster, mut switch) = (cluster(Format::TENTH), FormatSwitch::default());
+        let mut due = |now_ms, third: Option<Format>| {
+            let reports = |id: DirectorId| if id.0 == 3 { third } else { Some(Format::NEWEST) };
+            switch.observe(now_ms, readable_by_all(&cluster, reports));
+            switch.due(&cluster)
+        };
+        let (old, new) = (Some(Format::TENTH), Some(Format::NEWEST));
+        for (now_ms, third) in
+            [(0, new), (UNDO_MS - 1, new), (UNDO_MS, old), (UNDO_MS, new), (2 * UNDO_MS - 1, new)]
+        {
+            assert_eq!(due(now_ms, third), None, "{now_ms}");
+        }
+        assert_eq!([due(3 * UNDO_MS, None), due(4 * UNDO_MS, new)], [None; 2], "d3 was silent");
+        assert_eq!(due(4 * UNDO_MS + 1, new), new);
+    }
+
+    #[test]
+    fn outdated_format_switches_after_a_minute() {
+        assert_eq!(FormatSwitch::default().remaining_ms(&cluster(Format::EIGHTH)), 60_000);
+    }
+
+    #[test]
+    fn tie_breaker_must_read_the_format_too() {
+        let mut cluster = cluster(Format::TENTH);
+        cluster.extensions.tie_breaker = cluster.members.remove(&DirectorId(3));
+        let with_third = |third| {
+            readable_by_all(&cluster, |id| Some(if id.0 == 3 { third } else { Format(99) }))
+        };
+        assert_eq!(
+            [with_third(Format::TENTH), with_third(Format(99))],
+            [Ok(None), Ok(Some(Format::NEWEST))]
+        );
     }
 }

@@ -2,14 +2,15 @@
 //!
 //! A LIP stays with its director until that director is removed, the LIP leaves the configured pool, or
 //! `lips-per-director` is reduced. The LIP is then quarantined, because sessions may still use it. It can be assigned
-//! again only after a `ReleaseLip` command has ended the quarantine.
+//! again only after a `ReleaseLip` command has ended the quarantine, or to a director that joins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use holdfast_schema::cluster::{ClusterState, DirectorId, LipAssignment, RefusalCode};
-use holdfast_schema::config::ClusterSpec;
+use holdfast_schema::cluster::{ClusterState, DirectorId, LipAssignment, Listener, RefusalCode};
+use holdfast_schema::config::{ClusterSpec, ReplicateAfter};
 use holdfast_schema::format::Format;
+use holdfast_schema::session::ForwardingMode;
 
 use super::{CommandResult, lan, refuse};
 
@@ -38,11 +39,12 @@ fn families(format: Format) -> &'static [fn(&IpAddr) -> bool] {
 }
 
 /// Returns an error message if the pool has too few addresses for this number of directors. Quarantined addresses do
-/// not count as available.
+/// not count as available, unless they are `inherited`.
 pub(super) fn shortage(
     cluster: &ClusterState,
     spec: &ClusterSpec,
     directors: usize,
+    inherited: &[IpAddr],
 ) -> Option<String> {
     if spec.lip_pool.is_empty() {
         return None;
@@ -51,7 +53,7 @@ pub(super) fn shortage(
     let needed = directors * usize::from(spec.lips_per_director);
     families(format).iter().find_map(|family| {
         let size = pool(spec, &reserved).filter(family).count();
-        let taken = |ip: &IpAddr| lips.get(ip).is_some_and(|a| a.quarantined);
+        let taken = |ip: &IpAddr| lips.get(ip).is_some_and(|a| a.quarantined) && !inherited.contains(ip);
         let quarantined = pool(spec, &reserved).filter(family).filter(taken).count();
         let has_any = size > 0 || format < Format::THIRD;
         (has_any && needed > size - quarantined).then(|| {
@@ -62,6 +64,27 @@ pub(super) fn shortage(
             )
         })
     })
+}
+
+/// The quarantined LIPs that a joining director receives. It learns their sessions from the store before it uses any of
+/// their ports, like a director that has lost its disk. That is not enough if some sessions never reach the store.
+pub(super) fn inheritance(cluster: &ClusterState) -> Vec<IpAddr> {
+    let is_replicated = |listener: &Listener| {
+        listener.spec.mode != ForwardingMode::FullNat
+            || listener.spec.replicate_after != ReplicateAfter::Never
+    };
+    if cluster.format < Format::ELEVENTH || !cluster.listeners.values().all(is_replicated) {
+        return Vec::new();
+    }
+    let (spec, reserved) = (&cluster.spec, lan::reserved(cluster));
+    let is_quarantined = |ip: &IpAddr| cluster.lips.get(ip).is_some_and(|a| a.quarantined);
+    let of_family = |family| {
+        pool(spec, &reserved)
+            .filter(family)
+            .filter(is_quarantined)
+            .take(spec.lips_per_director.into())
+    };
+    families(cluster.format).iter().flat_map(of_family).collect()
 }
 
 /// Updates the assignment of LIPs to match the current members and configuration.

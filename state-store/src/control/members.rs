@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 
 use holdfast_schema::cluster::{
-    ClusterState, DirectorId, Member, MemberState, Refusal, RefusalCode, ReplicaId,
-    tie_breaker_marker,
+    ClusterState, DirectorId, FormerMember, LipAssignment, Member, MemberState, Refusal,
+    RefusalCode, ReplicaId, tie_breaker_marker,
 };
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
@@ -15,9 +15,14 @@ use super::{CommandResult, lips, refuse, validate};
 /// Maximum number of members in a cluster.
 pub const MAX_MEMBERS: usize = 256;
 
+/// The number of removed members that the cluster keeps notifying.
+const MAX_FORMER_MEMBERS: usize = 16;
+
 /// A director that joins.
 pub(super) struct NewMember<'a> {
     pub name: &'a str,
+    /// The name of the join slot that the director uses.
+    pub slot: &'a str,
     pub address: SocketAddr,
     pub key_fingerprint: [u8; 32],
     pub connected: &'a [Prefix],
@@ -108,6 +113,14 @@ pub fn check_tie_breaker(cluster: &ClusterState, is_tie_breaker: bool) -> Result
 
 /// Adds a new member. The caller has already validated the director's join token, which this function consumes.
 pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandResult {
+    if cluster.member_named(new.name).is_some() && new.slot != new.name {
+        let message = format!("the cluster already has a member named {}", new.name);
+        return refuse(
+            RefusalCode::Exists,
+            message,
+            "choose another name, as with `holdfast setup --name`; if that director is lost, `holdfast node remove` it first",
+        );
+    }
     if cluster.member_named(new.name).is_some() {
         return refuse(
             RefusalCode::NotAllowed,
@@ -134,18 +147,21 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
     }
     let is_tie_breaker = new.connected == [tie_breaker_marker()];
     check_tie_breaker(cluster, is_tie_breaker)?;
-    let shortage = lips::shortage(cluster, &cluster.spec, cluster.members.len() + 1);
+    let inherited = if is_tie_breaker { Vec::new() } else { lips::inheritance(cluster) };
+    let shortage = lips::shortage(cluster, &cluster.spec, cluster.members.len() + 1, &inherited);
     if let Some(message) = shortage.filter(|_| !is_tie_breaker) {
         return refuse(
             RefusalCode::Precondition,
             message,
-            "enlarge `lip-pool` in the cluster file and apply it",
+            "enlarge `lip-pool` in the cluster file, which `holdfast config show` prints, and run `holdfast apply`",
         );
     }
     let id = DirectorId(cluster.next.director);
     cluster.next.director += 1;
+    cluster.extensions.skipped_from = None;
     let replica = new_replica(cluster);
     cluster.tokens.remove(new.name);
+    cluster.tokens.remove(new.slot);
     let member = Member {
         id,
         name: new.name.to_owned(),
@@ -167,6 +183,8 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
         false => drop(cluster.members.insert(id, member)),
     }
     cluster.membership_epoch += 1;
+    let owned = LipAssignment { owner: Some(id), quarantined: false };
+    cluster.lips.extend(inherited.into_iter().map(|lip| (lip, owned.clone())));
     lips::assign(cluster);
     Ok(Some(u64::from(id.0)))
 }
@@ -375,6 +393,12 @@ pub(super) fn remove(
     match objection {
         Some(refusal) if !force => Err(refusal),
         objection => {
+            if cluster.format >= Format::ELEVENTH && (force || member.down) {
+                let Member { id, name, address, key_fingerprint, .. } = member.clone();
+                let former = &mut cluster.extensions.former;
+                former.drain(..(former.len() + 1).saturating_sub(MAX_FORMER_MEMBERS));
+                former.push(FormerMember { id, name, address, key_fingerprint });
+            }
             lips::quarantine(cluster, director);
             cluster.members.remove(&director);
             cluster.extensions.tie_breaker.take_if(|m| m.id == director);

@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::{
-    AccessCommand, Certificate, CertificateChange, CertificateContent, Certificates, ClusterState,
-    ControlCommand, Extensions, Grant, JoinSlot, Proxies, Proxy, ProxyCommand, ProxyDrain, Sealed,
-    ServiceChange, ServiceCommand, ServiceName,
+    AccessCommand, Certificate, CertificateChange, CertificateContent, Certificates, ClusterSecret,
+    ClusterState, ControlCommand, ExtensionCommand, Extensions, Grant, JoinSlot, Proxies, Proxy,
+    ProxyCommand, ProxyDrain, Sealed, ServiceChange, ServiceCommand, ServiceName,
 };
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::format::Format;
@@ -34,6 +34,7 @@ enum Value {
     /// A certificate, with the credentials of its ACME account.
     Certificate(Option<Box<(CertificateContent, Option<Sealed>)>>),
     Service(Option<ServiceChange>),
+    Secret(Option<ClusterSecret>),
 }
 
 /// The kinds of item. The names are part of the replicated state, and their order determines the order in which items
@@ -41,6 +42,7 @@ enum Value {
 mod kind {
     pub const AUTHORITY: &str = "CA";
     pub const CERTIFICATE: &str = "certificate";
+    pub const CLUSTER_SECRET: &str = "cluster secret";
     pub const JOIN_TOKEN: &str = "join token";
     pub const PROXY: &str = "proxy";
     pub const PROXY_DRAIN: &str = "proxy drain";
@@ -102,10 +104,14 @@ fn value(cluster: &ClusterState, kind: &str, name: &str) -> Option<Value> {
                 stopped: _,
                 merging: _,
                 header_mac_pending: _,
+                skipped_from: _,
+                former: _,
+                secret,
             },
     } = cluster;
     Some(match kind {
         kind::AUTHORITY => Value::Authority(Some((ca_certificate.clone(), ca_key.clone()))),
+        kind::CLUSTER_SECRET => Value::Secret(secret.clone()),
         kind::TOKEN => Value::Token(access.get(name).cloned()),
         kind::JOIN_TOKEN => Value::JoinToken(tokens.get(name).cloned()),
         kind::PROXY_TOKEN => Value::ProxyToken(proxy_tokens.get(name).cloned()),
@@ -145,6 +151,12 @@ fn subject(command: &ControlCommand) -> Option<(&'static [&'static str], String)
         ControlCommand::Access(
             AccessCommand::Add { name, .. } | AccessCommand::Remove { name },
         ) => (&[kind::TOKEN], name),
+        ControlCommand::Extension(ExtensionCommand::ReplaceSecret(_)) => {
+            (&[kind::CLUSTER_SECRET], &"")
+        }
+        ControlCommand::Extension(ExtensionCommand::Reseal(name, ..)) => {
+            (&[kind::CERTIFICATE], name)
+        }
         ControlCommand::IssueToken { name, .. } => (&[kind::JOIN_TOKEN], name),
         ControlCommand::Proxy(command) => match command {
             ProxyCommand::IssueToken { name, .. } => (&[kind::PROXY_TOKEN], name),
@@ -298,6 +310,9 @@ fn apply(cluster: &mut ClusterState, Change { name, value, authority, .. }: &Cha
             (cluster.ca_certificate, cluster.ca_key) = new.filter(|(_, key)| !key.is_empty())?;
             cluster.tokens.clear();
             cluster.access.clear();
+        }
+        Value::Secret(secret) => {
+            _ = extensions::apply(cluster, &ExtensionCommand::ReplaceSecret(secret?)).ok()?
         }
         Value::Token(grant) => put(&mut cluster.access, name, grant),
         Value::JoinToken(slot) => put(&mut cluster.tokens, name, slot),

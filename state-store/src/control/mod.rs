@@ -221,6 +221,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
         ControlCommand::Join { name, secret_hash, address, key_fingerprint, connected } => {
             let newcomer = members::NewMember {
                 name,
+                slot: tokens::slot_for(cluster, name, secret_hash),
                 address: *address,
                 key_fingerprint: *key_fingerprint,
                 connected,

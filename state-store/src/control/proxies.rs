@@ -53,9 +53,15 @@ pub(super) fn apply(record: &mut ControlRecord, command: &ProxyCommand) -> Comma
 pub(super) fn prepare_format(cluster: &mut ClusterState, to: Format) {
     let adds_mac = cluster.format < Format::ELEVENTH && to >= Format::ELEVENTH;
     if adds_mac && cluster.groups.contains_key(PROXY_GROUP) {
-        cluster.discovery.version += 1;
-        cluster.extensions.header_mac_pending = Some(cluster.discovery.version);
+        suspend_header_mac(cluster);
     }
+}
+
+/// Lets proxies accept PROXY headers without a MAC, until all directors have applied this state.
+pub(super) fn suspend_header_mac(cluster: &mut ClusterState) {
+    cluster.discovery.version += 1;
+    let has_proxies = cluster.groups.contains_key(PROXY_GROUP);
+    cluster.extensions.header_mac_pending = has_proxies.then_some(cluster.discovery.version);
 }
 
 /// Updates the group of proxies. The group exists while there is a proxy or a listener that needs one.

@@ -279,6 +279,7 @@ pub fn remove_all_members(record: &mut ControlRecord) -> Vec<String> {
     cluster.members.clear();
     cluster.extensions.tie_breaker = None;
     cluster.extensions.stopped.clear();
+    cluster.extensions.skipped_from = None;
     cluster.lips.clear();
     cluster.planned.clear();
     cluster.tokens.clear();

@@ -15,6 +15,11 @@ use crate::codec::disk::{ControlRecord, ShardGeneration};
 /// restart, so it cannot reach the new generation while the two are separated.
 const STRIDE: u32 = 1 << 13;
 
+/// Whether a take-over lies between two generations of the control group.
+pub fn is_take_over(older: u32, newer: u32) -> bool {
+    newer.saturating_sub(older) >= STRIDE / 4
+}
+
 /// The other member of a cluster that has exactly two members.
 pub fn partner(cluster: &ClusterState, me: DirectorId) -> Option<&Member> {
     let is_pair = cluster.members.len() == 2 && cluster.members.contains_key(&me);
@@ -78,6 +83,9 @@ pub fn take_over(record: &mut ControlRecord, me: DirectorId) -> Result<DirectorI
     record.shards.fill(ShardGeneration { generation, first_voter });
     cluster.members.values_mut().for_each(|member| member.down = member.id != me);
     cluster.membership_epoch += 1;
+    if cluster.format >= Format::ELEVENTH {
+        cluster.extensions.skipped_from.get_or_insert(DirectorId(cluster.next.director));
+    }
     // If both directors take over, they must allocate new IDs from different ranges. The director with the higher
     // member ID therefore skips twice as far.
     (0..=u8::from(is_second)).for_each(|_| skip_ids(&mut cluster.next));

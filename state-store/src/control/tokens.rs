@@ -4,6 +4,8 @@
 //! of the token's secret. The secret itself is not stored, and each token can be used once.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, JoinSlot, Refusal, RefusalCode};
+use holdfast_schema::format::Format;
+use holdfast_schema::join_token::ANY_NAME;
 
 use super::{CommandResult, refuse};
 
@@ -47,6 +49,16 @@ pub(super) fn issue(
     Ok(None)
 }
 
+/// The name of the slot against which a request to join as `name` is checked.
+pub(super) fn slot_for<'n>(
+    cluster: &ClusterState,
+    name: &'n str,
+    secret_hash: &[u8; 32],
+) -> &'n str {
+    let open = cluster.tokens.get(ANY_NAME).filter(|_| cluster.format >= Format::ELEVENTH);
+    if open.is_some_and(|slot| slot.secret_hash == *secret_hash) { ANY_NAME } else { name }
+}
+
 /// Checks that the secret matches the join slot for `name`. The slot is consumed later, when the join is applied.
 pub(super) fn check_secret(
     cluster: &ClusterState,
@@ -54,7 +66,7 @@ pub(super) fn check_secret(
     secret_hash: &[u8; 32],
 ) -> CommandResult {
     let hint = "issue a new token with `holdfast node add`";
-    match cluster.tokens.get(name) {
+    match cluster.tokens.get(slot_for(cluster, name, secret_hash)) {
         Some(slot) if slot.secret_hash == *secret_hash => Ok(None),
         Some(_) => refuse(
             RefusalCode::NotAllowed,
@@ -89,7 +101,7 @@ pub fn admit(
     now_s: u64,
     key: impl FnOnce() -> Option<[u8; 32]>,
 ) -> Result<Admission, Refusal> {
-    let Some(slot) = cluster.tokens.get(name) else {
+    let Some(slot) = cluster.tokens.get(slot_for(cluster, name, secret_hash)) else {
         let retrying = cluster
             .member_named(name)
             .filter(|m| m.incarnation == 1)

@@ -25,7 +25,7 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
     // arbitrarily large.
     if invalid.is_empty() {
         invalid.extend(certificates::problems(&cluster.certificates, spec));
-        invalid.extend(lips::shortage(cluster, spec, cluster.members.len()));
+        invalid.extend(lips::shortage(cluster, spec, cluster.members.len(), &[]));
         if !cluster.members.is_empty() && !cluster.members.values().any(|member| member.is_lan()) {
             lan::refuse_keys(spec, &mut invalid);
         }
@@ -89,8 +89,7 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
                 code: RefusalCode::Precondition,
                 message: "a director has joined and has not yet reported which formats it supports"
                     .to_owned(),
-                hint: "the cluster switches to the new format a minute after that report"
-                    .to_owned(),
+                hint: "repeat the switch when `holdfast status` shows that report".to_owned(),
             })
         }
         ControlCommand::Configure { expected, spec, .. } if *expected >= cluster.revision => {
@@ -108,7 +107,19 @@ pub fn objection(cluster: &ClusterState, command: &ControlCommand) -> Option<Ref
         }
         ControlCommand::Certificates(change) => certificates::objection(cluster, change)
             .or_else(|| revisions::certificate_objection(cluster, change)),
-        ControlCommand::Join { name, connected, .. } if cluster.member_named(name).is_none() => {
+        ControlCommand::Join { name, address, connected, .. }
+            if cluster.member_named(name).is_none() =>
+        {
+            let is_v4 = |address: &std::net::SocketAddr| address.ip().to_canonical().is_ipv4();
+            if let Some(other) =
+                cluster.members.values().find(|m| is_v4(&m.address) != is_v4(address))
+            {
+                return Some(Refusal {
+                    code: RefusalCode::Precondition,
+                    message: format!("{} at {} cannot reach {address}", other.name, other.address),
+                    hint: "give all members a peer address of the same address family".to_owned(),
+                });
+            }
             if *connected == [holdfast_schema::cluster::tie_breaker_marker()] {
                 return super::members::check_tie_breaker(cluster, true).err();
             }

@@ -9,7 +9,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::control::target_voter_count;
+use crate::control::{odd_voter_count, target_voter_count};
 
 /// A member of the cluster, identified by its replica in the group that is being planned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -20,6 +20,8 @@ pub struct MemberView {
     pub live: bool,
     /// Whether the member is neither draining nor drained. Such members are preferred as voters.
     pub serving: bool,
+    /// Whether the member has recorded an orderly stop.
+    pub stopped: bool,
     /// Whether [`crate::placement`] has assigned a replica of this group to the member.
     pub placed: bool,
     /// Identifies the member's failure domain. Members of the same domain have the same number.
@@ -62,7 +64,13 @@ pub enum Step {
 
 /// The number of voters that a group with these members should have.
 pub fn desired_voter_count(members: &[MemberView]) -> usize {
-    target_voter_count(members.iter().filter(|m| m.live && m.placed).count(), members.len())
+    let placed = || members.iter().filter(|m| m.placed);
+    let absent = placed().filter(|m| m.stopped || !m.live).count();
+    // While another member is absent, a member that stops would take the majority with it.
+    if absent > 1 && placed().any(|m| m.stopped) {
+        return odd_voter_count(placed().count() - absent);
+    }
+    target_voter_count(placed().filter(|m| m.live).count(), members.len())
 }
 
 /// The next step for the leader `me`, if there is anything to do. `caught_up` returns whether a replica is active and

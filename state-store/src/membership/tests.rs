@@ -4,7 +4,7 @@
 use super::*;
 
 fn member(replica: u64) -> MemberView {
-    MemberView { replica, live: true, serving: true, placed: true, domain: None }
+    MemberView { replica, live: true, serving: true, stopped: false, placed: true, domain: None }
 }
 
 fn members(replicas: &[u64]) -> Vec<MemberView> {
@@ -151,6 +151,7 @@ fn voter_changes_converge_and_keep_live_majority() {
                 replica: r,
                 live: state(r) != 1,
                 serving: state(r) != 2,
+                stopped: false,
                 placed: true,
                 domain: None,
             })

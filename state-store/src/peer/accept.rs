@@ -95,7 +95,10 @@ enum Admitted {
 /// directors have already added.
 fn refuse_unlisted(shared: &Shared, connection: &Connection, peer: DirectorId) -> Failure {
     let (code, text) = match shared.was_removed(peer) {
-        true => (close::GONE, format!("director {peer} was removed from the cluster")),
+        true => {
+            shared.handler.former_member(peer);
+            (close::GONE, format!("director {peer} was removed from the cluster"))
+        }
         false => {
             let text = format!("director {peer} is not in the member list of {}", shared.me);
             (close::NOT_ALLOWED, text)

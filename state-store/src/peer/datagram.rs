@@ -24,6 +24,9 @@ use super::seal::{Keys, MAX_BYTES, SECRET_BYTES};
 
 const _: () = assert!(MAX_BYTES + super::relay::OVERHEAD as usize <= 1_200);
 
+/// The prefix of a notice to a removed member, which has no channel. The handler authenticates the rest.
+pub(super) const NOTICE: &[u8] = b"\xc0HFn1";
+
 /// The label of the exported keys (RFC 8446 section 7.5).
 const LABEL: &[u8] = b"EXPORTER-holdfast-datagrams";
 
@@ -111,6 +114,7 @@ impl Channels {
     /// Queues a datagram from the socket. The caller holds QUIC's locks, so the handler must not run here.
     pub(super) fn receive(&self, datagram: &[u8]) {
         let channel = self.find(datagram).as_ref().map(Arc::downgrade);
+        let channel = channel.or_else(|| datagram.starts_with(NOTICE).then(Weak::new));
         let Some(channel) = channel else { return add(&self.metrics.datagrams_rejected, 1) };
         if self.queue.try_send((channel, datagram.to_vec())).is_err() {
             add(&self.metrics.datagrams_unhandled, 1);
@@ -142,7 +146,9 @@ pub(super) async fn run(shared: Arc<Shared>, mut received: mpsc::Receiver<Receiv
     let mut turn = Vec::with_capacity(MAX_TURN);
     while received.recv_many(&mut turn, MAX_TURN).await > 0 {
         for (channel, mut datagram) in turn.drain(..) {
-            if channel
+            if let Some(notice) = datagram.strip_prefix(NOTICE) {
+                shared.handler.notice(notice);
+            } else if channel
                 .upgrade()
                 .and_then(|channel| handle(&shared, &channel, &mut datagram))
                 .is_none()

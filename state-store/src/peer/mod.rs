@@ -264,4 +264,8 @@ pub trait Inbound: Send + Sync + 'static {
     fn removed(&self, by: DirectorId) {
         let _ = by;
     }
+    /// Handles a datagram from [`Network::send_notice`], which anyone may have sent. Must not block.
+    fn notice(&self, _notice: &[u8]) {}
+    /// Notes a connection attempt under the ID of a removed member. Must not block.
+    fn former_member(&self, _id: DirectorId) {}
 }

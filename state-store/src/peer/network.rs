@@ -395,6 +395,11 @@ impl Network {
         datagram::send(&self.shared, to, reader, frame);
     }
 
+    /// Sends one datagram to a machine that is not a member, best effort.
+    pub fn send_notice(&self, to: SocketAddr, notice: &[u8]) {
+        self.shared.relay.upgrade().inspect(|relay| relay.send_notice(to, notice));
+    }
+
     /// Gives each worker a socket and a witness thread. Until then, `hf-peers` handles all datagrams.
     pub fn start_readers(&self, workers: u16) -> std::io::Result<()> {
         datagram::start_readers(&self.shared, workers)

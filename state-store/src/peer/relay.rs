@@ -21,7 +21,7 @@ use parking_lot::{Mutex, RwLock};
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 
-use super::datagram::Channels;
+use super::datagram::{Channels, NOTICE};
 use super::metrics::{NetMetrics, add};
 use super::readers::Sockets;
 use super::seal;
@@ -140,6 +140,10 @@ impl Relay {
         })
     }
 
+    pub(super) fn send_notice(&self, to: SocketAddr, notice: &[u8]) {
+        add(&self.metrics.datagrams_unsent, (!send(&self.plain, to, [NOTICE, notice])).into());
+    }
+
     fn send_wrapped(
         &self,
         next: SocketAddr,
@@ -156,7 +160,7 @@ impl Relay {
 
     /// Queues a datagram that has reached its recipient.
     fn deliver(&self, state: &mut State, meta: RecvMeta, datagram: &[u8]) {
-        match datagram.starts_with(seal::PREFIX) {
+        match is_beside_quic(datagram) {
             true => self.channels.receive(datagram),
             false => state.unread.push_back((meta, datagram.to_vec())),
         }
@@ -184,7 +188,7 @@ impl Relay {
         if let Some(peer) = peer {
             state.links.on_datagram(peer, false, now_ms);
         }
-        if !datagrams.clone().any(|d| d.starts_with(MAGIC) || d.starts_with(seal::PREFIX)) {
+        if !datagrams.clone().any(|d| d.starts_with(MAGIC) || is_beside_quic(d)) {
             return;
         }
         meta.len = 0;
@@ -199,6 +203,10 @@ impl Relay {
             }
         }
     }
+}
+
+fn is_beside_quic(datagram: &[u8]) -> bool {
+    datagram.starts_with(seal::PREFIX) || datagram.starts_with(NOTICE)
 }
 
 /// Bypasses quinn's socket, which locks and logs after an error.

@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use holdfast_schema::cluster::DirectorId;
-use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData};
+use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256, PublicKeyData, SigningKey};
+use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use rustls::RootCertStore;
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::server::ParsedCertificate;
@@ -16,6 +17,19 @@ use super::{ClusterId, Fingerprint, PkiError, create_error, files, inspect, pars
 
 const KEY_FILE: &str = "director.key";
 const CHAIN_FILE: &str = "director.crt";
+
+/// The length of a P-256 key's SubjectPublicKeyInfo, and of the point with which it ends.
+const KEY_INFO_BYTES: usize = 91;
+const POINT_BYTES: usize = 65;
+
+/// Whether `signed` is the result of [`DirectorKey::sign`] for this statement and the key with this fingerprint.
+pub fn is_signed_by(key: &Fingerprint, statement: &[u8], signed: &[u8]) -> bool {
+    signed.split_at_checked(KEY_INFO_BYTES).is_some_and(|(info, signature)| {
+        let point =
+            UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &info[KEY_INFO_BYTES - POINT_BYTES..]);
+        sha256(info) == *key && point.verify(statement, signature).is_ok()
+    })
+}
 
 /// A director's key pair (EC P-256). The private key never leaves the machine that generated it.
 pub struct DirectorKey {
@@ -60,6 +74,12 @@ impl DirectorKey {
             .serialize_request(&self.pair)
             .map_err(|e| create_error("a signing request", e))?;
         Ok(request.der().to_vec())
+    }
+
+    /// Returns the public key, followed by its signature of `statement`.
+    pub fn sign(&self, statement: &[u8]) -> Result<Vec<u8>, PkiError> {
+        let signature = self.pair.sign(statement).map_err(|e| create_error("a signature", e))?;
+        Ok([self.pair.subject_public_key_info(), signature].concat())
     }
 
     /// Saves the key in `folder`, readable by its owner only.

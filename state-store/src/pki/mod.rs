@@ -26,7 +26,7 @@ use sha2::{Digest, Sha256};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 pub use authority::{Authority, IssuedChain};
-pub use identity::{DirectorKey, Identity};
+pub use identity::{DirectorKey, Identity, is_signed_by};
 pub use name::{ClusterId, director_name, parse_director_name};
 pub use token::{JoinToken, TokenError};
 

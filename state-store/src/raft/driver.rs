@@ -92,6 +92,8 @@ pub enum Input {
     Resign,
     /// From now on, move this director's votes to other directors, as during a drain.
     HandOver,
+    /// Permit the control replica to join this generation, which began with a take-over.
+    Follow(u32),
     /// Report the end of this replica's log in the given group.
     LogEnd(u16, oneshot::Sender<crate::codec::wire::LogState>),
     /// Re-create a group that has permanently lost its majority. The new group starts from this replica's state and has
@@ -143,6 +145,8 @@ pub struct Driver<M: Machine> {
     pub(super) listed: u64,
     pub(super) steady: bool,
     pub(super) hands_over: bool,
+    /// The generation of the last [`Input::Follow`].
+    pub(super) followed: u32,
     /// The position of the round-robin search for a group that needs to prepare a snapshot image.
     pub(super) image_cursor: usize,
     /// Groups from this index on have not yet sent their state to the most recently attached sink.
@@ -183,6 +187,7 @@ impl<M: Machine> Driver<M> {
             listed: 0,
             steady: false,
             hands_over: false,
+            followed: 0,
             disk,
             disk_checks: (None, 0),
         }
@@ -293,6 +298,7 @@ impl<M: Machine> Driver<M> {
                 self.resign();
             }
             Input::HandOver => self.hands_over = true,
+            Input::Follow(generation) => self.followed = generation,
             Input::LogEnd(group, reply) => self.report_log_end(group, reply),
             Input::Recover(group, rebuild, reply) => {
                 let done = self.recover(group, rebuild)?;

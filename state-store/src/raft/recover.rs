@@ -12,6 +12,7 @@ use super::generation::recreate;
 use super::group::{Group, ReplicaKey, bootstrap_in_term};
 use super::machine::{Machine, Records};
 use crate::codec::wire::{Address, LogState};
+use crate::control::take_over::is_take_over;
 
 /// The initial state of a group's next generation.
 pub struct Rebuilt {
@@ -99,10 +100,13 @@ impl<M: Machine> Driver<M> {
         if group != Address::CONTROL || !self.routes.values().any(|member| *member == from) {
             return Ok(());
         }
+        // Only a pair can take over. In a larger cluster, the sender may have missed a join.
+        let is_trusted = self.routes.len() <= 2 || self.followed == generation;
         let old = |g: &Group<M>| {
             g.replica_key.group == group
                 && g.replica_key.replica == to
                 && g.replica_key.generation < generation
+                && (is_trusted || !is_take_over(g.replica_key.generation, generation))
                 && !g.is_halted()
         };
         let Some(at) = self.groups.iter().position(old) else { return Ok(()) };

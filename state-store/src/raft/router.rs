@@ -58,6 +58,7 @@ impl Router {
             Input::SinkAttached => return self.broadcast(|| Input::SinkAttached),
             Input::Resign => return self.broadcast(|| Input::Resign),
             Input::HandOver => return self.broadcast(|| Input::HandOver),
+            Input::Follow(generation) => return self.broadcast(|| Input::Follow(generation)),
             Input::Stop => return self.broadcast(|| Input::Stop),
         };
         self.drivers[driver_of(group, self.groups, self.drivers.len())].send(input)

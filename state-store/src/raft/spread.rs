@@ -83,6 +83,7 @@ mod tests {
             replica,
             live: true,
             serving: true,
+            stopped: false,
             placed: true,
             domain: None,
         });

@@ -28,9 +28,8 @@ pub use crate::store::machines::{
     ControlMachine, ShardContext, ShardMachine, SinkSlot, control_records,
 };
 pub use crate::store::member::{control_routes, session_routes};
-pub use crate::store::pair::{archiving, taking_over};
+pub use crate::store::pair::archiving;
 pub use crate::store::published::{Published, View};
-pub use crate::store::stale::replacing_reverted;
 pub use crate::store::survey::{LostShard, SURVEY_INTERVAL, Survey};
 pub use disk::SimulatedDisk;
 pub use layouts::{newest_in_image, newest_in_message};

@@ -84,8 +84,7 @@ impl Store {
             self.keyring().insert(storage_key, &in_use)?;
         }
         let identity = self.write_initial_state(&record, &history, me, &key, issued.chain_pem)?;
-        let member = self.start_member(identity).await?;
-        member.set_announced();
+        self.start_member(identity, false).await?;
         tracing::warn!(cluster = record.cluster.cluster_id, %me, ?removed, "restored the cluster from a backup");
         Ok(removed)
     }

@@ -7,9 +7,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::BoxFuture;
 use holdfast_schema::cluster::{
-    ClusterState, ControlCommand, ControlOutcome, DirectorId, JoinSlot, Refusal, RefusalCode,
-    RequestId, RevisionCommand,
+    ClusterState, ControlCommand, ControlOutcome, DirectorId, ExtensionCommand, JoinSlot, Refusal,
+    RefusalCode, RequestId, RevisionCommand,
 };
+use holdfast_schema::format::Format;
 use tokio::sync::oneshot;
 
 use super::member::Member;
@@ -19,6 +20,7 @@ use crate::codec;
 use crate::codec::wire::{Address, ControlEntry, Proposal, Request, Response};
 use crate::control;
 use crate::error::StoreError;
+use crate::permissions::Role;
 use crate::pki::{JoinToken, PkiError, inspect_pem};
 use crate::raft::Input;
 
@@ -182,10 +184,13 @@ impl Store {
         if let Some(refusal) = self.validate_as_leader(member, &mut proposal).await {
             return Attempt::Decided(ControlOutcome::Refused(refusal));
         }
-        // A removed director must not receive the new CA key. Its machine may have been stolen, and the theft may be
-        // the very reason for replacing the CA.
-        if matches!(proposal.command, ControlCommand::ReplaceAuthority { .. })
-            && self.has_removed_replicas(member)
+        // A removed director must not receive the new keys. Its machine may have been stolen, and the theft may be
+        // the very reason for replacing them.
+        if matches!(
+            proposal.command,
+            ControlCommand::ReplaceAuthority { .. }
+                | ControlCommand::Extension(ExtensionCommand::ReplaceSecret(_))
+        ) && self.has_removed_replicas(member)
         {
             return Attempt::Unknown(
                 "a removed director still receives the control log".to_owned(),
@@ -275,6 +280,16 @@ impl Store {
 
     /// Opens a join slot for a new director and returns its one-time join token.
     pub async fn issue_token(&self, name: &str, ttl: Duration) -> Result<String, StoreError> {
+        self.issue_token_for(Role::Director, name, ttl).await
+    }
+
+    /// Like [`Store::issue_token`], for a member with at most this role.
+    pub async fn issue_token_for(
+        &self,
+        role: Role,
+        name: &str,
+        ttl: Duration,
+    ) -> Result<String, StoreError> {
         let member = self.member()?;
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
         let mut addresses = vec![self.shared.config.listen];
@@ -288,8 +303,10 @@ impl Store {
         let mut token = JoinToken::new(cluster, authority(&view.cluster)?, name, addresses)
             .map_err(|e| StoreError::Join(e.to_string()))?;
         let now = unix_time();
-        let slot =
-            JoinSlot { secret_hash: token.secret_hash(), expires_at_s: (now + ttl).as_secs() };
+        // The leader may run a release that knows only the tokens of directors.
+        let role = if view.cluster.format >= Format::ELEVENTH { role } else { Role::Director };
+        let secret_hash = role.token_hash(&token.secret);
+        let slot = JoinSlot { secret_hash, expires_at_s: (now + ttl).as_secs() };
         let command = ControlCommand::IssueToken { name: name.to_owned(), slot, now_s: 0 };
         match self.control(command, Duration::from_secs(10)).await? {
             ControlOutcome::Done { .. } => {}
@@ -300,7 +317,7 @@ impl Store {
         let mut updates = self.cluster();
         let open = |cluster: &Option<Arc<ClusterState>>| {
             let slot = cluster.as_ref().and_then(|cluster| cluster.tokens.get(name));
-            slot.is_some_and(|slot| slot.secret_hash == token.secret_hash())
+            slot.is_some_and(|slot| slot.secret_hash == secret_hash)
         };
         match tokio::time::timeout(SLOT_TIMEOUT, updates.wait_for(open)).await {
             Ok(Ok(cluster)) => {

@@ -8,15 +8,12 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
-use holdfast_schema::cluster::{ControlCommand, ControlFormation, ControlOutcome, DirectorId};
+use holdfast_schema::cluster::{ControlFormation, DirectorId};
 use holdfast_schema::format::Format;
 
 use super::Store;
-use super::command::new_request;
 use super::machines::ControlMachine;
-use super::member::Member;
 use super::published::Published;
 use crate::codec::disk::Identity;
 use crate::codec::wire::Address;
@@ -43,9 +40,6 @@ const RECOVERING_MESSAGE: &str = "the control log of this director is damaged: i
 const WAITING_MESSAGE: &str = "the control log of this director is damaged: it gave up its vote and is \
     waiting for the other directors to form a majority; if they cannot, stop this daemon and run \
     `holdfast cluster recover` on one of them";
-
-/// Timeout of one attempt to commit `TakeSeat`.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The opened control database, from which the director can start.
 pub struct OpenedDatabase {
@@ -182,40 +176,6 @@ pub fn mark_damaged(data_dir: &Path, reason: &str) {
 }
 
 impl Store {
-    /// If this director's control replica was re-created, asks the control group to replace the old replica with the
-    /// new one.
-    pub(super) async fn take_seat(&self, member: &Member) -> Result<(), StoreError> {
-        let (director, replica) = (member.me, member.control.states[0].replica());
-        let committed_replica = || {
-            let view = self.shared.published.view()?;
-            Some(view.cluster.control.replica(director))
-        };
-        let command = ControlCommand::TakeSeat { director, seat: ControlFormation::seat(replica) };
-        let request = new_request();
-        while committed_replica() != Some(replica) {
-            let proposal =
-                self.control_with_id(request, command.clone(), member.incarnation, ATTEMPT_TIMEOUT);
-            match proposal.await {
-                Ok(ControlOutcome::Done { .. }) => break,
-                Ok(ControlOutcome::Refused(refusal)) => {
-                    tracing::error!(
-                        refusal.message,
-                        refusal.hint,
-                        "the control group refused to restore this director's vote"
-                    );
-                    return Err(StoreError::Refused(refusal));
-                }
-                Err(e @ (StoreError::NotMember | StoreError::Closed | StoreError::Evicted(_))) => {
-                    return Err(e);
-                }
-                Err(e) => {
-                    tracing::info!(%e, "the control group has not restored this director's vote yet")
-                }
-            }
-        }
-        Ok(())
-    }
-
     /// A warning for the operator about damage to this director's disk, if there is any.
     pub fn damage(&self) -> Option<String> {
         let member = self.shared.member()?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use holdfast_schema::cluster::{ControlCommand, DirectorId};
+use holdfast_schema::cluster::DirectorId;
 
 use super::command::Attempt;
 use super::inputs;
@@ -18,12 +18,16 @@ use crate::codec::wire::{
     Address, Forward, JoinAsk, Lookups, NodeMessage, RaftBatch, Register, Registration,
     ReplicaConfig, Replies, Request, Response,
 };
+use crate::life::Event;
 use crate::metrics::count;
 use crate::peer::Reply;
+use crate::permissions::{Privilege, Role};
 use crate::transport::Receiver;
 
 /// How long a leader waits for the outcome of a forwarded command.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+const FORBIDDEN: &str = "the sender's role does not permit this";
 
 /// Receives inbound traffic for the store. The inbox holds only a weak reference, so it does not keep the store alive.
 pub struct Inbox {
@@ -66,7 +70,7 @@ impl Receiver for Inbox {
     }
 
     fn datagram(&self, from: DirectorId, frame: &[u8], reply: &mut Reply<'_>) {
-        if let Some(store) = self.store() {
+        if let Some(store) = self.store().filter(|store| store.permits(from, Privilege::Sessions)) {
             store.handle_datagram(from, frame, reply);
         }
     }
@@ -79,10 +83,9 @@ impl Receiver for Inbox {
 
     fn connected(&self) {
         let Some(store) = self.store() else { return };
-        if let Some((member, view)) = store.shared.member().zip(store.shared.published.view())
-            && stale::compared_partner(&view.cluster, member.me).is_some()
-        {
-            member.unverified.send_modify(|count| *count += 1);
+        if let Some((member, view)) = store.shared.member().zip(store.shared.published.view()) {
+            member.life.lock().note_connection(&view.cluster);
+            store.shared.published.notify();
         }
     }
 
@@ -96,7 +99,9 @@ impl Receiver for Inbox {
 
     fn try_request(&self, from: DirectorId, request: &[u8]) -> Option<Bytes> {
         let Request::Node { body } = codec::decode(request).ok()? else { return None };
-        let body = self.store()?.shared.config.on_call.try_call(from, &body)?;
+        // A forbidden request is counted and refused on the ordinary path.
+        let store = self.store().filter(|store| store.role_of(from).may(Privilege::Features))?;
+        let body = store.shared.config.on_call.try_call(from, &body)?;
         Some(codec::encode(&Response::Node { body }).into())
     }
 
@@ -114,10 +119,13 @@ impl Receiver for Inbox {
     fn snapshot(&self, from: DirectorId, header: Bytes, image: Bytes) -> Result<(), String> {
         let store = self.store().ok_or("the director is stopping")?;
         let member = store.shared.member().ok_or("the director is starting")?;
-        if *member.unverified.borrow() > 0 {
+        if !member.life.lock().admits_raft() {
             return Err("the control logs have not been compared yet".to_owned());
         }
         let (group, input) = inputs::snapshot(from, &header, image)?;
+        if !store.permits(from, Privilege::of_group(group)) {
+            return Err(FORBIDDEN.to_owned());
+        }
         let groups = match group {
             Address::CONTROL => Some(&member.control),
             _ => member.sessions.get(),
@@ -127,17 +135,19 @@ impl Receiver for Inbox {
     }
 
     fn removed(&self, by: DirectorId) {
-        let Some(store) = self.store() else { return };
-        let Some(member) = store.shared.member() else { return };
-        let view = store.shared.published.view();
-        let by = view
-            .as_ref()
-            .and_then(|v| v.cluster.control_member(by))
-            .map_or_else(|| format!("with ID {by}"), |known| known.name.clone());
-        member.evict(format!(
-            "this director was removed from the cluster (reported by director {by}), either with \
-             `holdfast node remove` or because it was declared lost"
-        ));
+        if let Some(member) = self.store().and_then(|store| store.shared.member()) {
+            // The channel is closed only while the member stops.
+            let _ = member.events.send((Event::Removed(by), None));
+        }
+    }
+
+    fn notice(&self, notice: &[u8]) {
+        let sender = self.store().and_then(|store| store.verify_notice(notice));
+        sender.inspect(|by| self.removed(*by));
+    }
+
+    fn former_member(&self, id: DirectorId) {
+        self.store().inspect(|store| store.note_former_member(id));
     }
 
     fn join(&self, request: Bytes) -> BoxFuture<'static, Bytes> {
@@ -159,21 +169,40 @@ impl Receiver for Inbox {
 }
 
 impl Store {
+    fn role_of(&self, peer: DirectorId) -> Role {
+        self.shared.published.view().map_or(Role::TieBreaker, |view| Role::of(&view.cluster, peer))
+    }
+
+    /// Enforces the [permissions](crate::permissions). Everything that a member sends passes through this method.
+    fn permits(&self, from: DirectorId, privilege: Privilege) -> bool {
+        let is_permitted = self.role_of(from).may(privilege);
+        if !is_permitted {
+            count(&self.shared.metrics.messages_forbidden);
+            tracing::debug!(%from, ?privilege, "{FORBIDDEN}");
+        }
+        is_permitted
+    }
+
     fn handle_message(
         &self,
         member: &Arc<Member>,
         from: DirectorId,
         message: &[u8],
     ) -> Result<(), codec::CodecError> {
+        if codec::kind(message).is_some() && !self.permits(from, Privilege::of_message(message)) {
+            return Ok(());
+        }
         if let Some(inputs) = inputs::message(from, message)? {
-            if *member.unverified.borrow() > 0 {
+            if !member.life.lock().admits_raft() {
                 count(&self.shared.metrics.messages_dropped);
                 return Ok(());
             }
             if let Some(control) = inputs.control {
                 member.control.handle.send(control);
             }
-            if let (Some(input), Some(sessions)) = (inputs.sessions, member.sessions.get()) {
+            if let (Some(input), Some(sessions)) = (inputs.sessions, member.sessions.get())
+                && self.permits(from, Privilege::Sessions)
+            {
                 sessions.handle.send(input);
             }
         } else if codec::is::<Register>(message) {
@@ -204,15 +233,12 @@ impl Store {
         let Some(member) = self.shared.member() else {
             return Response::Failed("the director is starting".to_owned());
         };
+        if !self.permits(from, Privilege::of_request(from, &request)) {
+            return Response::Failed(FORBIDDEN.to_owned());
+        }
         match request {
             Request::Miss { key, shard } => self.answer_miss(&member, &key, shard).await,
             Request::Control(proposal) => {
-                if let ControlCommand::Started { director, .. }
-                | ControlCommand::TakeSeat { director, .. } = &proposal.command
-                    && *director != from
-                {
-                    return Response::Failed("a director can only report its own start".to_owned());
-                }
                 if !member.leads_control() {
                     return Response::NotLeader(member.control_leader());
                 }

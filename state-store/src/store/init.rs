@@ -26,8 +26,7 @@ impl Store {
         self.ensure_not_member()?;
         let identity = self.create_cluster(shards)?;
         let cluster = identity.cluster_id.clone();
-        let member = self.start_member(identity).await?;
-        member.set_announced();
+        self.start_member(identity, false).await?;
         tracing::info!(%cluster, shards, "created a new cluster");
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use holdfast_schema::cluster::{ControlCommand, ControlOutcome, DirectorId, Refusal};
+use holdfast_schema::join_token::ANY_NAME;
 
 use super::Store;
 use super::command::{Attempt, is_running, new_request};
@@ -15,7 +16,8 @@ use crate::codec::disk::Identity;
 use crate::codec::wire::{Address, JoinAnswer, JoinAsk, Proposal, Request, Response};
 use crate::control::Admission;
 use crate::error::StoreError;
-use crate::pki::{Authority, ClusterId, DirectorKey, JoinToken, PkiError, sha256};
+use crate::permissions::Role;
+use crate::pki::{Authority, ClusterId, DirectorKey, JoinToken, PkiError};
 use crate::raft::{self, ReplicaKey};
 use crate::{codec, control, pki, storage};
 
@@ -51,7 +53,7 @@ impl Store {
         let token: JoinToken =
             token.trim().parse().map_err(|e: pki::TokenError| StoreError::Join(e.to_string()))?;
         let config = &self.shared.config;
-        if token.name != config.name {
+        if token.name != config.name && token.name != ANY_NAME {
             return Err(StoreError::Join(format!(
                 "the token is for director `{}`, but the node file has `{}`; correct `id` there, or issue \
                  a token for that name",
@@ -111,8 +113,7 @@ impl Store {
         storage::identity::write(&self.shared.control_db, &identity)?;
         // The stored identity record now contains the key. If deleting the directory fails, the extra copy is harmless.
         let _ = std::fs::remove_dir_all(&folder);
-        let member = self.start_member(identity).await?;
-        member.set_announced();
+        self.start_member(identity, false).await?;
         tracing::info!(%director, "joined the cluster");
         Ok(())
     }
@@ -166,13 +167,15 @@ impl Store {
     /// Handles a join request on the leader: validates the token's secret and expiry, proposes the join, and signs the
     /// certificate. Nothing is written or signed for a requester without an open slot.
     async fn decide_join(&self, member: &super::Member, request: &JoinAsk) -> JoinAnswer {
-        let secret_hash = sha256(&request.secret);
-        let now = SystemTime::now();
+        let (role, now) = (Role::claimed(&request.connected), SystemTime::now());
         let now_s = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
         let validate = || {
             let view = self.shared.published.view()?;
             let key = || Authority::requested_key(&request.signing_request).ok();
-            let admission = control::admit(&view.cluster, &request.name, &secret_hash, now_s, key);
+            let slot = view.cluster.tokens.get(&request.name).or(view.cluster.tokens.get(ANY_NAME));
+            let admission = role.admitting_hash(&request.secret, slot).and_then(|hash| {
+                Ok((control::admit(&view.cluster, &request.name, &hash, now_s, key)?, hash))
+            });
             Some((view, admission))
         };
         let mut validated = validate();
@@ -183,7 +186,7 @@ impl Store {
             }
             validated = validate();
         }
-        let (view, admission) = match validated {
+        let (view, (admission, secret_hash)) = match validated {
             Some((view, Ok(admission))) => (view, admission),
             Some((_, Err(refusal))) => return refused(&refusal),
             None => return JoinAnswer::Again("the control group is starting".to_owned()),

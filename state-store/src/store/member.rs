@@ -1,27 +1,30 @@
 //! Runs the components of a director that is a member of a cluster: its Raft drivers and its transport. Also maintains
 //! the director's identity.
 
-use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use holdfast_schema::cluster::{ControlFormation, DirectorId, ReplicaId};
 use holdfast_schema::format::Format;
 use parking_lot::Mutex;
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::damage;
+use super::living::Submitted;
 use super::machines::{ControlMachine, ShardContext, ShardMachine, SinkSlot};
 use super::published::{Published, View};
 use super::types::{Fsync, StoreConfig};
 use super::witness::YoungSessions;
+use super::{damage, stale};
 use crate::codec::disk::Identity;
 use crate::codec::wire::Address;
 use crate::error::{REJOIN_HINT, StoreError};
-use crate::history::superseded::Superseded;
+use crate::life::{End, Life, Restart, Run};
 use crate::metrics::Metrics;
 use crate::peer::PeerInfo;
-use crate::pki::{PkiError, inspect_pem};
+use crate::pki::{DirectorKey, PkiError, inspect_pem};
 use crate::raft::{
     self, DriverConfig, DriverThread, Environment, Feed, GroupState, ReplicaKey, Routes,
 };
@@ -74,26 +77,21 @@ pub struct Member {
     pub shards: u16,
     /// The fatal error, if this director must not continue.
     pub fatal: Mutex<Option<String>>,
-    /// Whether this director was removed, or superseded by another machine with its identity.
-    evicted: Mutex<bool>,
-    /// This director's boot count once the control group has recorded the current start, and 0 until then.
-    pub announced: AtomicU64,
+    /// The decisions about this member's start, repairs, take-overs and stop.
+    pub life: Mutex<Life>,
+    pub(super) events: mpsc::UnboundedSender<Submitted>,
+    /// The removal or displacement, once the disk has a record of it.
+    ended: Mutex<Option<End>>,
     /// The time at which this director last saw a change in the membership or in the list of planned operations (joins,
     /// drains and undrains).
     pub last_change: Mutex<Instant>,
     /// Tasks that live as long as the member.
     pub tasks: Mutex<Vec<JoinHandle<()>>>,
-    /// This director's revisions and other changes that a take-over has superseded. They are kept here until the leader
-    /// has archived them.
-    pub superseded: Mutex<Vec<Superseded>>,
-    /// The number of connections that the other director of a pair has opened since the two control logs were last
-    /// compared. While this is above 0, that director's Raft messages are dropped.
-    pub unverified: tokio::sync::watch::Sender<u64>,
     /// A member list received from a peer. It is set only if the list includes a new director that is missing from the
     /// local cluster state.
     pub reported_members: tokio::sync::watch::Sender<Vec<PeerInfo>>,
-    /// The control group's generation at the time when the group recorded this director's current start.
-    announced_in: AtomicU32,
+    /// The time at which each former member last tried to take part.
+    pub(super) former_seen: Mutex<BTreeMap<DirectorId, Instant>>,
     restart_reason: OnceLock<&'static str>,
     identity: Mutex<Identity>,
     /// The expiry time of the certificate in Unix seconds, or 0 if it is unknown.
@@ -141,6 +139,7 @@ impl Member {
         control_db: Database,
         identity: Identity,
         transport: Arc<dyn Transport>,
+        (unclean, events): (bool, mpsc::UnboundedSender<Submitted>),
     ) -> Result<Member, StoreError> {
         let me = identity.director;
         let replica_key = raft::stored_replica(&control_db, Address::CONTROL)?
@@ -175,6 +174,15 @@ impl Member {
         let environment = deps.environment(&control_db, &transport);
         let running = raft::start(config, vec![group], environment, routes, None, inputs)
             .map_err(thread_error)?;
+        let has_replica = identity.replica != ReplicaId(0) && !deps.config.is_tie_breaker();
+        let run = Run {
+            me,
+            incarnation: identity.incarnation,
+            address: deps.config.listen,
+            connected: deps.config.connected.clone(),
+            replica: has_replica.then_some(identity.replica),
+            unclean,
+        };
         Ok(Member {
             me,
             incarnation: identity.incarnation,
@@ -185,14 +193,13 @@ impl Member {
             young: Arc::new(YoungSessions::new(me, identity.incarnation, &deps.config.limits)),
             shards,
             fatal: Mutex::new(None),
-            evicted: Mutex::new(false),
-            announced: AtomicU64::new(0),
+            life: Life::new(run, super::pair::read_superseded(&deps.config.data_dir)).into(),
+            events,
+            ended: Mutex::new(None),
             last_change: Mutex::new(Instant::now()),
             tasks: Mutex::new(Vec::new()),
-            superseded: super::pair::read_superseded(&deps.config.data_dir).into(),
-            unverified: Default::default(),
             reported_members: Default::default(),
-            announced_in: AtomicU32::new(0),
+            former_seen: Mutex::default(),
             restart_reason: OnceLock::new(),
             certificate_expiry_s: AtomicI64::new(expiry_s(&identity)),
             identity: Mutex::new(identity),
@@ -214,6 +221,7 @@ impl Member {
     pub fn discard_sessions(&self) -> Result<(), StoreError> {
         let mut identity = self.identity.lock();
         identity.replica = ReplicaId(0);
+        self.life.lock().forget_replica();
         identity::write(&self.control_db, &identity)?;
         Database::destroy(&Member::sessions_path(&self.deps.config.data_dir))
     }
@@ -296,7 +304,7 @@ impl Member {
     }
 
     /// Adopts a new replica ID after the session data was lost, and starts the session groups under it.
-    pub fn adopt_replica(&self, replica: ReplicaId) -> Result<(), StoreError> {
+    fn adopt_replica(&self, replica: ReplicaId) -> Result<(), StoreError> {
         let changed = {
             let mut identity = self.identity.lock();
             let changed = identity.replica != replica;
@@ -315,6 +323,11 @@ impl Member {
     /// This director's key and certificate.
     pub fn tls_identity(&self) -> Result<crate::pki::Identity, PkiError> {
         super::quic::tls_identity(&self.identity.lock())
+    }
+
+    /// Signs a statement with this director's key.
+    pub(super) fn sign(&self, statement: &[u8]) -> Result<Vec<u8>, PkiError> {
+        DirectorKey::from_pem(&self.identity.lock().key_pem)?.sign(statement)
     }
 
     /// Installs the certificate that `renew_chain` returns, if any. The certificate is first written to disk and then
@@ -359,7 +372,7 @@ impl Member {
                 && c.control == now.control
                 && c.placement == now.placement
         });
-        if same && identity.generations == generations {
+        if same && identity.generations == generations || self.life.lock().end().is_some() {
             return Ok(());
         }
         storage::format::record(&self.deps.config.data_dir, view.cluster.format)?;
@@ -374,17 +387,20 @@ impl Member {
     pub fn apply_members(&self, view: &View, leaving: impl Iterator<Item = PeerInfo>) {
         let members = view.cluster.control_members().map(PeerInfo::from);
         let mut members: Vec<PeerInfo> = members.chain(leaving).collect();
-        let is_new = |m: &&PeerInfo| m.id.0 >= view.cluster.next.director;
+        let is_new = |m: &&PeerInfo| {
+            m.id >= view.cluster.first_unknown_director()
+                && view.cluster.control_member(m.id).is_none()
+        };
         members.extend(self.reported_members.borrow().iter().filter(is_new).cloned());
-        let evicted = self.evicted.lock();
-        if *evicted {
+        let ended = self.ended.lock();
+        if ended.is_some() {
             return;
         }
         // Set the members first. The transport sends a removal notice to any peer whose ID has been allocated but is
         // not in the member list.
         self.transport.set_members(&members);
-        self.transport.set_next_director_id(DirectorId(view.cluster.next.director));
-        drop(evicted);
+        self.transport.set_next_director_id(view.cluster.first_unknown_director());
+        drop(ended);
         // A leader of an older release considers a follower inactive until its delayed heartbeat response arrives.
         self.transport.allow_deferral(view.cluster.format >= Format::SIXTH);
         if view.cluster.format >= Format::TENTH {
@@ -409,18 +425,34 @@ impl Member {
         }
     }
 
-    /// Stops participating in the cluster: logs the reason once and disconnects all peers.
-    pub fn evict(&self, reason: String) {
-        let mut evicted = self.evicted.lock();
-        if std::mem::replace(&mut *evicted, true) {
-            return;
+    /// Starts the heartbeats, and the shards if they have waited for a replica ID.
+    pub(super) fn serve(&self, replica: Option<ReplicaId>) {
+        match replica.map_or(Ok(()), |replica| self.adopt_replica(replica)) {
+            Ok(()) => self.transport.set_incarnation(self.incarnation),
+            Err(error) => {
+                tracing::error!(%error, "session groups cannot be started");
+                self.fatal.lock().get_or_insert(error.to_string());
+            }
         }
+        self.deps.published.notify();
+    }
+
+    /// Prepares the disk for the next start. After an eviction, also disconnects all peers.
+    pub(super) fn end(&self, end: End) {
+        match &end {
+            End::Restart(restart) => return self.prepare_restart(restart),
+            End::Removed(cause) => stale::mark_removed(&self.deps.config.data_dir, cause),
+            End::Displaced { .. } => {}
+        }
+        let reason = end.cause().to_owned();
         tracing::error!(
             reason,
             remedy = REJOIN_HINT,
             "this director no longer participates in the cluster"
         );
         self.fatal.lock().get_or_insert(reason);
+        let mut ended = self.ended.lock();
+        *ended = Some(end);
         self.transport.set_incarnation(0);
         // This director is the one leaving, so it must not notify any peer that the peer was removed.
         self.transport.set_next_director_id(DirectorId(0));
@@ -428,67 +460,38 @@ impl Member {
         self.deps.published.notify();
     }
 
-    /// Why this director no longer participates in the cluster, if that is the case.
-    pub fn evicted(&self) -> Option<String> {
-        let evicted = *self.evicted.lock();
-        self.fatal.lock().clone().filter(|_| evicted)
+    fn prepare_restart(&self, restart: &Restart) {
+        let mut identity = self.identity.lock();
+        identity.incarnation = identity.incarnation.max(restart.boot_count);
+        if let Some(saved) = &restart.saved {
+            identity.cluster = Some(Box::new(saved.as_ref().clone()));
+            identity.generations.fill(1);
+        }
+        // Mark the log first, because it must not be opened beside the state of an earlier generation.
+        if restart.discards_log {
+            damage::mark_damaged(&self.deps.config.data_dir, restart.reason);
+        }
+        identity.damaged |= restart.discards_sessions;
+        if let Err(error) = identity::write(&self.control_db, &identity) {
+            tracing::error!(%error, "cannot record the cause of the restart");
+        }
+        self.require_restart(restart.reason);
+    }
+
+    /// How this director has ceased to participate in the cluster, if that is the case.
+    pub fn eviction(&self) -> Option<End> {
+        self.ended.lock().clone()
     }
 
     /// Whether the start of this run is recorded in the control group.
     pub fn is_announced(&self) -> bool {
-        self.announced.load(Ordering::Relaxed) == self.incarnation
-    }
-
-    /// Notes that the control group has recorded this start. From now on, this director's heartbeats count for
-    /// liveness.
-    pub fn set_announced(&self) {
-        self.announced_in.store(self.control.states[0].generation(), Ordering::Relaxed);
-        self.announced.store(self.incarnation, Ordering::Relaxed);
-        self.transport.set_incarnation(self.incarnation);
-        self.deps.published.notify();
-    }
-
-    /// Whether this director's current start was recorded before the control group reached `generation`.
-    pub fn was_announced_before(&self, generation: u32) -> bool {
-        self.is_announced() && self.announced_in.load(Ordering::Relaxed) < generation
-    }
-
-    /// This director's replica ID in the session groups.
-    pub fn replica(&self) -> ReplicaId {
-        self.identity.lock().replica
+        self.life.lock().is_recorded()
     }
 
     /// Makes [`Member::failure`] return this reason.
     pub fn require_restart(&self, reason: &'static str) {
         self.restart_reason.get_or_init(|| reason);
         self.deps.published.notify();
-    }
-
-    /// Requests a restart because the disk has been reverted to an older state. The next start uses a boot count above
-    /// `recorded`. It also discards the replicas, because they may have forgotten their votes. In a pair, this is
-    /// called only after the two directors have compared their control logs.
-    pub fn restart_after_revert(&self, recorded: u64) {
-        const REASON: &str = "the data directory has returned to an older state; restarting to fetch the current one";
-        {
-            let mut identity = self.identity.lock();
-            (identity.incarnation, identity.damaged) = (recorded, true);
-            if let Err(error) = identity::write(&self.control_db, &identity) {
-                tracing::error!(%error, "cannot record the boot count");
-            }
-        }
-        // Discard the control log too, unless this director is the voter of a pair. That voter's log may contain
-        // changes that must be merged.
-        let control = &self.control.states[0];
-        let votes =
-            control.replica_config().voter_sets().flatten().any(|id| *id == control.replica());
-        let discards_log = |view: Arc<View>| {
-            (!votes || view.cluster.control_members().count() > 2)
-                && view.cluster.format >= Format::SECOND
-        };
-        if self.deps.published.view().is_some_and(discards_log) {
-            damage::mark_damaged(&self.deps.config.data_dir, REASON);
-        }
-        self.require_restart(REASON);
     }
 
     /// Waits until a condition on the Raft groups' status holds. Returns false if it does not hold within `limit`.

@@ -4,10 +4,12 @@ mod backup;
 mod command;
 mod commits;
 mod damage;
+mod former;
 mod inbound;
 mod init;
 pub(crate) mod inputs;
 mod join;
+mod living;
 pub(crate) mod machines;
 pub(crate) mod member;
 mod offline;
@@ -21,7 +23,7 @@ mod quic;
 mod recovery;
 mod removal;
 mod renewal;
-pub(crate) mod stale;
+mod stale;
 mod status;
 mod subnets;
 pub(crate) mod survey;
@@ -50,6 +52,7 @@ use crate::codec::wire::{NodeMessage, Request, Response};
 use crate::control::recovery::RecoveryLease;
 use crate::error::{Busy, StoreError};
 use crate::keyring::Keyring;
+use crate::life::{Action, End, Event};
 use crate::metrics::{Metrics, count};
 use crate::peer::{NetMetrics, TrafficClass};
 use crate::raft::Input;
@@ -112,8 +115,8 @@ impl Store {
     fn member(&self) -> Result<Arc<Member>, StoreError> {
         self.shared.offline.as_ref().map_or(Ok(()), |offline| Err(offline.error()))?;
         let member = self.shared.member().ok_or(StoreError::NotMember)?;
-        match member.evicted() {
-            Some(reason) => Err(StoreError::Evicted(reason)),
+        match member.eviction() {
+            Some(end) => Err(StoreError::Evicted(end.cause().to_owned())),
             None => Ok(member),
         }
     }
@@ -121,7 +124,19 @@ impl Store {
     /// Returns the reason if this director no longer participates in the cluster. Either it was removed, or another
     /// machine is running with its ID and key.
     pub fn eviction_reason(&self) -> Option<String> {
-        self.shared.member()?.evicted()
+        Some(self.shared.member()?.eviction()?.cause().to_owned())
+    }
+
+    /// Waits until this member learns of its removal. No later start from its data directory can succeed.
+    pub async fn removed(&self) -> StoreError {
+        let mut changes = self.changes();
+        loop {
+            if let Some(End::Removed(cause)) = self.shared.member().and_then(|m| m.eviction()) {
+                return stale::removal_error(cause);
+            }
+            // The channel stays open, because the store owns a sender.
+            let _ = changes.changed().await;
+        }
     }
 
     /// The counters of the connections to other directors. `None` until this director is a member.
@@ -239,12 +254,13 @@ impl Store {
         &self.shared.metrics
     }
 
-    /// Transfers leadership, records a clean shutdown and stops. In a cluster of two, the votes are transferred too.
+    /// Transfers leadership, records a clean shutdown and stops. Votes that a majority needs are transferred too.
     pub async fn shutdown(self) {
         if let (Ok(member), Some(view)) = (self.member(), self.shared.published.view()) {
             member.stop_accepting_commits(&view.cluster);
-            self.record_stop(&member, &view).await;
-            member.hand_over(&view).await;
+            if member.ask(Event::Stop).await == Some(Action::Stopped(false)) {
+                tracing::warn!("no other director has taken this director's votes");
+            }
         }
         let member = self.shared.member.write().take();
         self.shared.published.notify();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use holdfast_schema::cluster::{ControlCommand, ControlOutcome, RefusalCode, ReplicaId};
+use holdfast_schema::cluster::ReplicaId;
 use parking_lot::RwLock;
 
 use super::damage::{self, OpenedDatabase};
@@ -16,10 +16,11 @@ use super::offline::Offline;
 use super::published::Published;
 use super::quic::Quic;
 use super::types::StoreConfig;
-use super::{Shared, Store, renewal, watch};
+use super::{Shared, Store, renewal, stale, watch};
 use crate::codec::disk::Identity;
-use crate::error::{REJOIN_HINT, StoreError};
+use crate::error::StoreError;
 use crate::keyring::Keyring;
+use crate::life::End;
 use crate::metrics::Metrics;
 use crate::storage::identity::{self, LastShutdown};
 use crate::storage::{self, Database};
@@ -27,9 +28,6 @@ use crate::transport::Connector;
 
 /// How long `open` waits for the cluster to accept or refuse this start. After this time, `open` continues anyway.
 const START_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Timeout of one attempt to record a start.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Store {
     /// Opens the data directory. Must be called within a tokio runtime. With an empty directory the
@@ -48,6 +46,7 @@ impl Store {
         config: StoreConfig,
         connector: Arc<dyn Connector>,
     ) -> Result<Store, StoreError> {
+        stale::refuse_removed(&config.data_dir)?;
         let offline = config
             .unwritable
             .as_ref()
@@ -148,22 +147,22 @@ impl Store {
         } else {
             identity::write(&shared.control_db, &identity)?;
         }
-        let unclean = end != LastShutdown::Clean;
-        let member = self.start_member(identity).await?;
-        let store = self.clone();
-        let announcing = tokio::spawn(async move { store.announce(member, unclean).await });
-        match tokio::time::timeout(START_CONFIRMATION_TIMEOUT, announcing).await {
-            Ok(Ok(Err(e @ StoreError::Identity { .. }))) => {
-                // The refusal is permanent, so stop everything that runs under this identity.
-                let member = shared.member.write().take();
-                if let Some(member) = member {
-                    member.stop().await;
-                }
-                Err(e)
+        let member = self.start_member(identity, end != LastShutdown::Clean).await?;
+        let is_decided =
+            || member.is_announced() || member.eviction().is_some() || member.failure().is_some();
+        // If this takes longer, the member keeps trying in the background.
+        member.wait_until(START_CONFIRMATION_TIMEOUT, is_decided).await;
+        let error = match member.eviction() {
+            Some(End::Removed(cause)) => stale::removal_error(cause),
+            Some(End::Displaced { cause, remedy }) => {
+                StoreError::Identity { name: shared.config.name.clone(), cause, remedy }
             }
-            // Either the start was recorded, or the spawned task keeps trying in the background.
-            _ => Ok(()),
-        }
+            _ => return Ok(()),
+        };
+        // The refusal is permanent, so stop everything that runs under this identity.
+        shared.member.write().take();
+        member.stop().await;
+        Err(error)
     }
 
     /// Starts the connections to other directors, the Raft groups and the background tasks.
@@ -171,6 +170,7 @@ impl Store {
     pub(super) fn start_member(
         &self,
         mut identity: Identity,
+        unclean: bool,
     ) -> BoxFuture<'_, Result<Arc<Member>, StoreError>> {
         Box::pin(async move {
             let shared = &self.shared;
@@ -182,11 +182,13 @@ impl Store {
             let inbox = Arc::new(Inbox::new(Arc::downgrade(shared)));
             let transport = shared.connector.bind(shared.config.listen, &identity, inbox)?;
             let waits_for_replica = identity.replica == ReplicaId(0);
+            let (events, submitted) = tokio::sync::mpsc::unbounded_channel();
             let started = Member::start(
                 shared.dependencies(),
                 shared.control_db.clone(),
                 identity,
                 transport.clone(),
+                (unclean, events),
             );
             let member = match started {
                 Ok(member) => Arc::new(member),
@@ -215,7 +217,7 @@ impl Store {
                 return Err(e);
             }
             self.publish_member(&member);
-            watch::start(self, &member);
+            watch::start(self, &member, submitted);
             Ok(member)
         })
     }
@@ -228,72 +230,6 @@ impl Store {
             member.apply_members(&view, std::iter::empty());
         }
         member.sink_attached();
-    }
-
-    /// Records this start in the control group, however long that takes.
-    async fn announce(&self, member: Arc<Member>, unclean: bool) -> Result<(), StoreError> {
-        self.meet_partner(&member).await;
-        let sessions_lost = member.sessions.get().is_none();
-        let command = ControlCommand::Started {
-            director: member.me,
-            address: self.shared.config.listen,
-            unclean,
-            amnesiac: sessions_lost,
-            connected: self.shared.config.connected.clone(),
-        };
-        let request = super::command::new_request();
-        loop {
-            let outcome = self
-                .control_with_id(request, command.clone(), member.incarnation, ATTEMPT_TIMEOUT)
-                .await;
-            match outcome {
-                Ok(ControlOutcome::Done { number, .. }) => {
-                    let replica = ReplicaId(number.unwrap_or_default());
-                    if let Err(e) = member.adopt_replica(replica) {
-                        tracing::error!(%e, "session groups cannot be started");
-                        member.fatal.lock().get_or_insert(e.to_string());
-                        self.shared.published.notify();
-                        return Err(e);
-                    }
-                    member.set_announced();
-                    return self.take_seat(&member).await;
-                }
-                Ok(ControlOutcome::Refused(refusal)) => {
-                    if refusal.code == RefusalCode::NotAllowed
-                        && self.repair_if_reverted(&member).await
-                    {
-                        return Ok(());
-                    }
-                    let (cause, remedy) = match refusal.code {
-                        RefusalCode::NotFound => (
-                            "this director was removed from the cluster".to_owned(),
-                            REJOIN_HINT.to_owned(),
-                        ),
-                        _ => (refusal.message.clone(), refusal.hint.clone()),
-                    };
-                    member.evict(cause.clone());
-                    return match refusal.code {
-                        RefusalCode::NotAllowed | RefusalCode::NotFound | RefusalCode::Exists => {
-                            let name = self.shared.config.name.clone();
-                            Err(StoreError::Identity { name, cause, remedy })
-                        }
-                        _ => Err(StoreError::Refused(refusal)),
-                    };
-                }
-                Err(StoreError::NotMember | StoreError::Closed) => return Err(StoreError::Closed),
-                Err(StoreError::Evicted(cause)) => {
-                    return Err(StoreError::Identity {
-                        name: self.shared.config.name.clone(),
-                        cause,
-                        remedy:
-                            "to bring this machine back, empty its data directory and start it \
-                                 with a join token from `holdfast node add`"
-                                .to_owned(),
-                    });
-                }
-                Err(e) => tracing::info!(%e, "the start is not recorded yet"),
-            }
-        }
     }
 }
 

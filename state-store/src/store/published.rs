@@ -3,77 +3,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use holdfast_schema::bucket::ShardId;
-use holdfast_schema::cluster::{
-    ClusterState, ControlFormation, ControlOutcome, DirectorId, Member, MemberState, RequestId,
-};
+use holdfast_schema::cluster::{ClusterState, ControlOutcome, DirectorId, RequestId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{oneshot, watch};
 
-use crate::codec::disk::{ControlRecord, ShardGeneration};
-use crate::history::History;
-use crate::membership::MemberView;
-
-/// An immutable snapshot of the cluster state.
-pub struct View {
-    /// The cluster state, without the CA's key and the list of recent requests.
-    pub cluster: Arc<ClusterState>,
-    /// The current generation and first voter of each shard. A shard's generation increases whenever it is re-created.
-    pub shards: Vec<ShardGeneration>,
-    /// The CA's key in PEM format. It is empty until the state has been loaded from the control group's log.
-    pub ca_key: String,
-    /// The configuration's history. It is empty until the state has been loaded from the control group's log.
-    pub history: History,
-}
-
-impl View {
-    /// Builds the view of a record, without a history.
-    pub fn of(record: &ControlRecord) -> View {
-        let mut cluster = record.cluster.clone();
-        cluster.requests.clear();
-        let ca_key = std::mem::take(&mut cluster.ca_key);
-        View {
-            cluster: Arc::new(cluster),
-            shards: record.shards.clone(),
-            ca_key,
-            history: History::default(),
-        }
-    }
-
-    /// Lists the members, each identified by its replica in this shard.
-    pub fn session_members(&self, shard: ShardId) -> Vec<MemberView> {
-        let view = |m: &Member| MemberView {
-            placed: self.cluster.is_placed_on(shard, m.id),
-            ..member_view(&self.cluster, m, m.replica.0)
-        };
-        self.cluster.members.values().map(view).collect()
-    }
-
-    /// Lists the members, each identified by its replica in the control group.
-    pub fn control_members(&self) -> Vec<MemberView> {
-        let replica = |m: &Member| self.cluster.control.replica(m.id);
-        self.cluster.control_members().map(|m| member_view(&self.cluster, m, replica(m))).collect()
-    }
-
-    /// The director that a control replica belongs to; `None` if the replica was removed or replaced.
-    pub fn control_director(&self, replica: u64) -> Option<DirectorId> {
-        let director = ControlFormation::director(replica);
-        let known = self.cluster.control_member(director).is_some();
-        (known && self.cluster.control.replica(director) == replica).then_some(director)
-    }
-
-    /// The director that a session replica belongs to.
-    pub fn director_of(&self, replica: u64) -> Option<DirectorId> {
-        self.cluster.members.values().find(|m| m.replica.0 == replica).map(|m| m.id)
-    }
-}
-
-fn member_view(cluster: &ClusterState, member: &Member, replica: u64) -> MemberView {
-    let serving = !matches!(member.state, MemberState::Draining | MemberState::Drained);
-    let domains = &cluster.placement.domains;
-    let domain = domains.get(&member.id).and_then(|own| domains.values().position(|d| d == own));
-    MemberView { replica, live: !member.down, serving, placed: true, domain }
-}
+pub use crate::view::View;
 
 /// Tasks that wait for the outcomes of requests proposed by this director.
 type Waiters = HashMap<RequestId, Vec<oneshot::Sender<ControlOutcome>>>;
@@ -182,6 +116,7 @@ impl Published {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::codec::disk::ControlRecord;
     use crate::control::tests::Cluster;
     use holdfast_schema::cluster::ControlCommand;
 

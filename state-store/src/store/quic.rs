@@ -75,6 +75,10 @@ impl Transport for Network {
         Network::send_datagram(self, to, reader, frame);
     }
 
+    fn send_notice(&self, to: SocketAddr, notice: &[u8]) {
+        Network::send_notice(self, to, notice);
+    }
+
     fn start_readers(&self, workers: u16) -> std::io::Result<()> {
         Network::start_readers(self, workers)
     }
@@ -242,6 +246,14 @@ impl Inbound for Adapter {
 
     fn duplicated(&self, cause: String) {
         self.0.duplicated(cause);
+    }
+
+    fn notice(&self, notice: &[u8]) {
+        self.0.notice(notice);
+    }
+
+    fn former_member(&self, id: DirectorId) {
+        self.0.former_member(id);
     }
 
     fn removed(&self, by: DirectorId) {

@@ -72,7 +72,16 @@ fn starting(store: &Store) -> (Arc<Member>, Groups) {
     let inbox = Arc::new(Inbox::new(Arc::downgrade(shared)));
     let transport = shared.connector.bind(shared.config.listen, &identity, inbox).unwrap();
     let (parts, db) = (shared.dependencies(), shared.control_db.clone());
-    let member = Arc::new(Member::start(parts, db, identity, transport).unwrap());
+    let member = Arc::new(
+        Member::start(
+            parts,
+            db,
+            identity,
+            transport,
+            (false, tokio::sync::mpsc::unbounded_channel().0),
+        )
+        .unwrap(),
+    );
     let groups = member.open_sessions().unwrap();
     (member, groups)
 }

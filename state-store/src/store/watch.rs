@@ -3,14 +3,14 @@
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
-use tokio::sync::{oneshot, watch};
+use holdfast_schema::cluster::{ControlCommand, DirectorId};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::inbound::shard_configs;
 use super::member::Member;
 use super::published::View;
 use super::survey::{LostShard, SURVEY_INTERVAL, Survey};
-use super::{Shared, Store, placing, renewal, stale};
+use super::{Shared, Store, former, living, placing, renewal};
 use crate::codec::wire::{Address, ReplicaConfig, Request, Response};
 use crate::error::StoreError;
 use crate::liveness::Verdict;
@@ -25,16 +25,17 @@ const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
 const DISCONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Spawns the background tasks.
-pub(super) fn start(store: &Store, member: &Arc<Member>) {
+pub(super) fn start(
+    store: &Store,
+    member: &Arc<Member>,
+    events: mpsc::UnboundedReceiver<living::Submitted>,
+) {
     let shared = Arc::downgrade(&store.shared);
     let mut tasks = member.tasks.lock();
     tasks.push(tokio::spawn(track_cluster(shared.clone(), Arc::downgrade(member))));
-    tasks.push(tokio::spawn(stale::verify(
-        shared.clone(),
-        Arc::downgrade(member),
-        member.unverified.subscribe(),
-    )));
-    tasks.push(tokio::spawn(stale::audit(shared.clone(), Arc::downgrade(member), store.changes())));
+    let life = living::run(shared.clone(), Arc::downgrade(member), events);
+    tasks.push(tokio::spawn(async { _ = life.await }));
+    tasks.push(tokio::spawn(former::run(shared.clone(), Arc::downgrade(member), store.cluster())));
     tasks.push(tokio::spawn(renewal::run(shared.clone(), Arc::downgrade(member))));
     tasks.push(tokio::spawn(track_liveness(
         shared.clone(),
@@ -65,11 +66,6 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
         updates.mark_unchanged();
         if let Some(view) = store.shared.published.view() {
             let (current, before) = (&view.cluster, previous.as_ref().map(|view| &view.cluster));
-            let is_older =
-                |old: &&Arc<View>| old.cluster.control.generation < current.control.generation;
-            if let Some(old) = previous.as_ref().filter(is_older) {
-                me.follow_take_over(old, &view);
-            }
             let moved = before.is_none_or(|b| {
                 b.membership_epoch != current.membership_epoch || b.planned != current.planned
             });
@@ -84,7 +80,6 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
             if let Err(e) = me.save_cluster_state(&view) {
                 tracing::error!(%e, "failed to save the member list");
             }
-            check_own_record(&me, current);
             previous = Some(view);
         }
         drop((store, me));
@@ -96,29 +91,6 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
             _ = reports.changed() => {}
             () = tokio::time::sleep_until(next_disconnect.into()) => {}
         }
-    }
-}
-
-/// Stops this director if it was removed, or if the cluster has recorded a newer incarnation of it at another address.
-/// A newer incarnation at the same address means that the disk was reverted, and causes a restart.
-fn check_own_record(me: &Member, cluster: &ClusterState) {
-    match cluster.control_member(me.me) {
-        // Until the local control replica has caught up, its state may predate this director's join.
-        None if me.control.states[0].caught_up() => {
-            me.evict("this director was removed from the cluster".to_owned());
-        }
-        // Act only if the control group has already recorded this incarnation. Otherwise the group will refuse to
-        // record it, and the conflict is handled then.
-        Some(known) if known.incarnation > me.incarnation && me.is_announced() => {
-            match known.address == me.deps.config.listen {
-                true => me.restart_after_revert(known.incarnation),
-                false => me.evict(format!(
-                    "another machine started with the identity of this director, at {}",
-                    known.address
-                )),
-            }
-        }
-        _ => {}
     }
 }
 

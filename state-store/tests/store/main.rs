@@ -12,6 +12,7 @@ mod lab;
 mod lookups;
 mod membership;
 mod pair;
+mod permissions;
 mod placement;
 mod quic;
 mod recover;

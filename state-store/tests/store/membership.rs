@@ -126,7 +126,8 @@ async fn director_removed_while_partitioned_stops_when_partition_heals() {
     assert!(!gone.store.has_quorum());
     let refused = gone.store.control(ControlCommand::EndPlanned { id: 1 }, TIMEOUT).await;
     assert!(matches!(refused, Err(StoreError::Evicted(_))), "{refused:?}");
-    // Restarting the removed director does not bring it back either.
+    // Restarting the removed director does not bring it back either, even if no member can be reached.
+    lab.network.isolate(director);
     gone.store.shutdown().await;
     let again =
         lab.start(gone.dir, gone.config, gone.echo).await.err().expect("the start is refused");

@@ -115,15 +115,14 @@ async fn history_keeps_superseded_revisions_and_both_sides_keep_their_sessions()
     let node = restart(&lab, node).await;
     lab.nodes.insert(0, node);
     lab.settled().await;
-    let lost = lab.nodes[0].store.superseded();
-    // Archive twice, as a director does if the first response is lost. The second request must add nothing.
-    for _ in 0..2 {
-        lab.until("a leader", || lab.nodes[1].leads_control()).await;
-        lab.nodes[1].store.archive(lost.clone()).await.unwrap();
-    }
+    // The second merge is that of a director whose first response was lost. It must add nothing.
+    lab.until("a leader", || lab.nodes[1].leads_control()).await;
+    lab.nodes[1].store.archive(lab.nodes[0].store.superseded()).await.unwrap();
+    *lab.nodes[1].echo.merger.lock() = Some(lab.nodes[1].store.clone());
+    lab.until("the second merge", || lab.nodes[0].store.superseded().is_empty()).await;
+    lab.nodes[1].echo.merger.lock().take();
     let archived = |node: &Node| last_archived(&node.store.history()) == Some(3..=5);
     lab.until("the history", || lab.nodes.iter().all(archived)).await;
-    lab.nodes[0].store.forget_superseded(&lost);
     let node = lab.nodes.remove(0);
     let node = restart(&lab, node).await;
     lab.nodes.push(node);

@@ -93,9 +93,12 @@ impl Machine {
         let mut machine = Machine { name: name.to_owned(), netns, holder: None };
         let program = binary("holdfast");
         let mut command = command_in(&machine.netns, "unshare");
-        command.args(["--mount", "--propagation", "private"]);
+        command.args(["--mount", "--uts", "--propagation", "private"]);
         command.args(["bash", "-c", include_str!("boot.sh"), "boot"]);
-        command.arg(program.parent().context("the binary's path has no parent")?).arg(dir.path());
+        command
+            .arg(program.parent().context("the binary's path has no parent")?)
+            .arg(dir.path())
+            .arg(name);
         let mut holder = Background::start(&mut command)?;
         holder.wait_for_line(TIMEOUT, |line| (line == "booted").then_some(()))?;
         machine.holder = Some(holder);
@@ -117,7 +120,7 @@ impl Machine {
     pub fn command(&self, script: &str) -> Command {
         let holder = self.holder.as_ref().expect("the machine has booted").pid().to_string();
         let mut command = Command::new("nsenter");
-        command.args(["--target", &holder, "--mount", "--net", "bash", "-ec", script]);
+        command.args(["--target", &holder, "--mount", "--uts", "--net", "bash", "-ec", script]);
         command.env_clear().env("PATH", PATH);
         command
     }

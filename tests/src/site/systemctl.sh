@@ -13,7 +13,11 @@ is_active() {
     [ -e "/run/$unit.done" ] || { [ -e "$pid_file" ] && grep -qs '^State:.[^Z]' "/proc/$(<"$pid_file")/status"; }
 }
 is_ready() {
-    if [ "$unit" = bird ]; then birdc show status; else grep -q "$unit is running" "$log"; fi
+    case $unit in
+        bird) birdc show status ;;
+        holdfast-proxy) [ -s /var/lib/holdfast-proxy/pid ] ;;
+        *) grep -q "$unit is running" "$log" ;;
+    esac
 } >/dev/null 2>&1
 stop() {
     rm -f "/run/$unit.done"
@@ -42,7 +46,8 @@ start() {
         touch "/run/$unit.done"
         return
     fi
-    eval "exec $command" >>"$log" 2>&1 </dev/null &
+    # As in systemd, a service does not receive the hang-up of the caller's terminal.
+    eval "exec setsid $command" >>"$log" 2>&1 </dev/null &
     echo $! >"$pid_file"
     until is_ready; do
         is_active || { echo "Job for $unit.service failed." >&2; exit 1; }

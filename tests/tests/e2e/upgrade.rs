@@ -77,6 +77,29 @@ fn cookies_work_beside_the_previous_release() -> Result<()> {
 }
 
 #[test]
+fn format_waits_for_a_command_that_no_hold_forbids() -> Result<()> {
+    let lab = Lab::serving(2, 1, 1, &["--older-bin-dir", &previous_release()?])?;
+    let mut cluster = Cluster::of(&lab);
+    for name in ["d1", "d2"] {
+        let stopped = cluster.stop(name)?;
+        cluster.restart(stopped)?;
+        if name == "d1" {
+            ensure_refused(lab.directors[0].holdfast("cluster switch-format"), "d2 ")?;
+        }
+    }
+    let texts = ["in 168 hours", "a new connection survives the loss of its director"];
+    wait_for_text(&texts, TIMEOUT, || lab.directors[0].text("status"))?;
+    let oldest = || Ok(std::fs::read_to_string(lab.directors[0].file("data/oldest-release"))?);
+    wait_for_text(&["0.5.0"], TIMEOUT, oldest)?;
+    lab.directors[0].holdfast("cluster hold-format")?;
+    ensure_refused(lab.directors[0].holdfast("cluster switch-format"), "d1 has a hold")?;
+    lab.directors[0].holdfast("cluster release-format")?;
+    wait_for_text(&["0.6.0"], TIMEOUT, oldest)?;
+    drop(cluster);
+    lab.down()
+}
+
+#[test]
 fn change_by_previous_release_is_recorded() -> Result<()> {
     check_history(&previous_release()?)
 }
@@ -90,7 +113,6 @@ fn change_by_first_release_is_recorded() -> Result<()> {
 /// Changes the configuration with an older CLI, through a director that has joined the cluster.
 fn check_history(older: &str) -> Result<()> {
     let lab = Lab::serving(2, 1, 1, &[])?;
-    Cluster::of(&lab).wait_for_newest_format()?;
     record_change(&lab.directors[1], &Path::new(older).join("holdfast"))?;
     lab.down()
 }

@@ -177,6 +177,8 @@ impl Message {
             Message::Store(StoreMessage::SnapshotAck(_)) => "snapshot-arrived",
             Message::Store(StoreMessage::Command(_)) => "command",
             Message::Store(StoreMessage::Outcome(..) | StoreMessage::NotLeader(_)) => "outcome",
+            Message::Store(StoreMessage::GetLog(_) | StoreMessage::Log(..)) => "log",
+            Message::Store(StoreMessage::Merge(..) | StoreMessage::Merged(..)) => "merge",
             Message::Store(StoreMessage::Barrier(..)) => "barrier?",
             Message::Store(StoreMessage::BarrierAt(..)) => "barrier",
             Message::Store(StoreMessage::GetReplicaConfigs) => "forms?",

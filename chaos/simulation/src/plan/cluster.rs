@@ -5,13 +5,15 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::{
-    ControlCommand, ControlOutcome, DirectorId, JoinSlot, PlacementCommand, RequestId,
+    AccessCommand, ControlCommand, ControlOutcome, DirectorId, Grant, JoinSlot, PlacementCommand,
+    RequestId, Role,
 };
 use holdfast_schema::config::{
     BackendSpec, CheckType, ClientAddress, ClusterSpec, GroupSpec, HealthCheck, HealthSpec,
     ListenerOptions, ListenerSpec, NewUdp, ReplicateAfter, SynCookies, UnknownSession,
 };
 use holdfast_schema::flow::Protocol;
+use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 use holdfast_state_store::codec::disk::ControlRecord;
@@ -128,6 +130,43 @@ fn address(n: u32) -> SocketAddr {
     (Ipv4Addr::new(10, 0, n as u8, 1), 7000).into()
 }
 
+/// The number of tokens in a cluster on a LAN.
+pub const TOKENS: u32 = 8;
+
+/// The name of the token with this number.
+pub fn token_name(number: u32) -> String {
+    format!("t{number}")
+}
+
+/// The names of the cluster's initial tokens.
+pub fn tokens(plan: &Plan) -> impl Iterator<Item = String> + use<> {
+    (0..if plan.lan.is_some() && plan.format >= Format::TENTH { TOKENS } else { 0 }).map(token_name)
+}
+
+/// Applies a command to an initial cluster state.
+pub fn apply(record: &mut ControlRecord, command: ControlCommand) {
+    let request = RequestId(record.cluster.requests.len() as u128 + 1);
+    let proposal = Box::new(Proposal { request, command, incarnation: 0 });
+    let applied = control::apply(record, &ControlEntry::Command(proposal));
+    assert!(matches!(applied.outcome, ControlOutcome::Done { .. }), "{:?}", applied.outcome);
+}
+
+/// The commands with which the machine with this number joins.
+pub fn join(n: u32, connected: Vec<Prefix>) -> [ControlCommand; 2] {
+    let (name, secret_hash) = (format!("d{n}"), [n as u8; 32]);
+    let slot = JoinSlot { secret_hash, expires_at_s: 1_000 };
+    [
+        ControlCommand::IssueToken { name: name.clone(), slot, now_s: 0 },
+        ControlCommand::Join {
+            name,
+            secret_hash,
+            address: address(n),
+            key_fingerprint: [n as u8; 32],
+            connected,
+        },
+    ]
+}
+
 /// The initial cluster state, with all members joined and the configuration applied.
 pub fn record(plan: &Plan) -> ControlRecord {
     let mut rng = Rng::new(plan.seed, "cluster");
@@ -145,31 +184,22 @@ pub fn record(plan: &Plan) -> ControlRecord {
         connected: connected(plan),
     });
     record.cluster.format = plan.format;
-    let mut requests = 0;
-    let mut apply_command = |command: ControlCommand| {
-        requests += 1;
-        let request = RequestId(requests);
-        let proposal = Box::new(Proposal { request, command, incarnation: 0 });
-        let applied = control::apply(&mut record, &ControlEntry::Command(proposal));
-        assert!(matches!(applied.outcome, ControlOutcome::Done { .. }), "{:?}", applied.outcome);
-    };
-    for n in 2..=plan.directors {
-        let secret_hash = [n as u8; 32];
-        let slot = JoinSlot { secret_hash, expires_at_s: 1_000 };
-        let name = format!("d{n}");
-        apply_command(ControlCommand::IssueToken { name: name.clone(), slot, now_s: 0 });
-        apply_command(ControlCommand::Join {
-            name,
-            secret_hash,
-            address: address(n),
-            key_fingerprint: [n as u8; 32],
-            connected: connected(plan),
-        });
-    }
+    let mut apply_command = |command| apply(&mut record, command);
+    (2..=plan.directors).flat_map(|n| join(n, connected(plan))).for_each(&mut apply_command);
     let known = plan.placement.iter().filter(|_| plan.without != Some(Without::FailureDomains));
     for (id, domain) in (1..).zip(known.flat_map(|placement| &placement.domains)) {
         let (director, domain) = (DirectorId(id), Some(format!("rack-{domain}")));
         apply_command(ControlCommand::Placement(PlacementCommand::SetDomain { director, domain }));
+    }
+    for name in tokens(plan) {
+        let grant = Grant {
+            role: Role::Viewer,
+            secret_hash: [0; 32],
+            groups: Default::default(),
+            expires_at_s: None,
+            owner: None,
+        };
+        apply_command(ControlCommand::Access(AccessCommand::Add { name, grant }));
     }
     let spec = Box::new(spec(plan, &[]));
     apply_command(ControlCommand::Configure { expected: 1, spec, force: None });

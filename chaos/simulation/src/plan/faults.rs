@@ -85,6 +85,8 @@ pub enum Fault {
     PauseAll,
     /// An operator runs `holdfast cluster take-over` on this director of a pair.
     TakeOver(u32),
+    /// An operator removes a token through this director. The second number selects the token.
+    Revoke(u32, u32),
     /// An operator sets `session-copies`.
     SetCopies(SessionCopies),
     /// Fails one of the directors involved in the next replica move, shortly after that move begins. The director

@@ -1,6 +1,7 @@
 //! Generates random plans for simulation runs in LAN mode. The faults of these runs do not overlap, so there is only
 //! one failure at a time.
 
+use super::cluster::TOKENS;
 use super::{Fault, MS, Plan, PlannedFault, S, forwarding};
 use crate::rng::Rng;
 
@@ -100,6 +101,12 @@ impl Plan {
                 if rng.chance(3, 4) {
                     self.faults.push(PlannedFault { at_us, until_us: at_us, fault });
                 }
+                let revocations = &mut Rng::new(self.seed, &format!("revocation at {at_us}"));
+                let fault = Fault::Revoke(
+                    revocations.between(1, 2) as u32,
+                    revocations.below(TOKENS.into()) as u32,
+                );
+                self.faults.push(PlannedFault { at_us, until_us: at_us, fault });
             }
         }
         at_us + duration_us

@@ -71,11 +71,21 @@ pub enum Without {
     FailureDomains,
     /// After a start, a director assumes that a local port is free unless a session in its table uses the port.
     PortLedger,
+    /// After a take-over, the leader merges only the other director's configuration, and not its revocations.
+    MergedRevocations,
+    /// Members do not relay the messages of a broken link.
+    Relays,
+    /// A member stops without handing over its votes.
+    HandOver,
+    /// The members send no notices to a removed member.
+    RemovalNotices,
+    /// A director forwards to the selected backend of a `single-active` group without a lease.
+    Leases,
 }
 
 impl Without {
     /// All mechanisms that can be disabled.
-    pub const ALL: [Without; 20] = [
+    pub const ALL: [Without; 25] = [
         Without::Replication,
         Without::Witnesses,
         Without::Commits,
@@ -96,6 +106,11 @@ impl Without {
         Without::CookieClaims,
         Without::FailureDomains,
         Without::PortLedger,
+        Without::MergedRevocations,
+        Without::Relays,
+        Without::HandOver,
+        Without::RemovalNotices,
+        Without::Leases,
     ];
 
     /// The mechanism's name on the command line.
@@ -116,6 +131,11 @@ impl Without {
             Without::CookieClaims => "cookie-claims",
             Without::FailureDomains => "failure-domains",
             Without::PortLedger => "port-ledger",
+            Without::MergedRevocations => "merged-revocations",
+            Without::Relays => "relays",
+            Without::HandOver => "hand-over",
+            Without::RemovalNotices => "removal-notices",
+            Without::Leases => "leases",
             Without::Authority => "authority",
             Without::ExpiryCancellation => "veto",
             Without::Incarnations => "incarnations",

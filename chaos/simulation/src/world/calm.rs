@@ -79,6 +79,7 @@ impl Calm {
                 | Fault::NewMac(_)
                 | Fault::Rehash
                 | Fault::Revert(_)
+                | Fault::Revoke(..)
                 | Fault::Loss(_)
                 | Fault::Drain(_)
                 | Fault::WallClock(..)

@@ -166,6 +166,16 @@ pub enum CoveragePoint {
     SecondLinkSilent,
     /// One director of a pair took over from the other.
     PairTakeOver,
+    /// A director stopped in order after another member's failure, and handed over its votes.
+    OrderlyStop,
+    /// A message reached its recipient through another member.
+    Relayed,
+    /// A tie-breaker led the control group.
+    TieBreakerLed,
+    /// A removed member started again, and learned of its removal.
+    RemovedReturned,
+    /// A take-over was void, because a director had joined meanwhile.
+    StaleTakeOver,
     /// The revisions that a take-over had superseded were added to the history.
     RevisionSuperseded,
     /// A flood switched SYN cookies on, and a client accepted a cookie.
@@ -224,7 +234,7 @@ pub enum CoveragePoint {
 
 impl CoveragePoint {
     /// All coverage points.
-    pub const ALL: [CoveragePoint; 100] = [
+    pub const ALL: [CoveragePoint; 105] = [
         CoveragePoint::MissFound,
         CoveragePoint::MissDenied,
         CoveragePoint::AuthorityWithheld,
@@ -298,6 +308,11 @@ impl CoveragePoint {
         CoveragePoint::ClientReleased,
         CoveragePoint::SecondLinkSilent,
         CoveragePoint::PairTakeOver,
+        CoveragePoint::OrderlyStop,
+        CoveragePoint::Relayed,
+        CoveragePoint::TieBreakerLed,
+        CoveragePoint::RemovedReturned,
+        CoveragePoint::StaleTakeOver,
         CoveragePoint::RevisionSuperseded,
         CoveragePoint::CookieInFlood,
         CoveragePoint::CookieRefused,

@@ -58,8 +58,7 @@ impl World {
 
     /// Makes a process exit if its store has failed.
     pub(super) fn check_store(&mut self, id: u32, boot_count: u32) {
-        self.archive_superseded(id);
-        self.audit_log(id);
+        self.check_life(id);
         let director = self.director(id);
         let Some(process) =
             director.process.as_deref().filter(|_| director.boot_count == boot_count)

@@ -106,6 +106,7 @@ impl World {
                 self.lan.gaps_us.clear();
             }
             Fault::TakeOver(id) => self.take_over(id),
+            Fault::Revoke(id, token) => self.revoke(id, token),
             Fault::SetCopies(copies) => self.set_copies(copies),
             Fault::FailInMove(failure) => {
                 self.shards.pending_failures.push((failure, planned.until_us))

@@ -177,6 +177,7 @@ impl World {
             others: cluster.members.keys().copied().filter(|other| other.0 != id).collect(),
             linked: thread.linked.observe(process.reached_peers(now_ms), now_ms),
             has_quorum: process.store.has_majority(cluster),
+            is_unconfirmed: !process.store.has_current_cluster(),
             detects_isolation: cluster.format >= Format::ELEVENTH,
             addresses: cluster
                 .lips

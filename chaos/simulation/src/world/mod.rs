@@ -24,7 +24,7 @@ mod phases;
 mod placement;
 mod privacy;
 mod protection;
-mod queue;
+pub(crate) mod queue;
 mod readiness;
 mod replays;
 mod router;
@@ -154,6 +154,8 @@ pub struct World {
     hashes: BTreeMap<(u64, u64, bool, u32), u64>,
     /// Backends that are draining.
     draining: Vec<u32>,
+    /// The tokens whose removal a director has applied.
+    revoked: BTreeSet<String>,
     healed: bool,
     /// Tracks permitted losses.
     losses: LossTracker,
@@ -248,6 +250,7 @@ impl World {
             stored_at_join: BTreeMap::new(),
             hashes: BTreeMap::new(),
             draining: Vec::new(),
+            revoked: BTreeSet::new(),
             healed: false,
             losses: LossTracker::default(),
             protected: protection::Connections::default(),
@@ -483,10 +486,11 @@ impl World {
             return;
         }
         let (local_us, max_format) = (director.clock.local_us(now_us), director.max_format);
-        if matches!(message, Message::Store(_)) && !self.verify_logs([from, to]) {
-            return;
-        }
+        let connection = u64::from(self.director(from).boot_count) + self.peers.breaks(from, to);
         let Some(process) = &mut self.director(to).process else { return };
+        if matches!(message, Message::Store(_)) {
+            process.store.note_connection(DirectorId(from), connection);
+        }
         if max_format < Format::NEWEST && message.required_format() > max_format {
             let description = format!(
                 "director {to} reads formats up to {max_format}, but received format {} from director {from}",

@@ -78,6 +78,8 @@ pub struct Peers {
     stall_periods: BTreeMap<(u32, u32, Stream), (u64, Option<u64>)>,
     /// For each sender and recipient, the latest arrival time of any message that has its own stream.
     last_unordered_us: BTreeMap<(u32, u32), u64>,
+    /// The number of connections from each sender to each recipient that have broken.
+    breaks: BTreeMap<(u32, u32), u64>,
     /// Counters of rare events.
     pub events: LinkEvents,
 }
@@ -97,6 +99,7 @@ impl Peers {
             waiting: BTreeMap::new(),
             stall_periods: BTreeMap::new(),
             last_unordered_us: BTreeMap::new(),
+            breaks: BTreeMap::new(),
             events: LinkEvents::default(),
         }
     }
@@ -121,6 +124,7 @@ impl Peers {
                     freed.extend(self.send(now_us, from, to, message));
                 }
             } else {
+                *self.breaks.entry((from, to)).or_default() += 1;
                 // The connection broke, so the messages queued on its streams are lost too.
                 self.waiting.retain(|(a, b, stream), _| {
                     (*a, *b) != (from, to) || connection != u8::from(*stream == Stream::Log)
@@ -179,6 +183,11 @@ impl Peers {
         waiting.append(later);
         *later = waiting;
         Vec::new()
+    }
+
+    /// The number of connections from `from` to `to` that have broken.
+    pub fn breaks(&self, from: u32, to: u32) -> u64 {
+        self.breaks.get(&(from, to)).copied().unwrap_or_default()
     }
 
     /// Whether no link is cut.

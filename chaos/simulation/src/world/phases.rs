@@ -139,6 +139,12 @@ impl World {
                 );
             }
         }
+        let until_us = self.queue.now_us() + CONVERGE_US;
+        if self.surviving_token().is_some()
+            && !self.run_until(until_us, |world| world.surviving_token().is_none())
+        {
+            return self.violate(Rule::Revoked, self.surviving_token().unwrap_or_default(), None);
+        }
         if self.plan.placement.is_some() {
             let until_us = self.queue.now_us() + CONVERGE_US;
             let converged = self.run_until(until_us, |world| {

@@ -7,6 +7,8 @@
 
 use holdfast_schema::config::{Scheduler, SessionCopies, SynCookies};
 use holdfast_schema::session::ForwardingMode;
+use holdfast_simulation::members;
+use holdfast_simulation::plan::lan::{Interface, LinkFailure, Wiring};
 use holdfast_simulation::plan::{Fault, Forwarding, Persistence, Plan, Scheduling, Without};
 use holdfast_simulation::run::{self, Outcome};
 use holdfast_simulation::world::rules::Rule;
@@ -264,4 +266,33 @@ fn without_port_ledger_clients_receive_foreign_data() {
         |seed| Plan { without: Some(Without::PortLedger), ..plan(seed).before_commits() };
     let failed = failures(4, unprotected);
     assert!(failed.flat_map(|run| run.violation).any(|broken| broken.rule == Rule::OwnData));
+}
+
+#[test]
+fn without_merged_revocations_a_removed_token_returns() {
+    control(Without::MergedRevocations, 25, &[Rule::Revoked], |seed| {
+        let lan = Some(Wiring { two_interfaces: false, shared_peer_link: true });
+        let plan = Plan { lan, ..Plan::scheduled(seed, 2, 5, 5_000..20_000) };
+        plan.during(8_000..18_000, Fault::Link(1, Interface::First, LinkFailure::Down))
+            .during(11_000..11_000, Fault::TakeOver(2))
+            .during(15_000..15_000, Fault::Revoke(1, 0))
+    });
+}
+
+#[test]
+fn members_lives_fail_without_each_of_their_protections() {
+    let broken = |without| (1..=SEEDS).find_map(|seed| members::run(seed, without).violation);
+    assert_eq!(broken(None).map(|violation| violation.to_string()), None);
+    for (protection, rule) in [
+        (Without::Relays, Rule::Majority),
+        (Without::HandOver, Rule::Majority),
+        (Without::RemovalNotices, Rule::Removal),
+        (Without::Leases, Rule::OneActive),
+    ] {
+        assert_eq!(
+            broken(Some(protection)).map(|violation| violation.rule),
+            Some(rule),
+            "{protection:?}"
+        );
+    }
 }

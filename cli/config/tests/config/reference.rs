@@ -23,7 +23,9 @@ fn configuration_reference_is_up_to_date() {
 /// Examples that users copy from the documentation must work.
 #[test]
 fn documented_examples_are_valid() {
-    for page in ["README.md", "docs/how-to/install.md", "docs/how-to/listeners.md"] {
+    for page in
+        ["docs/tutorials/quickstart.md", "docs/how-to/install.md", "docs/how-to/listeners.md"]
+    {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(page);
         let text = std::fs::read_to_string(path).expect("cannot read the page");
         let examples = text.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());

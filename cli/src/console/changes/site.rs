@@ -3,7 +3,7 @@
 use std::num::NonZeroU16;
 
 use holdfast_admin::{CertificateAddRequest, CertificateSource};
-use holdfast_schema::config::{CheckType, GroupSpec, ListenerProtocol};
+use holdfast_schema::config::ListenerProtocol;
 use serde_json::json;
 
 use super::draft::Draft;
@@ -12,30 +12,24 @@ use super::{Plan, certificates};
 use crate::console::problem::Problem;
 use crate::console::visit::{Parameters, Visit, child};
 use crate::operations::servers;
-use crate::operations::site::Site;
+use crate::operations::site::{Entry, NEEDS_PROXY, Site};
 use crate::values;
 
-fn paste(
-    form: &Parameters,
-    group: &mut GroupSpec,
-    default_port: Option<u16>,
-) -> Result<(), Problem> {
-    let port = form.read("port", |text| {
+fn port(form: &Parameters) -> Result<Option<u16>, Problem> {
+    let parse = |text: &str| {
         text.parse::<NonZeroU16>().map_err(|_| "a port is a number from 1 to 65535".to_owned())
-    })?;
-    servers::add(group, form.text("servers"), port.map(u16::from).or(default_port))
-        .map_err(|cause| Problem::in_field("servers", cause))
+    };
+    Ok(form.read("port", parse)?.map(u16::from))
 }
 
 pub async fn add_servers(visit: &Visit) -> Result<Plan, Problem> {
     let (mut draft, index, path) = within_group(visit, None).await?;
     let (group, name) = (&mut draft.spec.groups[index], visit.text("group"));
-    let port = group.backends.last().map(|backend| backend.address.port()).filter(|port| *port > 0);
-    paste(
-        &visit.parameters,
-        group,
-        port.or(group.discovery.last().and_then(|source| source.port)),
-    )?;
+    let last = group.backends.last().map(|backend| backend.address.port()).filter(|port| *port > 0);
+    let port =
+        port(&visit.parameters)?.or(last).or(group.discovery.last().and_then(|source| source.port));
+    servers::add(group, visit.text("servers"), port)
+        .map_err(|cause| Problem::in_field("servers", cause))?;
     let item = json!(group);
     Ok(draft
         .put(visit, format!("Add servers to group {name}"), path, item)
@@ -52,31 +46,23 @@ fn required<T>(
 }
 
 /// Reads a site's settings from the form, except for a new certificate.
-fn read(form: &Parameters) -> Result<Site, Problem> {
-    let mut group = GroupSpec::new(&required(form, "name", |text| {
-        values::name(text).map_err(|cause| format!("the name {cause}"))
-    })?);
-    let protocol = required(form, "protocol", |word| {
-        serde_json::from_value::<ListenerProtocol>(word.into()).map_err(|e| e.to_string())
-    })?;
-    let mut address = required(form, "address", values::endpoint)?;
-    address.set_port(match (address.port(), protocol) {
-        (0, ListenerProtocol::Https) => 443,
-        (0, ListenerProtocol::Http) => 80,
-        (0, _) => return Err(Problem::in_field("address", "add a port, as in 192.0.2.10:5432")),
-        (port, _) => port,
-    });
-    paste(form, &mut group, Some(if protocol.is_proxied() { 80 } else { address.port() }))?;
-    let check = &mut group.health.check;
-    if protocol == ListenerProtocol::Udp {
-        check.kind = CheckType::Udp;
-    } else if let Some(path) = form.parse("check")? {
-        (check.kind, check.path) =
-            (if group.backend_tls { CheckType::Https } else { CheckType::Http }, path);
-    } else {
-        check.tls = group.backend_tls;
-    }
-    Ok(Site { group, protocol, address, hosts: certificates::hosts(form), certificate: None })
+fn read(form: &Parameters, has_proxy: bool) -> Result<Site, Problem> {
+    let entry = Entry {
+        name: &required(form, "name", |text| {
+            values::name(text).map_err(|cause| format!("the name {cause}"))
+        })?,
+        protocol: required(form, "protocol", |word| {
+            serde_json::from_value::<ListenerProtocol>(word.into()).map_err(|e| e.to_string())
+        })?,
+        address: required(form, "address", values::endpoint)?,
+        hosts: certificates::hosts(form),
+        servers: form.text("servers"),
+        port: port(form)?,
+        check: form.parse("check")?,
+    };
+    // The review shows a conversion before it is made.
+    Site::new(entry, has_proxy.then_some(()).ok_or(NEEDS_PROXY))
+        .map_err(|(field, cause)| Problem::in_field(field, cause))
 }
 
 /// The first host that an uploaded certificate does not name.
@@ -96,10 +82,9 @@ fn uncovered<'h>(source: &CertificateSource, hosts: &'h [String]) -> Option<&'h 
 
 pub async fn add(visit: &Visit) -> Result<Plan, Problem> {
     let (form, name) = (&visit.parameters, visit.text("name"));
-    let (mut site, mut draft) = (read(form)?, Draft::begin(visit, None).await?);
-    if draft.spec.groups.iter().any(|group| group.name == name)
-        || draft.spec.listeners.iter().any(|l| l.name == name)
-    {
+    let has_proxy = visit.cluster()?.proxies.iter().any(|proxy| proxy.state.receives_connections());
+    let (mut site, mut draft) = (read(form, has_proxy)?, Draft::begin(visit, None).await?);
+    if site.has_taken_name(&draft.spec) {
         return Err(Problem::in_field("name", "a listener or a group already has this name"));
     }
     if draft.spec.lip_pool.is_empty() {
@@ -132,9 +117,7 @@ pub async fn add(visit: &Visit) -> Result<Plan, Problem> {
         plan.changes.push(change);
         plan.certificate = Some(CertificateAddRequest { name: name.to_owned(), source });
     }
-    if site.protocol.is_proxied()
-        && !visit.cluster()?.proxies.iter().any(|proxy| proxy.state.receives_connections())
-    {
+    if site.protocol.is_proxied() && !has_proxy {
         plan.warnings.push(
             "the site needs a proxy, and none is serving; run `holdfast proxy add NAME`".to_owned(),
         );

@@ -1,6 +1,6 @@
 //! Manages the cluster's *format*, the version of the data that directors store and exchange.
 //!
-//! When all members can read a newer format, the leader of the control group switches the cluster to that format. An
+//! When all members can read a newer format, the cluster switches to it on request, or after a delay. An
 //! operator can prevent the switch by setting a *hold* on any director.
 
 use std::io;
@@ -10,18 +10,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use holdfast_admin::FormatStatus;
 use holdfast_node_os::clock::{TICK, mono_ms};
-use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
+use holdfast_schema::cluster::{
+    ClusterState, ControlCommand, ControlOutcome, DirectorId, Refusal, RefusalCode,
+};
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::format::Format;
-use holdfast_state_store::control::format::FormatSwitch;
+use holdfast_state_store::StoreError;
+use holdfast_state_store::control::format::{FormatSwitch, readable_by_all};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 
-use crate::Node;
+use crate::node::{Call, Node, parse_response};
 
 /// An operator's request to keep the cluster at its current format. The request is stored in the data directory.
 pub struct FormatHold {
     file: PathBuf,
     held: AtomicBool,
+    switch: Mutex<FormatSwitch>,
+    /// The tie-breaker's answer to the last [`Request`].
+    tie_breaker_reads: Mutex<Option<(DirectorId, Format)>>,
 }
 
 impl FormatHold {
@@ -29,7 +37,7 @@ impl FormatHold {
     pub fn read(data_dir: &Path) -> FormatHold {
         let file = data_dir.join("hold-format");
         let held = file.exists().into();
-        FormatHold { file, held }
+        FormatHold { file, held, switch: Mutex::default(), tie_breaker_reads: Mutex::default() }
     }
 
     /// Whether a hold is set on this director.
@@ -60,12 +68,36 @@ pub fn unsupported_key(spec: &ClusterSpec) -> Option<String> {
     Some(format!("the configuration has {key}, which this release does not support"))
 }
 
+/// Asks a tie-breaker for the newest format that it can read. It broadcasts no summary.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Request {
+    /// The only request.
+    NewestFormat,
+}
+
+impl Call for Request {
+    type Response = Format;
+}
+
 /// The newest format that a member can read, or `None` if the member has not reported its status recently.
-fn newest_readable(node: &Node, director: DirectorId) -> Option<Format> {
-    match node.me() == Some(director) {
-        true => Some(Format::NEWEST),
-        false => node.summaries.get(director).map(|summary| summary.reads),
+fn newest_readable(node: &Node, hold: &FormatHold, member: DirectorId) -> Option<Format> {
+    match *hold.tie_breaker_reads.lock() {
+        _ if node.me() == Some(member) => Some(Format::NEWEST),
+        Some((id, format)) if id == member => Some(format),
+        _ => node.summaries.get(member).map(|summary| summary.reads),
     }
+}
+
+async fn ask_tie_breaker(node: &Node, hold: &FormatHold, cluster: &ClusterState) {
+    let Some(id) = cluster.extensions.tie_breaker.as_ref().map(|member| member.id) else { return };
+    let response = node
+        .store
+        .call(id, serde_json::to_vec(&Request::NewestFormat).unwrap_or_default(), TICK)
+        .await;
+    // Release 0.5.0 refuses the request.
+    *hold.tie_breaker_reads.lock() =
+        response.ok().map(|json| (id, parse_response(&json).unwrap_or(Format::TENTH)));
 }
 
 /// The names of the directors on which an operator has set a hold.
@@ -78,12 +110,20 @@ pub fn holders(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> Vec<St
     held.map(|m| m.name.clone()).collect()
 }
 
+/// What a cluster lacks until it has switched to each format.
+const POSTPONED: [(Format, &str); 4] = [
+    (Format::TENTH, "tie-breakers, and active backends and drain deadlines that survive a restart"),
+    (Format::ELEVENTH, "the guarantee that a new connection survives the loss of its director"),
+    (Format::ELEVENTH, "authenticated PROXY headers for the proxies"),
+    (Format::ELEVENTH, "notices to removed machines, and LIPs that a replacement inherits"),
+];
+
 /// The format information for `holdfast status`.
 pub fn status(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> FormatStatus {
-    let mut waits_for = Vec::new();
-    if cluster.format < Format::NEWEST {
-        for member in cluster.members.values() {
-            match newest_readable(node, member.id) {
+    let (mut waits_for, is_pending) = (Vec::new(), cluster.format < Format::NEWEST);
+    if is_pending {
+        for member in cluster.control_members() {
+            match newest_readable(node, hold, member.id) {
                 None => waits_for
                     .push(format!("{} has not reported which formats it supports", member.name)),
                 Some(format) if format < Format::NEWEST => {
@@ -98,31 +138,107 @@ pub fn status(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> FormatS
                 .map(|name| format!("{name} has a hold on the format")),
         );
     }
-    FormatStatus { in_use: cluster.format, newest: Format::NEWEST, waits_for }
+    let switches_in_s = (is_pending && waits_for.is_empty())
+        .then(|| hold.switch.lock().remaining_ms(cluster) / 1_000);
+    let postponed = POSTPONED.iter().filter(|(format, _)| cluster.format < *format);
+    let postponed = postponed.map(|(_, what)| (*what).to_owned()).collect();
+    FormatStatus {
+        in_use: cluster.format,
+        newest: Format::NEWEST,
+        waits_for,
+        switches_in_s,
+        postponed,
+    }
+}
+
+/// Switches to the newest format that all members can read, if `feature` needs that. A hold prevents the switch.
+pub async fn require(
+    node: &Node,
+    hold: &FormatHold,
+    needed: Format,
+    feature: &str,
+) -> Result<(), StoreError> {
+    let cluster = node.cluster().ok_or(StoreError::NotMember)?;
+    if cluster.format >= needed {
+        return Ok(());
+    }
+    ask_tie_breaker(node, hold, &cluster).await;
+    let readable = readable_by_all(&cluster, |member| newest_readable(node, hold, member));
+    match readable.ok().flatten().filter(|to| *to >= needed && holders(node, hold, &cluster).is_empty()) {
+        Some(to) => switch(node, &cluster, to, feature).await,
+        None => Err(StoreError::Refused(Refusal {
+            code: RefusalCode::Precondition,
+            message: format!(
+                "{feature} needs format {needed}, and the cluster is at format {}: {}",
+                cluster.format,
+                status(node, hold, &cluster).waits_for.join(", ")
+            ),
+            hint: "upgrade and start all members, and end each hold with `holdfast cluster release-format`".to_owned(),
+        })),
+    }
+}
+
+async fn switch(
+    node: &Node,
+    cluster: &ClusterState,
+    to: Format,
+    cause: &str,
+) -> Result<(), StoreError> {
+    tracing::info!(%to, cause, "all members support this format; switching the cluster to it");
+    let command = ControlCommand::RaiseFormat { to, next_director: cluster.next.director };
+    if let ControlOutcome::Refused(refusal) = node.store.control(command, TICK * 5).await? {
+        return Err(StoreError::Refused(refusal));
+    }
+    node.wait_until(TICK * 5, || node.cluster().is_some_and(|cluster| cluster.format >= to)).await;
+    Ok(())
+}
+
+/// The interval at which the time until the switch is saved.
+const SAVE_MS: u64 = 3_600_000;
+
+/// Reads the time that the previous process has waited. It does not count if another release has run since.
+fn read_waited_ms(file: &Path, incarnation: u64) -> Option<u64> {
+    let (saved_by, waited_ms): (u64, u64) =
+        serde_json::from_slice(&std::fs::read(file).ok()?).ok()?;
+    (saved_by + 1 == incarnation).then_some(waited_ms)
 }
 
 /// Tracks the formats that members can read. If this director leads the control group, the task also switches the
 /// cluster to a newer format when the switch is due.
 pub async fn run(node: Arc<Node>, hold: Arc<FormatHold>) {
-    let (mut readiness, mut changes) = (FormatSwitch::default(), node.changes());
+    let (file, mut changes, mut saved) =
+        (node.spec.data_dir.join("format-wait"), node.changes(), None);
+    hold.switch.lock().waited_ms =
+        read_waited_ms(&file, node.store.incarnation()).unwrap_or_default();
     loop {
-        match node.cluster().is_some_and(|cluster| cluster.format < Format::NEWEST) {
-            true => tokio::time::sleep(TICK).await,
-            false => changes.wait(None).await,
-        }
-        let Some(cluster) = node.cluster() else { continue };
-        // Followers track the formats too, so that a newly elected leader already knows how long each member has been
-        // able to read the newer format.
-        readiness.observe(&cluster, mono_ms(), |director| newest_readable(&node, director));
-        if node.control_term().is_none() || !holders(&node, &hold, &cluster).is_empty() {
+        let Some(cluster) = node.cluster().filter(|cluster| cluster.format < Format::NEWEST) else {
+            changes.wait(None).await;
             continue;
+        };
+        ask_tie_breaker(&node, &hold, &cluster).await;
+        // Followers measure the time too, so that an election does not restart the wait.
+        let readable = readable_by_all(&cluster, |member| newest_readable(&node, &hold, member));
+        let (waited_ms, due) = {
+            let mut switch = hold.switch.lock();
+            switch.observe(mono_ms(), readable);
+            (switch.waited_ms, switch.due(&cluster))
+        };
+        if saved.replace(waited_ms / SAVE_MS) != Some(waited_ms / SAVE_MS) {
+            let (file, text) =
+                (file.clone(), format!("[{}, {waited_ms}]", node.store.incarnation()));
+            // A failed write only postpones the switch.
+            drop(tokio::task::spawn_blocking(move || {
+                holdfast_common::file::replace(&file, 0o600, text.as_bytes())
+            }));
         }
-        let Some(to) = readiness.due(&cluster, mono_ms()) else { continue };
-        tracing::info!(%to, "all members support this format; switching the cluster to it");
-        let command = ControlCommand::RaiseFormat { to, next_director: cluster.next.director };
-        if let Err(error) = node.store.control(command, TICK * 5).await {
+        if let Some(to) = due
+            .filter(|_| node.control_term().is_some() && holders(&node, &hold, &cluster).is_empty())
+            && let Err(error) =
+                switch(&node, &cluster, to, "the time for a downgrade has passed").await
+        {
             tracing::warn!(%to, %error, "cannot switch to the new format; retrying");
         }
+        tokio::time::sleep(TICK).await;
     }
 }
 

@@ -1,24 +1,10 @@
-//! A take-over in a pair can discard changes that only the other director had committed. This module sends those
-//! changes to the director that took over, which merges them.
+//! A take-over in a pair can discard changes that only the other director had committed. This module merges those
+//! changes on the director that took over, and reports the result.
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use holdfast_state_store::history::superseded::{self, Superseded};
-use serde::{Deserialize, Serialize};
+use holdfast_state_store::history::superseded;
+pub use holdfast_state_store::life::MergeRequest as Request;
 
 use super::node::{Call, Node};
-
-/// The time limit for a request, and the pause after a failure.
-const TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A request to the leader.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Request {
-    /// Asks the leader to merge these changes, which a take-over has discarded.
-    Archive(Vec<Superseded>),
-}
 
 impl Call for Request {
     type Response = ();
@@ -27,33 +13,6 @@ impl Call for Request {
 /// Answers another director's request.
 pub async fn respond(node: &Node, Request::Archive(lost): Request) -> Result<(), String> {
     node.store.archive(lost).await.map_err(|error| error.to_string())
-}
-
-/// Runs until the daemon stops.
-pub async fn run(node: Arc<Node>) {
-    let mut changes = node.changes();
-    loop {
-        let is_pair = node.cluster().is_some_and(|cluster| cluster.is_bare_pair());
-        let lost = if is_pair { node.store.superseded() } else { Vec::new() };
-        let leader = node.store.groups().first().and_then(|control| control.leader);
-        let Some(leader) = leader.filter(|_| !lost.is_empty()) else {
-            changes.wait(None).await;
-            continue;
-        };
-        match node.request(leader, &Request::Archive(lost.clone()), TIMEOUT).await {
-            Ok(()) => {
-                tracing::warn!(
-                    count = lost.len(),
-                    "the leader has merged the changes that only this director had"
-                );
-                node.store.forget_superseded(&lost);
-            }
-            Err(error) => {
-                tracing::warn!(%error, "cannot merge the changes that only this director has; retrying");
-                tokio::time::sleep(TIMEOUT).await;
-            }
-        }
-    }
 }
 
 /// Returns the warnings from merging a pair's configurations after a take-over. They are shown until the configuration

@@ -188,8 +188,12 @@ impl ControlCommand {
             }
             ControlCommand::Revision(_) => Format::SIXTH,
             ControlCommand::Placement(_) => Format::NINTH,
-            ControlCommand::Extension(ExtensionCommand::RequireHeaderMac) => Format::ELEVENTH,
-            ControlCommand::Extension(_) => Format::TENTH,
+            ControlCommand::Extension(
+                ExtensionCommand::Choose(_)
+                | ExtensionCommand::CountDown(_)
+                | ExtensionCommand::Stop(..),
+            ) => Format::TENTH,
+            ControlCommand::Extension(_) => Format::ELEVENTH,
             ControlCommand::Service(_) => Format::EIGHTH,
             ControlCommand::Access(AccessCommand::Add { grant, .. }) if grant.owner.is_some() => {
                 Format::EIGHTH

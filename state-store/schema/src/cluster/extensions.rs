@@ -5,6 +5,7 @@
 //! replicas must produce the same bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -12,7 +13,8 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::{BackendId, DirectorId, GroupId, Member};
+use super::{BackendId, CertificateContent, DirectorId, GroupId, Member, StorageKeyId};
+use crate::bucket::BucketKey;
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -31,7 +33,8 @@ pub struct Extensions {
     /// The third voter of a pair's control group. It is not a director, so it has no sessions and no addresses.
     #[serde(skip_serializing_if = "is_default")]
     pub tie_breaker: Option<Member>,
-    /// The directors of a pair that have stopped cleanly, or whose partner has run `take-over`.
+    /// The directors of a pair that have stopped cleanly, or whose partner has run `take-over`. From format 11, also
+    /// any member that has stopped cleanly while a majority needed its vote.
     #[serde(skip_serializing_if = "is_default")]
     pub stopped: BTreeSet<DirectorId>,
     /// The data that the two directors of a pair need to merge their cluster states after a take-over.
@@ -41,6 +44,40 @@ pub struct Extensions {
     /// its forwarding tables have this discovery version.
     #[serde(skip_serializing_if = "is_default")]
     pub header_mac_pending: Option<u64>,
+    /// The first director ID that a take-over has skipped, until the next join. (Since format 11.)
+    #[serde(skip_serializing_if = "is_default")]
+    pub skipped_from: Option<DirectorId>,
+    /// The last members that were removed by force or while they were down, and may therefore not know of their
+    /// removal. (Since format 11.)
+    #[serde(skip_serializing_if = "is_default")]
+    pub former: Vec<FormerMember>,
+    /// The secret that has replaced those of a stolen machine. (Since format 11.)
+    #[serde(skip_serializing_if = "is_default")]
+    pub secret: Option<ClusterSecret>,
+}
+
+/// A removed member.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct FormerMember {
+    /// Its ID.
+    pub id: DirectorId,
+    /// Its name, which a new member may have too.
+    pub name: String,
+    /// Its last address.
+    pub address: SocketAddr,
+    /// The SHA-256 hash of its public key.
+    pub key_fingerprint: [u8; 32],
+}
+
+/// The keys that all directors share, after the original ones were stolen.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ClusterSecret {
+    /// Replaces the bucket key in authenticating LAN heartbeats and PROXY headers.
+    pub authentication: BucketKey,
+    /// The storage key for new secrets. Older storage keys must seal nothing any more.
+    pub storage_key: StorageKeyId,
 }
 
 /// Records when each item of the cluster state last changed, on a logical clock, so that a merge can order the changes.
@@ -64,6 +101,13 @@ impl Extensions {
     /// Whether all fields have their defaults, so that a layout before format 10 can represent the state.
     pub fn is_empty(&self) -> bool {
         is_default(self)
+    }
+
+    pub(super) fn needs_format_11(&self) -> bool {
+        self.header_mac_pending.is_some()
+            || self.skipped_from.is_some()
+            || !self.former.is_empty()
+            || self.secret.is_some()
     }
 }
 
@@ -119,6 +163,13 @@ pub enum ExtensionCommand {
     Stop(DirectorId, u64),
     /// Makes proxies refuse PROXY headers without a valid MAC. (Since format 11.)
     RequireHeaderMac,
+    /// Makes proxies accept PROXY headers without a valid MAC, because its key is about to change. (Since format 11.)
+    SuspendHeaderMac,
+    /// Replaces the shared keys, and forgets the ACME accounts. (Since format 11.)
+    ReplaceSecret(ClusterSecret),
+    /// Replaces a certificate's content with one that is sealed with another key, unless the certificate has changed
+    /// since the given version. (Since format 11.)
+    Reseal(String, u64, Box<CertificateContent>),
 }
 
 macro_rules! encoded_by_name {

@@ -15,7 +15,7 @@ use crate::layout;
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
-        if self.extensions.header_mac_pending.is_some() {
+        if self.extensions.needs_format_11() {
             return Format::ELEVENTH;
         }
         if !self.extensions.is_empty() || self.certificates.layout() == Format::TENTH {

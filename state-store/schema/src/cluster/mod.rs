@@ -402,10 +402,25 @@ impl ClusterState {
         self.members.len() == 2 && self.extensions.tie_breaker.is_none()
     }
 
-    /// Whether `member` is known to have stopped forwarding. Always false unless the cluster is a pair without a
-    /// tie-breaker.
+    /// Whether `member` is known to have stopped forwarding, and has left the other director of a pair as the only
+    /// voter.
     pub fn has_stopped(&self, member: &Member) -> bool {
-        self.is_bare_pair() && member.down && self.extensions.stopped.contains(&member.id)
+        let is_absent = |third: &Member| third.down && self.format >= Format::ELEVENTH;
+        self.members.len() == 2
+            && self.extensions.tie_breaker.as_ref().is_none_or(is_absent)
+            && member.down
+            && self.extensions.stopped.contains(&member.id)
+    }
+
+    /// The lowest ID that a director may have received without this state's knowledge. A director with a lower ID was
+    /// removed, unless it is a member.
+    pub fn first_unknown_director(&self) -> DirectorId {
+        self.extensions.skipped_from.unwrap_or(DirectorId(self.next.director))
+    }
+
+    /// The secret from which the keys of LAN heartbeats and PROXY headers are derived.
+    pub fn authentication_secret(&self) -> &BucketKey {
+        self.extensions.secret.as_ref().map_or(&self.bucket_key, |secret| &secret.authentication)
     }
 
     /// The director or tie-breaker with this name.

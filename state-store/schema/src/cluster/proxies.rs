@@ -204,7 +204,7 @@ impl ClusterState {
     /// The key with which proxies verify PROXY headers, or `None` while a director may send a header without a MAC.
     pub fn required_header_key(&self) -> Option<HeaderKey> {
         (self.format >= Format::ELEVENTH && self.extensions.header_mac_pending.is_none())
-            .then(|| HeaderKey::derive(&self.bucket_key))
+            .then(|| HeaderKey::derive(self.authentication_secret()))
     }
 
     /// The position of this state, as proxies compare it.

@@ -78,6 +78,8 @@ fn extensions_survive_take_over_recovery_and_restore() {
         record,
         founder(id, "d3".into(), address(3), [3; 32], connected(3)),
     );
+    let former = std::mem::take(&mut record.cluster.extensions.former);
+    assert_eq!(Vec::from_iter(former.iter().map(|member| &*member.name)), ["d1"]);
     assert_eq!(record.cluster.extensions, cluster.record.cluster.extensions);
 }
 

@@ -275,3 +275,32 @@ fn tie_breaker_joins_only_two_running_directors() {
     });
     assert!(!accepts(&pair));
 }
+
+#[test]
+fn token_for_any_name_admits_one_director_with_a_free_name() {
+    let mut cluster = Cluster::new();
+    cluster.record.cluster.format = holdfast_schema::format::Format::ELEVENTH;
+    let slot = holdfast_schema::cluster::JoinSlot { secret_hash: [2; 32], expires_at_s: 100 };
+    let name = holdfast_schema::join_token::ANY_NAME.to_owned();
+    cluster.expect_done(ControlCommand::IssueToken { name, slot, now_s: 0 });
+    let as_name = |name: &str, n| ControlCommand::Join {
+        name: name.to_owned(),
+        secret_hash: [2; 32],
+        address: address(n),
+        key_fingerprint: [n; 32],
+        connected: connected(n),
+    };
+    cluster.expect_refused(RefusalCode::Exists, as_name("d1", 2));
+    cluster.expect_done(as_name("lb2", 2));
+    cluster.expect_refused(RefusalCode::NotAllowed, as_name("lb3", 3));
+}
+
+#[test]
+fn director_of_the_other_address_family_cannot_join() {
+    let (mut cluster, mut command) = (Cluster::new(), join(2));
+    if let ControlCommand::Join { address, .. } = &mut command {
+        *address = "[2001:db8::2]:7000".parse().unwrap();
+    }
+    cluster.issue(2);
+    assert!(cluster.expect_refused(RefusalCode::Precondition, command).contains("cannot reach"));
+}

@@ -110,5 +110,5 @@ impl Machine for MemoryMachine {
 
 /// A member that is live and serving.
 pub fn member(replica: u64) -> MemberView {
-    MemberView { replica, live: true, serving: true, placed: true, domain: None }
+    MemberView { replica, live: true, serving: true, stopped: false, placed: true, domain: None }
 }

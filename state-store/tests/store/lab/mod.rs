@@ -20,6 +20,7 @@ use holdfast_schema::session::{
     DirectionState, ForwardingMode, Incarnation, SessionChange, SessionFlags, SessionLookup,
     SessionRecord, SessionSink, SessionUpdate,
 };
+use holdfast_state_store::life::MergeRequest;
 use holdfast_state_store::memory::MemoryNetwork;
 use holdfast_state_store::{Limits, PeerCalls, Store, StoreConfig, StoreError};
 use parking_lot::Mutex;
@@ -104,14 +105,23 @@ impl SessionSink for Table {
     }
 }
 
-/// Answers each call with the request followed by the caller's ID.
+/// Answers each call with the request followed by the caller's ID. It merges superseded changes only while `merger` is
+/// set.
 #[derive(Default)]
 pub struct Echo {
+    pub merger: Mutex<Option<Store>>,
     pub messages: Mutex<Vec<(DirectorId, Vec<u8>)>>,
 }
 
 impl PeerCalls for Echo {
     fn call(&self, from: DirectorId, mut request: Vec<u8>) -> BoxFuture<'static, Vec<u8>> {
+        if let Ok(MergeRequest::Archive(lost)) = serde_json::from_slice(&request)
+            && let Some(store) = self.merger.lock().clone()
+        {
+            return Box::pin(async move {
+                store.archive(lost).await.map_or(Vec::new(), |()| b"null".to_vec())
+            });
+        }
         request.push(from.0 as u8);
         Box::pin(std::future::ready(request))
     }

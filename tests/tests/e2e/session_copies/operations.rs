@@ -165,7 +165,7 @@ fn upgrade_and_new_copies_lose_no_session() -> Result<()> {
             let stopped = cluster.stop(&director.id)?;
             cluster.restart(stopped)?;
         }
-        cluster.wait_for_newest_format()?;
+        cluster.switch_format()?;
         wait_for_shares(cluster, 5, SESSIONS, 70.0..=100.0)
     })?;
     for (value, copies, percent) in [("3", 3, 40.0..=85.0), ("\"all\"", 6, 100.0..=100.0)] {

@@ -1,29 +1,32 @@
-//! Installs two directors by following README.md, and tests that either director can run the cluster alone.
+//! Installs two directors by following README.md or the quick start, and tests that either can run the cluster alone.
 
 use super::*;
 
 const README: &str = include_str!("../../../../README.md");
+const QUICK_START: &str = include_str!("../../../../docs/tutorials/quickstart.md");
 
-/// Returns the README's code blocks that are tagged with `language`, from the heading "Install" on. Each block is a
-/// list of lines.
-fn blocks(language: &str) -> Vec<Vec<&'static str>> {
-    let section = README.split_once("## Install").map_or("", |(_, rest)| rest);
-    let blocks =
-        section.split("```").filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'));
-    blocks.map(|block| block.lines().collect()).collect()
+/// Returns a page's code blocks that are tagged with `language`, from a heading on.
+fn blocks(page: &'static str, heading: &str, language: &str) -> Vec<&'static str> {
+    let section = page.split_once(heading).map_or("", |(_, rest)| rest);
+    section
+        .split("```")
+        .filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
+        .collect()
 }
 
-/// Runs the block's `holdfast` commands on a terminal, and answers their prompts as each command's comment specifies.
-fn run_block(machine: &Machine, block: &[&str], token: &str) -> Result<String> {
+/// Runs the block's `holdfast` commands on a terminal, and confirms their prompts.
+fn run_block(machine: &Machine, block: &str, token: &str) -> Result<String> {
     let mut output = String::new();
-    for line in block.iter().filter(|line| line.starts_with("holdfast ")) {
-        let (command, comment) = line.split_once('#').unwrap_or((line, ""));
-        let answer = comment.split_once("answer ").map_or("", |(_, rest)| &rest[..1]);
-        let command = command.replace("hfj1-...", token);
-        output += &machine
-            .expect(0, &format!("cd /run; echo {answer} | script -qec '{command}' /dev/null"))?;
+    for line in block.replace("\\\n", "").lines().filter(|line| line.starts_with("holdfast ")) {
+        let command = line.replace("hfj1-...", token);
+        output +=
+            &machine.expect(0, &format!("cd /run; echo y | script -qec '{command}' /dev/null"))?;
     }
     Ok(output)
+}
+
+fn token_in(output: &str) -> Result<String> {
+    Ok(next_command(output)?.split(' ').nth(3).context("no token")?.to_owned())
 }
 
 fn wait_for(machine: &Machine, command: &str, text: &str) -> Result<()> {
@@ -39,19 +42,107 @@ fn install(site: &Site) -> Result<([Machine; 3], Background)> {
     let (d1, d2) = (site.on_lan("d1", 11)?, site.on_lan("d2", 12)?);
     let host = site.on_lan("host", 21)?;
     let server = serve_http(&host)?;
-    let commands = blocks("sh");
-    d1.write("/run/cluster.toml", &blocks("toml")[0].join("\n").replace(":80\"", ":8080\""))?;
-    let output = run_block(&d1, &commands[0], "")?;
+    let [commands, files] =
+        ["sh", "toml"].map(|language| blocks(QUICK_START, "## Two directors", language));
+    d1.write("/run/cluster.toml", &files[0].replace(":80\"", ":8080\""))?;
+    let output = run_block(&d1, commands[0], "")?;
     assert_contains(&output, "at most 100000");
-    let command = next_command(&output)?;
-    run_block(&d2, &commands[1], command.split(' ').nth(3).context("no token")?)?;
+    run_block(&d2, commands[1], &token_in(&output)?)?;
     fetch(&host, "192.0.2.100")?;
     wait_for(&d2, "holdfast doctor || true", "directors answer for 3 of 3")?;
     Ok(([d1, d2, host], server))
 }
 
+/// Adds a machine that has the proxy's package too.
+fn with_proxy(site: &Site, name: &str, host: u8) -> Result<Machine> {
+    let (machine, unit) = (
+        site.on_lan(name, host)?,
+        include_str!("../../../../deploy/systemd/holdfast-proxy.service"),
+    );
+    machine.write(
+        "/lib/systemd/system/holdfast-proxy.service",
+        &unit.replace("/local/sbin/", "/local/bin/"),
+    )?;
+    machine.ok("id holdfast-proxy || useradd --system holdfast-proxy")?;
+    Ok(machine)
+}
+
 #[test]
-fn readme_installs_two_equal_directors() -> Result<()> {
+fn readme_installs_a_site_whose_stolen_machine_is_replaced() -> Result<()> {
+    let site = Site::new("https", Sysctls::Debian)?;
+    let (lb1, lb2, lb3) = (
+        with_proxy(&site, "lb1", 11)?,
+        with_proxy(&site, "lb2", 12)?,
+        with_proxy(&site, "lb3", 13)?,
+    );
+    let host = site.on_lan("host", 21)?;
+    let _server = serve_http(&host)?;
+    let made = rcgen::generate_simple_self_signed(["www.example.org".to_owned()])?;
+    lb1.write("/run/privkey.pem", &made.signing_key.serialize_pem())?;
+    [&lb1, &host]
+        .iter()
+        .try_for_each(|machine| machine.write("/run/fullchain.pem", &made.cert.pem()))?;
+    let commands = blocks(README, "## Install", "sh");
+    assert_eq!(
+        commands[..2].concat().lines().filter(|line| line.starts_with(char::is_alphabetic)).count(),
+        5
+    );
+    let token = token_in(&run_block(&lb1, commands[0], "")?)?;
+    assert!(
+        next_command(&run_block(&lb2, commands[1], &token)?).is_err(),
+        "the pool has no room for a third"
+    );
+    let request = "curl -fsS --max-time 5 --cacert /run/fullchain.pem --connect-to ::192.0.2.100: -L http://www.example.org/";
+    wait_for(&host, request, "served")?;
+    wait_for(&lb1, "holdfast proxy list | grep lb2", "serving")?;
+    wait_for(
+        &lb2,
+        "script -qec 'holdfast status' /dev/null | head -n 2 | xargs",
+        "listeners served: ",
+    )?;
+    wait_until_settled(&lb1)?;
+
+    // The voter is stolen. The survivor's firewall then admits only the members.
+    lb1.ok("ip link set eth1 down; kill -KILL $(cat /run/holdfastd.pid /run/holdfast-proxy.pid)")?;
+    wait_for(&lb2, "holdfast cluster take-over && echo done", "done")?;
+    assert_contains(&lb2.ok("holdfast node remove lb1 --stolen")?, "and so was its proxy lb1");
+    let firewall = "nft 'table ip f { chain i { type filter hook input priority 0; ip saddr 192.0.2.11 udp dport 7400 drop; }; }'";
+    [&lb2, &lb3].iter().try_for_each(|machine| machine.ok(firewall).map(drop))?;
+    run_block(&lb3, commands[1], &token_in(&lb2.ok("holdfast setup --invite lb3 --yes")?)?)?;
+    wait_until_settled(&lb2)?;
+    wait_for(&host, request, "served")?;
+
+    lb1.ok("ip link set eth1 up; systemctl restart holdfastd || true; systemctl restart holdfast-proxy || true")?;
+    eventually("both programs of the stolen machine stop", DEADLINE, || {
+        assert_eq!(host.ok(request).unwrap(), "served\n");
+        lb1.ok("for unit in holdfastd holdfast-proxy; do grep removed /var/log/$unit.log; if systemctl is-active $unit; then exit 1; fi; done")
+    })?;
+    lb1.ok("ip link set eth1 down")?;
+    assert_contains(
+        &lb1.expect(3, "holdfastd --config /etc/holdfast/node.toml")?,
+        "removed from the cluster",
+    );
+
+    // A machine that was removed after a drain returns with its proxy, through a setup that is resumed.
+    wait_for(&lb2, "holdfast proxy list | grep lb3", "serving")?;
+    assert_contains(
+        &lb2.ok("holdfast node drain lb3 && holdfast node remove lb3")?,
+        "proxy lb3 on its machine stays drained",
+    );
+    let token = token_in(&lb2.ok("holdfast setup --invite --name-from-host --yes")?)?;
+    lb3.ok(&format!(
+        "systemctl stop holdfastd; find /var/lib/holdfast -mindepth 1 -delete; \
+         holdfast setup --join {token} --lan --proxy --name-from-host --yes --no-start && holdfast setup --yes"
+    ))?;
+    wait_for(&lb2, "holdfast proxy list | grep lb3", "serving")?;
+    assert!(!lb2.ok("holdfast status")?.contains("was removed"));
+    lb3.ok("systemctl stop holdfast-proxy")?;
+    wait_for(&lb2, "holdfast status", "only proxy lb2 serves")?;
+    Ok(())
+}
+
+#[test]
+fn quick_start_installs_two_equal_directors() -> Result<()> {
     let site = Site::new("readme", Sysctls::Debian)?;
     let ([d1, d2, host], _server) = install(&site)?;
     assert_contains(&d2.expect(6, "holdfast cluster take-over")?, "d1 is running");

@@ -3,6 +3,7 @@
 mod acme;
 mod dns;
 mod renewal_info;
+mod stolen;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

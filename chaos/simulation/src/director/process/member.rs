@@ -9,51 +9,31 @@ use holdfast_node_routing::announce::view;
 use holdfast_node_traffic::lan::view::View;
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
 use holdfast_schema::format::Format;
-use holdfast_state_store::liveness::{CommittedMember, Verdict};
+use holdfast_state_store::control::format::readable_by_all;
 
 use super::{Effects, Process};
 use crate::director::announcer;
 use crate::director::message::Message;
 use crate::plan::Without;
 
-const HEARTBEAT_INTERVAL_US: u64 = 100_000;
 const SUMMARY_INTERVAL_US: u64 = 500_000;
 const PLANNED_CHECK_INTERVAL_US: u64 = 1_000_000;
 const FORMAT_CHECK_INTERVAL_US: u64 = 1_000_000;
 const ANNOUNCE_INTERVAL_US: u64 = 20_000;
-const SILENT_MS: u64 = 1_000;
 
 impl Process {
     /// Applies the current membership. Returns whether the witnesses have changed for any young session that this
     /// director stores. A young session is a session that has not been replicated yet, and a witness is a director that
     /// keeps a copy of the session in memory until then.
     pub(super) fn apply_membership(&mut self, now_ms: u64) -> bool {
-        let members = self.cluster.members.values().map(|m| CommittedMember {
-            director: m.id,
-            incarnation: m.incarnation,
-            down: m.down,
-        });
-        self.liveness.set_members(now_ms, members);
         self.young.apply_membership(now_ms, &self.cluster)
     }
 
     pub(super) fn send_heartbeats(&mut self, now_us: u64, out: &mut Effects) {
         let now_ms = now_us / 1_000;
         let others = || self.cluster.members.keys().copied().filter(|id| *id != self.me);
-        if now_us >= self.due.heartbeat_us && self.store.is_start_recorded() {
-            self.due.heartbeat_us = now_us + HEARTBEAT_INTERVAL_US;
-            self.liveness.advance(now_ms);
-            // Idle Raft groups may become quiescent while the cluster is *steady* (all members are up and in contact).
-            // Releases before format 9 lack quiescence, so they never report this state.
-            let steady = self.max_format >= Format::NINTH && self.liveness.is_steady(now_ms);
-            self.store.set_steady(now_us, steady);
-            self.sequence += 1;
-            let (incarnation, sequence) = (self.incarnation, self.sequence);
-            let views = self.liveness.views(now_ms);
-            let heartbeat = Message::Heartbeat { incarnation, sequence, views };
-            out.messages
-                .extend(others().chain(self.store.newcomer()).map(|to| (to, heartbeat.clone())));
-        }
+        // Releases before format 9 lack quiescence.
+        self.store.send_heartbeats(now_us, self.max_format >= Format::NINTH, &mut out.messages);
         if now_us >= self.due.summary_us {
             self.due.summary_us = now_us + SUMMARY_INTERVAL_US;
             let (revision, hash) = (self.tables.revision, self.tables.hash);
@@ -87,17 +67,7 @@ impl Process {
             self.due.format_us = now_us + FORMAT_CHECK_INTERVAL_US;
             self.raise_format(now_us);
         }
-        if !self.store.leads_control() {
-            return;
-        }
-        for change in self.liveness.evaluate(now_ms) {
-            let command = ControlCommand::SetDown {
-                director: change.director,
-                incarnation: change.incarnation,
-                down: change.verdict == Verdict::Down,
-            };
-            self.store.submit_command(now_us, command);
-        }
+        self.store.declare_liveness(now_us);
     }
 
     /// Raises the cluster's format (the version of stored and exchanged data) once all members have been able to read
@@ -105,15 +75,16 @@ impl Process {
     fn raise_format(&mut self, now_us: u64) {
         let Process { format_upgrade, cluster, summaries, without, me, max_format, .. } = self;
         let now_ms = now_us / 1_000;
-        format_upgrade.observe(cluster, now_ms, |id| {
+        let readable = readable_by_all(cluster, |id| {
             if id == *me || *without == Some(Without::FormatCheck) {
                 return Some(*max_format);
             }
             let (at_ms, summary) = summaries.get(&id)?;
             (now_ms < at_ms + SUMMARY_LIFETIME_MS).then_some(summary.reads)
         });
+        format_upgrade.observe(now_ms, readable);
         if self.store.leads_control()
-            && let Some(to) = self.format_upgrade.due(&self.cluster, now_ms)
+            && let Some(to) = self.format_upgrade.due(&self.cluster)
         {
             let next_director = self.cluster.next.director;
             self.store.submit_command(now_us, ControlCommand::RaiseFormat { to, next_director });
@@ -178,9 +149,9 @@ impl Process {
 
     /// The other directors whose heartbeats arrive and that are not declared down.
     pub fn reached_peers(&self, now_ms: u64) -> impl Iterator<Item = DirectorId> + use<'_> {
-        others(self.me, &self.cluster).into_iter().filter(move |id| {
-            self.liveness.last_heartbeat(now_ms, *id).is_some_and(|(age_ms, _)| age_ms < SILENT_MS)
-        })
+        others(self.me, &self.cluster)
+            .into_iter()
+            .filter(move |id| self.store.is_running(now_ms, *id))
     }
 
     /// Handles a change in the `View` that the LAN thread publishes.

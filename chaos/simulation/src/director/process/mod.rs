@@ -31,7 +31,6 @@ use holdfast_schema::prefix::Prefix;
 use holdfast_schema::protection::{Protection, SecondCopy};
 use holdfast_schema::session::{Incarnation, SessionChange, SessionSink};
 use holdfast_state_store::control::format::FormatSwitch;
-use holdfast_state_store::liveness::{Liveness, Timing};
 use holdfast_state_store::witness::Surroundings;
 use ports::Ports;
 use preparation::Preparation;
@@ -63,8 +62,8 @@ const STALL_US: u64 = 300_000;
 /// For this many milliseconds after a cluster or configuration change, every UDP miss causes a query.
 const UDP_QUERY_PERIOD_MS: u64 = 10_000;
 
-/// The format is raised after all members have been able to read the newer format for this many milliseconds. The delay
-/// is a tenth of the real daemon's delay, because a simulation run is short.
+/// The format is raised after all members have been able to read the newer format for this many milliseconds. The real
+/// daemon waits for days, unless the operator asks for the switch.
 const FORMAT_DELAY_MS: u64 = 6_000;
 
 /// The outputs of a process, which the simulated world acts on.
@@ -159,7 +158,6 @@ pub struct StartParams {
 struct DueTimes {
     sweep_us: u64,
     protect_us: u64,
-    heartbeat_us: u64,
     summary_us: u64,
     planned_us: u64,
     format_us: u64,
@@ -199,8 +197,6 @@ pub struct Process {
     pub young: YoungSessions,
     /// Number of jobs in flight on each disk.
     jobs_in_flight: [usize; 2],
-    liveness: Liveness,
-    sequence: u64,
     /// Decides which routes to announce.
     pub announcer: Announcer,
     preparation: Preparation,
@@ -310,8 +306,6 @@ impl Process {
             unix_ms_at_zero: params.unix_ms_at_zero,
             young,
             jobs_in_flight: [0; 2],
-            liveness: Liveness::new(me, Timing::default(), now_ms),
-            sequence: 0,
             announcer: Announcer::new(now_ms),
             preparation: Preparation::default(),
             planned: Watch::default(),
@@ -414,7 +408,7 @@ impl Process {
         let now_ms = now_us / 1_000;
         match message {
             Message::Heartbeat { incarnation, sequence, views } => {
-                self.liveness.on_heartbeat(now_ms, from, incarnation, sequence, &views);
+                self.store.liveness.on_heartbeat(now_ms, from, incarnation, sequence, &views);
             }
             Message::Datagram(datagram) => {
                 return self.handle_datagram(now_us, from, datagram, out);

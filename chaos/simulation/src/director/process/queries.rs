@@ -26,10 +26,10 @@ impl View for At<'_> {
     }
 
     fn peers(&self) -> Vec<PeerStatus> {
-        let (At(process, now_ms), silent) = (self, self.0.liveness.silent(self.1));
+        let (At(process, now_ms), silent) = (self, self.0.store.liveness.silent(self.1));
         let status = |member: &Member| {
             let heartbeat_age_ms =
-                process.liveness.last_heartbeat(*now_ms, member.id).map(|last| last.0);
+                process.store.liveness.last_heartbeat(*now_ms, member.id).map(|last| last.0);
             PeerStatus {
                 id: member.id,
                 name: String::new(),

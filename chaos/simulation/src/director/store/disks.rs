@@ -8,6 +8,7 @@ use holdfast_node_traffic::ports::ledger::Blocks;
 use holdfast_schema::cluster::{ClusterState, ControlFormation, DirectorId};
 use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::Address;
+use holdfast_state_store::history::superseded::Superseded;
 use holdfast_state_store::simulation::{
     Records, ReplicaKey, SimulatedDisk, bootstrap, control_records, create_empty,
 };
@@ -36,6 +37,8 @@ pub struct Identity {
     pub was_reverted: bool,
     /// Whether the next start must discard the control log.
     pub lost_log: bool,
+    /// The changes that a take-over has superseded, and that the leader has not merged yet.
+    pub superseded: Vec<Superseded>,
 }
 
 /// The disks of a director, which survive its process.
@@ -57,26 +60,32 @@ impl Disks {
     pub fn new(me: DirectorId, record: &ControlRecord) -> Disks {
         let (control, sessions) = (SimulatedDisk::new(), SimulatedDisk::new());
         let is_founder = me.0 == 1;
-        let replica_key = |group, replica| ReplicaKey { group, generation: 1, replica };
+        let replica_key = |group, replica| {
+            let generation = match group {
+                Address::CONTROL => record.cluster.control.generation,
+                shard => record.shards[usize::from(shard)].generation,
+            };
+            ReplicaKey { group, generation, replica }
+        };
         let initialize = |disk: &SimulatedDisk, replica_key, records: &Records| match is_founder {
             true => bootstrap(&disk.database(), replica_key, records),
             false => create_empty(&disk.database(), replica_key),
         };
-        let replica = record.cluster.members[&me].replica.0;
+        let replica = record.cluster.members.get(&me).map_or(0, |director| director.replica.0);
         let written = initialize(
             &control,
             replica_key(Address::CONTROL, u64::from(me.0)),
             &control_records(record),
         );
         written.expect("writing to an empty disk succeeds");
-        for shard in 0..record.cluster.shard_count {
+        for shard in (0..record.cluster.shard_count).filter(|_| replica != 0) {
             initialize(&sessions, replica_key(shard, replica), &Records::new())
                 .expect("writing to an empty disk succeeds");
         }
         let identity = Identity {
             incarnation: 1,
             replica,
-            generations: vec![1; usize::from(record.cluster.shard_count)],
+            generations: record.shards.iter().map(|shard| shard.generation).collect(),
             cluster: Some(Arc::new(record.cluster.clone())),
             clean: true,
             ..Identity::default()

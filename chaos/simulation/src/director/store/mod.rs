@@ -5,24 +5,24 @@ mod barrier;
 mod commands;
 mod confirmations;
 mod disks;
-mod pair;
-mod revert;
+mod heartbeats;
+mod life;
 mod stalls;
 mod status;
 mod store_message;
 mod survey;
 
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::bucket::ShardId;
-use holdfast_schema::cluster::{
-    ClusterState, ControlCommand, ControlOutcome, DirectorId, ReplicaId,
-};
+use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId, ReplicaId};
 use holdfast_schema::session::{SessionChange, SessionSink};
 use holdfast_state_store::codec::disk::ShardGeneration;
 use holdfast_state_store::codec::wire::Address;
-use holdfast_state_store::history::superseded::Superseded;
+use holdfast_state_store::life::{Event, Life, Run};
+use holdfast_state_store::liveness::{Liveness, Timing};
 use holdfast_state_store::metrics::Metrics;
 use holdfast_state_store::placement::{Planner, STEP_INTERVAL, progress};
 use holdfast_state_store::simulation::{
@@ -39,6 +39,7 @@ use barrier::Barriers;
 use commands::Commands;
 use confirmations::PendingConfirmation;
 pub use disks::{Disks, Identity};
+pub use life::Milestone;
 use stalls::Stalls;
 use store_message::Outbox;
 pub use store_message::StoreMessage;
@@ -77,9 +78,22 @@ pub struct SimStore {
     view: Option<Arc<View>>,
     cluster: Arc<ClusterState>,
     commands: Commands,
-    /// The command that records the start of this process in the control group. `None` once it has been submitted.
-    start: Option<ControlCommand>,
-    start_recorded: bool,
+    incarnation: u64,
+    life: Life,
+    /// The actions of the life that are under way. `rounds` numbers them, and `results` holds their events.
+    pending: Vec<life::Pending>,
+    rounds: u64,
+    results: VecDeque<Event>,
+    /// The results of the life that the world has not seen yet.
+    pub milestones: Vec<Milestone>,
+    /// The number of each peer's current connection.
+    connections: BTreeMap<DirectorId, u64>,
+    /// The members that a peer has reported.
+    reported: Vec<DirectorId>,
+    /// The failure detector.
+    pub liveness: Liveness,
+    heartbeat_us: u64,
+    is_steady: bool,
     barriers: Barriers,
     confirmations: Vec<PendingConfirmation>,
     /// Snapshots that are neither acknowledged nor timed out.
@@ -90,12 +104,6 @@ pub struct SimStore {
     pub quiescent_wakes: u64,
     /// Number of heartbeats that were sent while the session groups were quiescent.
     pub quiescent_sessions: u64,
-    /// The configuration revisions of this director that a take-over has superseded. They are kept here until the
-    /// leader has archived them.
-    pub superseded: Vec<Superseded>,
-    /// Whether this director may exchange Raft messages. After a start, a director of a pair must first compare its
-    /// control log with the other director's log.
-    pub is_verified: bool,
     survey_state: SurveyState,
     planner: Planner,
     next_placement: Duration,
@@ -160,12 +168,14 @@ impl SimStore {
             None,
             to_duration(now_us),
         );
-        let started = ControlCommand::Started {
-            director: me,
-            address: cluster.members[&me].address,
+        let own = cluster.control_member(me).expect("a member is in its saved state");
+        let run = Run {
+            me,
+            incarnation: identity.incarnation,
+            address: own.address,
+            connected: own.connected.clone(),
+            replica: (identity.replica != 0).then_some(ReplicaId(identity.replica)),
             unclean,
-            amnesiac: identity.replica == 0,
-            connected: cluster.members[&me].connected.clone(),
         };
         let shards = identity.generations.len() as u16;
         let mut store = SimStore {
@@ -181,17 +191,23 @@ impl SimStore {
             view: published.view(),
             feed: Arc::new(Feed::new(shards, &limits())),
             commands: Commands::new(me, seed),
-            start: Some(started),
-            start_recorded: false,
+            incarnation: identity.incarnation,
+            life: Life::new(run, identity.superseded.clone()),
+            pending: Vec::new(),
+            rounds: 0,
+            results: VecDeque::new(),
+            milestones: Vec::new(),
+            connections: BTreeMap::new(),
+            reported: Vec::new(),
+            liveness: Liveness::new(me, Timing::default(), now_us / 1_000),
+            heartbeat_us: 0,
+            is_steady: false,
             barriers: Barriers::default(),
             confirmations: Vec::new(),
             snapshots_in_flight: Vec::new(),
             new_replica_ids: 0,
             quiescent_wakes: 0,
             quiescent_sessions: 0,
-            superseded: Vec::new(),
-            is_verified: !cluster.is_bare_pair()
-                || cluster.format < holdfast_schema::format::Format::TENTH,
             survey_state: SurveyState::default(),
             planner: Planner::default(),
             next_placement: Duration::ZERO,
@@ -202,6 +218,7 @@ impl SimStore {
             disks,
         };
         store.states = store.control.states();
+        store.track_members(now_us);
         if identity.replica != 0 {
             store.start_sessions(now_us);
         }
@@ -262,7 +279,7 @@ impl SimStore {
 
     /// Submits a command to the control group and retries until it takes effect or times out.
     pub fn submit_command(&mut self, now_us: u64, command: ControlCommand) {
-        self.commands.submit(now_us, command, 0, &self.published);
+        self.commands.submit(now_us, command, &self.published);
     }
 
     /// Proposes session changes to a shard. Returns false if the proposal queue is full.
@@ -280,7 +297,8 @@ impl SimStore {
 
     /// Reports to the Raft drivers whether the cluster is *steady*: no member is down, and every member has recent
     /// heartbeats from all others.
-    pub fn set_steady(&mut self, now_us: u64, steady: bool) {
+    fn set_steady(&mut self, now_us: u64, steady: bool) {
+        self.is_steady = steady;
         let sessions = self.sessions.as_ref().is_some_and(Driver::is_quiescent);
         self.quiescent_wakes += u64::from(!steady && (sessions || self.control.is_quiescent()));
         self.quiescent_sessions += u64::from(sessions);
@@ -361,6 +379,7 @@ impl SimStore {
     /// Handles a message from another director.
     pub fn handle_message(&mut self, now_us: u64, from: DirectorId, store_message: StoreMessage) {
         match store_message {
+            StoreMessage::Message(..) | StoreMessage::Snapshot(..) if !self.life.admits_raft() => {}
             StoreMessage::Message(_, bytes) => {
                 let Ok(Some(arrived)) = message(from, &bytes) else { return };
                 for (kind, input) in [
@@ -386,25 +405,27 @@ impl SimStore {
             StoreMessage::SnapshotAck(address) => self.snapshot_sent(now_us, address, true),
             StoreMessage::Command(proposal) => {
                 if self.leads_control() {
-                    self.commands.watch_start(from, &proposal, &self.published);
+                    self.commands.watch(from, &proposal, &self.published);
                     self.handle_input(DriverKind::Control, commands::entry(*proposal), now_us);
                     self.poll(DriverKind::Control, now_us);
                 } else if let Some(leader) = self.control_leader()
-                    && matches!(
-                        proposal.command,
-                        ControlCommand::Started { .. } | ControlCommand::TakeSeat { .. }
-                    )
+                    && proposal.incarnation > 0
                 {
                     self.out.push(from, StoreMessage::NotLeader(leader));
                 }
             }
             StoreMessage::NotLeader(leader) => self.commands.hint = Some((leader, now_us)),
-            StoreMessage::Outcome(request, outcome, incarnation) => match *outcome {
-                ControlOutcome::Refused(_) if self.commands.is_start(request) => {
-                    self.restart_after_revert(incarnation)
-                }
-                _ => self.published.complete(request, &outcome),
-            },
+            StoreMessage::Outcome(request, outcome) => self.published.complete(request, &outcome),
+            StoreMessage::GetLog(round) => self.answer_log(now_us, from, round),
+            StoreMessage::Log(round, log) => {
+                self.receive_log(round, log.map(|log| *log));
+                self.live(now_us, None);
+            }
+            StoreMessage::Merge(round, lost) => {
+                let is_merged = self.merge(now_us, lost);
+                self.out.push(from, StoreMessage::Merged(round, is_merged));
+            }
+            StoreMessage::Merged(round, is_merged) => self.receive_merged(round, is_merged),
             StoreMessage::Barrier(round, shards) => {
                 for shard in shards {
                     if let Some(input) = self.barriers.commit_for(from, round, shard) {
@@ -461,7 +482,7 @@ impl SimStore {
             }
         }
         self.apply_cluster_state(now_us);
-        self.record_start(now_us);
+        self.live(now_us, None);
         self.place(now_us);
         let leader = self.control_leader();
         if let Some(input) = self.commands.turn(now_us, self.me, leader, &self.cluster, &self.out) {
@@ -512,14 +533,9 @@ impl SimStore {
         if self.view.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, &view)) {
             return;
         }
-        let generation = view.cluster.control.generation;
-        if let Some(old) =
-            self.view.take().filter(|old| old.cluster.control.generation < generation)
-        {
-            self.follow_take_over(&old, &view);
-        }
         self.cluster = view.cluster.clone();
-        {
+        self.track_members(now_us);
+        if self.life.end().is_none() && view.cluster.control_member(self.me).is_some() {
             let mut identity = self.disks.identity.borrow_mut();
             identity.cluster = Some(view.cluster.clone());
             identity.generations =
@@ -530,31 +546,6 @@ impl SimStore {
         self.handle_input(DriverKind::Control, control, now_us);
         let sessions = Input::Members(Arc::new(session_routes(&self.published)));
         self.handle_input(DriverKind::Sessions, sessions, now_us);
-    }
-
-    /// Records the start of this process in the control group and adopts the replica ID that the group assigns.
-    fn record_start(&mut self, now_us: u64) {
-        if let Some(command) = self.start.take() {
-            let incarnation = self.disks.identity.borrow().incarnation;
-            self.commands.submit_start(now_us, command, incarnation, &self.published);
-        }
-        self.repair_revert(now_us);
-        let Some(outcome) = self.commands.start_outcome() else { return };
-        match outcome {
-            ControlOutcome::Done { number, .. } => {
-                self.start_recorded = true;
-                let number = number.unwrap_or_default();
-                let before =
-                    std::mem::replace(&mut self.disks.identity.borrow_mut().replica, number);
-                self.new_replica_ids += u64::from(before == 0 && number != 0);
-                if self.sessions.is_none() {
-                    self.start_sessions(now_us);
-                }
-            }
-            ControlOutcome::Refused(_) => {
-                self.restart_after_revert(self.cluster.members[&self.me].incarnation)
-            }
-        }
     }
 
     fn poll_barriers(&mut self, now_us: u64) {

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_state_store::codec::disk::ControlRecord;
+use holdfast_state_store::life::State;
 use holdfast_state_store::simulation::GroupState;
 
 use super::{DriverKind, SimStore};
@@ -57,9 +59,30 @@ impl SimStore {
         self.states[0].conf().voters.iter().map(|replica| DirectorId(*replica as u32)).collect()
     }
 
+    /// The state that a joining member receives.
+    pub fn record(&self) -> ControlRecord {
+        let shards = self.view.iter().flat_map(|view| view.shards.clone()).collect();
+        ControlRecord { cluster: self.cluster.as_ref().clone(), shards, forced: Default::default() }
+    }
+
+    /// Whether this member only votes.
+    pub fn is_tie_breaker(&self) -> bool {
+        self.cluster.extensions.tie_breaker.as_ref().is_some_and(|member| member.id == self.me)
+    }
+
+    /// Whether the control replica has caught up since the start.
+    pub fn has_current_cluster(&self) -> bool {
+        self.states[0].caught_up()
+    }
+
+    /// The stage of the member's life.
+    pub fn state(&self) -> State {
+        self.life.state()
+    }
+
     /// Whether the start of this process is recorded in the control group.
     pub fn is_start_recorded(&self) -> bool {
-        self.start_recorded
+        self.life.is_recorded()
     }
 
     /// Checks that this director has caught up with every Raft group since it started. An error contains the reason
@@ -68,7 +91,7 @@ impl SimStore {
         if self.sessions.is_none() {
             return Err("waiting for a new replica ID".to_owned());
         }
-        if !self.start_recorded {
+        if !self.life.is_recorded() {
             return Err("this start is not recorded yet".to_owned());
         }
         match self.states.iter().position(|state| !state.caught_up()) {

@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use holdfast_schema::cluster::{ControlOutcome, DirectorId, RequestId};
 use holdfast_state_store::codec::wire::{Address, Proposal, ReplicaConfig};
+use holdfast_state_store::history::superseded::Superseded;
+use holdfast_state_store::life::PeerLog;
 use holdfast_state_store::peer::TrafficClass;
 use holdfast_state_store::simulation::Peers;
 use parking_lot::Mutex;
@@ -20,8 +22,16 @@ pub enum StoreMessage {
     Command(Box<Proposal>),
     /// A follower's reply to a starting director. It names the leader.
     NotLeader(DirectorId),
-    /// The outcome of a `Started` command, with the boot count that the cluster has recorded for the starting director.
-    Outcome(RequestId, Box<ControlOutcome>, u64),
+    /// The outcome of a command of the recipient's life.
+    Outcome(RequestId, Box<ControlOutcome>),
+    /// Asks for the state of the control log. The number identifies the request.
+    GetLog(u64),
+    /// The reply to `GetLog`. It is empty while the driver is blocked.
+    Log(u64, Option<Box<PeerLog>>),
+    /// Asks the leader to merge the changes that a take-over has superseded. The number identifies the request.
+    Merge(u64, Vec<Superseded>),
+    /// The reply to `Merge`.
+    Merged(u64, bool),
     /// Asks the recipient to commit a no-op entry in each of these shards. The first field is the round, a number that
     /// identifies the request.
     Barrier(u64, Vec<u16>),

@@ -49,7 +49,7 @@ impl SimStore {
             self.states.iter().skip(1).map(|s| s.progress().leader != 0).collect();
         let leaderless =
             |shard: u16| !has_leader.get(usize::from(shard)).is_some_and(|has_leader| *has_leader);
-        if !self.leads_control() || !(0..shards).any(leaderless) {
+        if !self.leads_control() || self.is_tie_breaker() || !(0..shards).any(leaderless) {
             self.survey_state.survey.reset();
             self.survey_state.requested_us = None;
             return;

@@ -48,6 +48,7 @@ pub async fn add(
     request: Result<Json<CertificateAddRequest>, JsonRejection>,
 ) -> Changed {
     let CertificateAddRequest { name, source } = body(request)?;
+    switch_format_for(&api, &source).await?;
     let (content, summary) = prepare(&api.node, &name, source).await?;
     commit(&api.node, CertificateChange::Add { name: name.clone(), content }).await?;
     Ok(Json(CertificateChanged {
@@ -64,6 +65,9 @@ pub async fn replace(
     request: Result<Json<CertificateReplaceRequest>, JsonRejection>,
 ) -> Changed {
     let CertificateReplaceRequest { source, force } = body(request)?;
+    if !caller.dry_run {
+        switch_format_for(&api, &source).await?;
+    }
     let (content, summary) = prepare(&api.node, &name, source).await?;
     let losses = coverage::losses(&*applied(&api.node)?, &name, &content, now_s());
     if let (Some(losses), None) = (&losses, &force) {
@@ -103,6 +107,18 @@ async fn require_changeable(node: &Node, name: &str) -> Result<(), ApiError> {
         return Err(refusal.into());
     }
     quorum::require(node).await
+}
+
+/// Switches the cluster's format, if the certificate needs a newer one.
+async fn switch_format_for(api: &Api, source: &CertificateSource) -> Result<(), ApiError> {
+    let (needed, feature) = match source {
+        CertificateSource::Acme { binding: Some(_), .. } => {
+            (Format::TENTH, "external account binding")
+        }
+        CertificateSource::Acme { dns: Some(_), .. } => (Format::SEVENTH, "DNS-01"),
+        _ => return Ok(()),
+    };
+    Ok(holdfast_node_cluster::format::require(&api.node, &api.format_hold, needed, feature).await?)
 }
 
 /// Validates a certificate and seals its key. Returns the content to store, and a description of it.

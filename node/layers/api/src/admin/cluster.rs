@@ -13,12 +13,14 @@ use holdfast_admin::{
     BackendCertificate, CertificateRequest, ChangeResponse, DrainRequest, DrainStatus, ErrorCode,
     ForceRequest, HoldRequest, InitRequest, NodeAddRequest, NodeAdded,
 };
-use holdfast_node_cluster::format::holders;
+use holdfast_node_cluster::format::{self, holders};
 use holdfast_node_cluster::placement;
 use holdfast_node_routing::announce::others;
 use holdfast_schema::cluster::{ControlCommand, Member, MemberState};
 use holdfast_schema::config::list_existing;
 use holdfast_schema::format::Format;
+use holdfast_schema::join_token::ANY_NAME;
+use holdfast_state_store::permissions::Role;
 use holdfast_state_store::pki::backends::{self, Credentials};
 
 use super::error::{ApiError, into_revision};
@@ -78,6 +80,13 @@ pub async fn hold_format(
         let message = format!("cannot save the format hold in the data directory: {error}");
         return Err(ApiError::new(ErrorCode::Internal, message, "nothing was changed"));
     }
+    // Releasing the hold has always meant that the operator keeps the new release.
+    if !hold
+        && cluster.format < Format::NEWEST
+        && let Ok(switched) = switch_format(State(api.clone())).await
+    {
+        return Ok(switched);
+    }
     let message = match hold {
         true => format!(
             "the cluster stays at format {}, held by director {}",
@@ -90,6 +99,17 @@ pub async fn hold_format(
         ),
     };
     Ok(Json(ChangeResponse { revision: cluster.revision, message }))
+}
+
+/// `POST /v1/cluster/format`
+pub async fn switch_format(State(api): State<Api>) -> Result<Json<ChangeResponse>, ApiError> {
+    format::require(&api.node, &api.format_hold, Format::NEWEST, "the switch").await?;
+    let message =
+        format!("the cluster uses format {}; older releases cannot open its data", Format::NEWEST);
+    Ok(Json(ChangeResponse {
+        revision: api.node.cluster().map_or(0, |cluster| cluster.revision),
+        message,
+    }))
 }
 
 /// Builds the response to lifting this director's format hold. The message names the other directors that still have a
@@ -108,6 +128,11 @@ fn hold_released_message(director: &str, format: Format, others: &[String]) -> S
 /// `POST /v1/cluster/authority`
 pub async fn rotate_ca(State(api): State<Api>) -> Result<Json<ChangeResponse>, ApiError> {
     quorum::require(&api.node).await?;
+    Ok(Json(replace_authority(&api).await?))
+}
+
+/// Replaces the CA and the proxies' secret.
+pub(super) async fn replace_authority(api: &Api) -> Result<ChangeResponse, ApiError> {
     let tokens = api.node.cluster().map_or(0, |cluster| cluster.access.len());
     let invalidated = api.node.store.replace_authority(COMMAND_TIMEOUT).await?;
     let revision = api.node.cluster().map_or(0, |cluster| cluster.revision);
@@ -128,7 +153,7 @@ pub async fn rotate_ca(State(api): State<Api>) -> Result<Json<ChangeResponse>, A
         }
         message += "; the proxies have a new secret, so earlier cookies and TLS tickets are void";
     }
-    Ok(Json(ChangeResponse { revision, message }))
+    Ok(ChangeResponse { revision, message })
 }
 
 /// `POST /v1/cluster/backend-certificates`
@@ -167,7 +192,10 @@ pub async fn add(
     request: Result<Json<NodeAddRequest>, JsonRejection>,
 ) -> Result<Json<NodeAdded>, ApiError> {
     let request = body(request)?;
-    if let Err(cause) = holdfast_schema::config::check_name(&request.name) {
+    if request.name == ANY_NAME && !request.tie_breaker {
+        format::require(&api.node, &api.format_hold, Format::ELEVENTH, "a token for any name")
+            .await?;
+    } else if let Err(cause) = holdfast_schema::config::check_name(&request.name) {
         let message = format!("`{}` is not a valid director name: {cause}", request.name);
         return Err(ApiError::new(ErrorCode::BadRequest, message, ""));
     }
@@ -176,16 +204,20 @@ pub async fn add(
         return Err(ApiError::new(ErrorCode::BadRequest, message, ""));
     }
     quorum::require(&api.node).await?;
-    if let Some(cluster) = api.node.cluster() {
-        holdfast_state_store::control::check_tie_breaker(&cluster, false)?;
+    if request.tie_breaker && api.node.cluster().is_some_and(|cluster| cluster.is_bare_pair()) {
+        format::require(&api.node, &api.format_hold, Format::TENTH, "a tie-breaker").await?;
     }
+    if let Some(cluster) = api.node.cluster() {
+        holdfast_state_store::control::check_tie_breaker(&cluster, request.tie_breaker)?;
+    }
+    let role = if request.tie_breaker { Role::TieBreaker } else { Role::Director };
     let ttl = Duration::from_secs(request.expires_in_s);
-    let token = api.node.store.issue_token(&request.name, ttl).await?;
+    let token = api.node.store.issue_token_for(role, &request.name, ttl).await?;
     let command = format!("holdfastd --config /etc/holdfast/node.toml --join {token}");
     Ok(Json(NodeAdded { name: request.name, token, command, expires_in_s: request.expires_in_s }))
 }
 
-fn member(api: &Api, name: &str) -> Result<Member, ApiError> {
+pub(super) fn member(api: &Api, name: &str) -> Result<Member, ApiError> {
     let cluster = api.node.cluster().ok_or(holdfast_state_store::StoreError::NotMember)?;
     cluster.member_named(name).cloned().ok_or_else(|| {
         let names: Vec<&str> = cluster.members.values().map(|m| m.name.as_str()).collect();
@@ -432,8 +464,23 @@ pub async fn remove(
         require_moved(&member, leaving_replicas(&api, &member))?;
         holdfast_node_http::site_certificates::keys::check_removal(&api.node, member.id).await?;
     }
-    let revision = into_revision(api.node.store.remove(member.id, force, COMMAND_TIMEOUT).await?)?;
-    Ok(Json(ChangeResponse { revision, message: format!("director {name} is no longer a member") }))
+    let is_lost = api.node.store.peers().iter().any(|peer| peer.id == member.id && !peer.up);
+    let revision =
+        into_revision(api.node.store.remove(member.id, force.clone(), COMMAND_TIMEOUT).await?)?;
+    let mut message = format!("director {name} is no longer a member");
+    // A lost machine's proxy would otherwise receive the private keys again when the machine returns.
+    if let Some(reason) = force.filter(|_| is_lost) {
+        let is_silent = |proxy: &str| api.proxies.reports.get(proxy).processes().is_empty();
+        for proxy in proxies::remove_with(&api, &member, &reason, is_silent).await? {
+            message += &format!("; proxy {proxy} on its machine was removed too");
+        }
+    }
+    for proxy in proxies::drained_with(&api, &member)? {
+        message += &format!(
+            "; proxy {proxy} on its machine stays drained until `holdfast proxy remove {proxy}` or `holdfast proxy undrain {proxy}`"
+        );
+    }
+    Ok(Json(ChangeResponse { revision, message }))
 }
 
 #[cfg(test)]

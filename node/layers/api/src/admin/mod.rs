@@ -36,6 +36,7 @@ mod services;
 mod sessions;
 pub mod settled;
 pub mod status;
+mod stolen;
 pub mod tls;
 mod tokens;
 mod tunnel_mtu;

@@ -90,7 +90,7 @@ pub async fn add(
     State(api): State<Api>,
     request: Result<Json<NodeAddRequest>, JsonRejection>,
 ) -> Result<Json<NodeAdded>, ApiError> {
-    let NodeAddRequest { name, expires_in_s } = body(request)?;
+    let NodeAddRequest { name, expires_in_s, .. } = body(request)?;
     if !(1..=MAX_TOKEN_LIFETIME_S).contains(&expires_in_s) {
         let message = format!("the lifetime of a token must be 1 to {MAX_TOKEN_LIFETIME_S} s");
         return Err(ApiError::new(ErrorCode::BadRequest, message, ""));
@@ -204,6 +204,22 @@ pub async fn remove(
     Ok(Json(ChangeResponse { revision, message }))
 }
 
+/// Removes the selected proxies on a director's machine, and returns their names.
+pub(super) async fn remove_with(
+    api: &Api,
+    director: &Member,
+    reason: &str,
+    is_selected: impl Fn(&str) -> bool,
+) -> Result<Vec<String>, ApiError> {
+    let mut names = on_machine(&*state(&api.node)?, director, |_| true);
+    names.retain(|name| is_selected(name));
+    for name in &names {
+        let command = ProxyCommand::Remove { name: name.clone(), force: Some(reason.to_owned()) };
+        commit(&api.node, command, |cluster| !cluster.proxies.enrolled.contains_key(name)).await?;
+    }
+    Ok(names)
+}
+
 /// The names of the proxies on a director's machine whose drain meets the condition.
 fn on_machine(
     cluster: &ClusterState,
@@ -240,9 +256,14 @@ pub(super) async fn drain_with(
     Ok(())
 }
 
+/// The names of the proxies whose drain began with a director's drain.
+pub(super) fn drained_with(api: &Api, director: &Member) -> Result<Vec<String>, ApiError> {
+    Ok(on_machine(&*state(&api.node)?, director, |d| d.is_some_and(|d| d.with_director)))
+}
+
 /// Ends the drains that began with a director's drain. Returns the names of the proxies.
 pub(super) async fn undrain_with(api: &Api, director: &Member) -> Result<Vec<String>, ApiError> {
-    let names = on_machine(&*state(&api.node)?, director, |d| d.is_some_and(|d| d.with_director));
+    let names = drained_with(api, director)?;
     for name in &names {
         set_drain(&api.node, name, None, None).await?;
     }

@@ -18,7 +18,7 @@ use super::error::ApiError;
 use super::{
     backup, certificates, cluster, config, directors, discovery, explain_request, forecast, guard,
     history, input, inspect, items, machines, owners, persistence, proxies, recovery, sessions,
-    status, tokens,
+    status, stolen, tokens,
 };
 use crate::features::Api;
 
@@ -78,6 +78,7 @@ fn handler(route: Route) -> MethodRouter<Api> {
         Route::NodeDrain => on(method, cluster::drain_status),
         Route::UndrainNode => on(method, cluster::undrain),
         Route::RemoveNode => on(method, cluster::remove),
+        Route::RemoveStolenNode => on(method, stolen::remove),
         Route::Proxies => on(method, proxies::list),
         Route::AddProxy => on(method, proxies::add),
         Route::Proxy => on(method, proxies::show),
@@ -89,6 +90,7 @@ fn handler(route: Route) -> MethodRouter<Api> {
         Route::RemoveToken => on(method, tokens::remove),
         Route::Init => on(method, cluster::init),
         Route::HoldFormat => on(method, cluster::hold_format),
+        Route::SwitchFormat => on(method, cluster::switch_format),
         Route::RotateCa => on(method, cluster::rotate_ca),
         Route::CertifyBackend => on(method, cluster::certify_backend),
         Route::TakeOver => on(method, recovery::take_over),

@@ -46,6 +46,12 @@ pub fn build_status(api: &Api) -> Status {
         .extend(holdfast_node_os::disk::Disk::of(data_dir).and_then(|disk| disk.warning(data_dir)));
     warnings.extend(holdfast_node_cluster::take_over::warnings(&api.node));
     warnings.extend(failing_links(&api.node));
+    warnings.extend(api.node.store.running_former_members().iter().map(|former| {
+        format!(
+            "{} was removed from the cluster, but is still running or has just stopped (last at {}): disable its daemon, and empty its data directory",
+            former.name, former.address
+        )
+    }));
     // Omit `pair_warning`, which advises a take-over, if this director is cut off from the LAN. The other director may
     // then only appear to be down.
     if !api.lan.as_ref().is_some_and(|lan| lan.view().is_detached()) {

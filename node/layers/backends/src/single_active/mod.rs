@@ -9,6 +9,7 @@
 
 mod grantor;
 mod lessee;
+mod participant;
 mod service;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_schema::cluster::{BackendId, DirectorId, GroupId};
 use serde::{Deserialize, Serialize};
 
+pub use participant::{Knowledge, Participant};
 pub use service::{Request, SingleActive};
 pub use tie_breaker::TieBreakerGrants;
 

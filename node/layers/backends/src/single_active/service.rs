@@ -16,18 +16,10 @@ use holdfast_schema::format::Format;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::grantor::Grantor;
-use super::lessee::Lessee;
-use super::{Claims, View};
+use super::{Claims, Knowledge, Participant};
 use crate::health::service::Health;
 
-/// The interval between two requests while all leases are held.
-const RENEW_MS: u64 = 500;
-
-/// The interval between two lease requests while the leases are changing.
-const RETRY_MS: u64 = 100;
-
-/// The time limit for a response. Together with `RENEW_MS` and `RETRY_MS`, it bounds the number of outstanding
+/// The time limit for a response. Together with the interval between requests, it bounds the number of outstanding
 /// requests.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -43,28 +35,17 @@ impl Call for Request {
     type Response = BTreeSet<GroupId>;
 }
 
-struct State {
-    view: View,
-    lessee: Lessee,
-    grantor: Grantor,
-}
-
 /// This director's leases and grants.
 pub struct SingleActive {
     node: Arc<Node>,
     health: Arc<Health>,
-    state: Mutex<State>,
+    state: Mutex<Participant>,
 }
 
 impl SingleActive {
     /// Creates the state without leases. Nothing is granted before [`SingleActive::run`] starts.
     pub fn new(node: Arc<Node>, health: Arc<Health>) -> SingleActive {
-        let state = State {
-            view: View::default(),
-            lessee: Lessee::default(),
-            grantor: Grantor::new(mono_ms()),
-        };
-        SingleActive { node, health, state: Mutex::new(state) }
+        SingleActive { node, health, state: Mutex::new(Participant::new(mono_ms())) }
     }
 
     /// Answers a director's request.
@@ -74,19 +55,17 @@ impl SingleActive {
         Request::ActiveBackends(claims): Request,
     ) -> BTreeSet<GroupId> {
         self.health.claimed.lock().extend(&claims.backends);
-        let State { view, grantor, .. } = &mut *self.state.lock();
-        grantor.respond(view, from, &claims, mono_ms())
+        self.state.lock().respond(from, &claims, mono_ms())
     }
 
     /// Returns the leases and their version number.
     pub fn leases(&self) -> (u64, Leases) {
-        let lessee = &self.state.lock().lessee;
-        (lessee.version, lessee.leases())
+        self.state.lock().leases()
     }
 
     /// Records that the workers and the fast lane use tables with this version of the leases.
     pub fn set_installed(&self, version: u64) {
-        self.state.lock().lessee.installed = version;
+        self.state.lock().set_installed(version);
     }
 
     /// Returns the backend to which this director forwards the traffic of `group`.
@@ -119,7 +98,7 @@ impl SingleActive {
                 "group {name} cannot get another active backend without the second director; start it, or run `holdfast cluster take-over` if it is off"
             ));
         }
-        let State { view, lessee, .. } = &*self.state.lock();
+        let Participant { view, lessee, .. } = &*self.state.lock();
         let Some(selected) =
             view.selected.get(&group.id).and_then(|id| backend(*id)).filter(|_| active.is_none())
         else {
@@ -138,33 +117,32 @@ impl SingleActive {
     /// That program relies on the previous run's leases, which the first lease request releases.
     pub async fn run(self: Arc<Self>, forwarder: ForwarderCell) {
         let (node, mut changes) = (&self.node, self.node.changes());
-        let (mut responses, mut sent_ms) = (FuturesUnordered::new(), 0);
+        let mut responses = FuturesUnordered::new();
         loop {
             let (now_ms, mut pause) = (mono_ms(), None);
             let is_current = node.store.has_current_cluster();
-            if let Some(cluster) = node.cluster() {
-                let State { view, lessee, .. } = &mut *self.state.lock();
-                let version = lessee.version;
-                *view = self.next_view(&cluster, is_current, view);
-                lessee.step(view, now_ms);
+            if let Some((cluster, me)) = node.cluster().zip(node.me()) {
+                let health = self.health.current();
+                let active = match cluster.format >= Format::TENTH {
+                    true => &cluster.extensions.choices.active,
+                    false => &health.transitions.active,
+                };
+                let (incarnation, active) =
+                    (node.store.incarnation(), is_current.then_some(active));
+                let state = &mut *self.state.lock();
+                let version = state.lessee.version;
+                let requests =
+                    state.step(&Knowledge { cluster: &cluster, me, incarnation, active }, now_ms);
                 if let Some(fast_lane) = forwarder.get().and_then(|f| f.sessions().fast_lane()) {
-                    fast_lane.set_limit(lessee.fast_lane_limit_ms());
+                    fast_lane.set_limit(state.lessee.fast_lane_limit_ms());
                 }
-                if lessee.version != version {
-                    log(&cluster, &lessee.leases());
+                if state.lessee.version != version {
+                    log(&cluster, &state.lessee.leases());
                     node.notify();
                 }
-                let interval_ms = if lessee.is_steady() { RENEW_MS } else { RETRY_MS };
-                if lessee.has_claims() && now_ms >= sent_ms + interval_ms {
-                    sent_ms = now_ms;
-                    let claims = lessee.request(view, node.store.incarnation());
-                    responses.extend(
-                        view.members.iter().map(|to| self.send(*to, claims.clone(), now_ms)),
-                    );
-                }
-                pause = lessee
-                    .has_claims()
-                    .then(|| Duration::from_millis(sent_ms + interval_ms - now_ms));
+                responses
+                    .extend(requests.into_iter().map(|(to, claims)| self.send(to, claims, now_ms)));
+                pause = state.deadline_ms().map(|at_ms| Duration::from_millis(at_ms - now_ms));
             }
             tokio::select! {
                 () = changes.wait(pause) => {}
@@ -173,40 +151,10 @@ impl SingleActive {
         }
     }
 
-    /// Builds the view from the cluster state. A group keeps its active backend until a new control leader has selected
-    /// a backend for it. From format 10 on, the selections come from the cluster state. A restarted director uses them
-    /// only after it has caught up (`is_current`), because its own disk may still name a former backend.
-    fn next_view(&self, cluster: &ClusterState, is_current: bool, old: &View) -> View {
-        let version = self.health.current();
-        let active = match cluster.format >= Format::TENTH {
-            _ if !is_current => &old.selected,
-            true => &cluster.extensions.choices.active,
-            false => &version.transitions.active,
-        };
-        let groups = cluster.groups.values().filter(|group| group.spec.single_active);
-        let selected =
-            groups.filter_map(|g| Some((g.id, *active.get(&g.id).or(old.selected.get(&g.id))?)));
-        // Leave out stopped directors only after the cluster has recorded this director's start, which clears the list
-        // of stopped directors. Until then the list may be stale, and `me` is `None`.
-        let me = self
-            .node
-            .me()
-            .and_then(|me| cluster.members.get(&me))
-            .filter(|me| me.incarnation == self.node.store.incarnation());
-        let members = cluster
-            .control_members()
-            .filter(|m| !cluster.has_stopped(m) || me.is_none_or(|me| me.id == m.id));
-        // Leave out the tie-breaker if the cluster has only one director. That director needs no other grant, and a
-        // failure of the tie-breaker would otherwise block its leases.
-        let members =
-            members.filter(|m| cluster.members.len() > 1 || cluster.members.contains_key(&m.id));
-        View { members: members.map(|m| m.id).collect(), selected: selected.collect() }
-    }
-
     async fn send(&self, to: DirectorId, claims: Claims, sent_ms: u64) {
         let request = Request::ActiveBackends(claims.clone());
         match self.node.request(to, &request, RESPONSE_TIMEOUT).await {
-            Ok(granted) => self.state.lock().lessee.record(to, (&claims, sent_ms), &granted),
+            Ok(granted) => self.state.lock().record(to, (&claims, sent_ms), &granted),
             Err(error) => tracing::debug!(%to, %error, "cannot claim the active backends"),
         }
     }

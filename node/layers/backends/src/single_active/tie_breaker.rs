@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_node_os::clock::mono_ms;
 use holdfast_schema::cluster::{ClusterState, DirectorId, GroupId};
 use parking_lot::Mutex;
 
@@ -12,22 +11,22 @@ use super::{Request, View};
 /// The leases that a tie-breaker has granted.
 pub struct TieBreakerGrants(Mutex<Grantor>);
 
-impl Default for TieBreakerGrants {
-    fn default() -> Self {
-        TieBreakerGrants(Mutex::new(Grantor::new(mono_ms())))
-    }
-}
-
 impl TieBreakerGrants {
+    /// Creates the state of a tie-breaker that has just started.
+    pub fn new(now_ms: u64) -> TieBreakerGrants {
+        TieBreakerGrants(Mutex::new(Grantor::new(now_ms)))
+    }
+
     /// Answers a director's request.
     pub fn respond(
         &self,
         cluster: &ClusterState,
         from: DirectorId,
         Request::ActiveBackends(claims): Request,
+        now_ms: u64,
     ) -> BTreeSet<GroupId> {
         let members = cluster.control_members().map(|member| member.id).collect();
         let view = View { members, selected: cluster.extensions.choices.active.clone() };
-        self.0.lock().respond(&view, from, &claims, mono_ms())
+        self.0.lock().respond(&view, from, &claims, now_ms)
     }
 }

@@ -14,6 +14,7 @@ const HANDSHAKE_MS: u64 = 120_000;
 /// Measures how long all directors have been adding the MAC to new sessions.
 #[derive(Default)]
 struct Wait {
+    needed: u64,
     since_ms: Option<u64>,
 }
 
@@ -26,6 +27,8 @@ impl Wait {
         versions: impl IntoIterator<Item = Option<u64>>,
         now_ms: u64,
     ) -> bool {
+        self.since_ms.take_if(|_| self.needed != needed);
+        self.needed = needed;
         let all_add_mac = versions.into_iter().all(|version| version >= Some(needed));
         self.since_ms = all_add_mac.then_some(self.since_ms.unwrap_or(now_ms));
         self.since_ms.is_some_and(|since_ms| now_ms >= since_ms + HANDSHAKE_MS)

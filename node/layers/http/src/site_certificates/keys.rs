@@ -130,21 +130,34 @@ pub async fn for_sealing(node: &Node) -> Result<StorageKey, StoreError> {
     let cluster = applied(node)?;
     fetch(node, &cluster).await;
     let keyring = node.store.keyring();
-    let used = cluster.certificates.storage_keys().into_iter().find_map(|id| keyring.get(id));
+    // After a theft, the older keys are exposed. Repeated attempts otherwise use the key of the first one, so that they
+    // leave no trail of files.
+    let candidates = match &cluster.extensions.secret {
+        Some(secret) => vec![secret.storage_key],
+        None => [cluster.certificates.storage_keys(), keyring.ids()].concat(),
+    };
+    let key = candidates.into_iter().find_map(|id| keyring.get(id));
+    distribute(node, &cluster, key.unwrap_or_else(StorageKey::generate)).await
+}
+
+/// Returns the key after enough directors have confirmed that it is on their disks.
+pub async fn distribute(
+    node: &Node,
+    cluster: &ClusterState,
+    key: StorageKey,
+) -> Result<StorageKey, StoreError> {
+    let is_used = cluster.certificates.storage_keys().contains(&key.id());
     let not_down = cluster.members.values().filter(|member| !member.down).count();
     // Ignore the number of voters if the cluster has a tie-breaker, because a tie-breaker votes but holds no storage
     // keys.
     let control =
         node.store.groups().into_iter().next().filter(|_| cluster.extensions.tie_breaker.is_none());
     let voters = control.map_or(1, |control| control.voters.len());
-    let required = required_holders(cluster.members.len(), not_down, voters, used.is_some());
-    // Repeated attempts use the key of the first one, so that they leave no trail of files.
-    let unused = || keyring.ids().first().and_then(|id| keyring.get(*id));
-    let key = used.or_else(unused).unwrap_or_else(StorageKey::generate);
+    let required = required_holders(cluster.members.len(), not_down, voters, is_used);
     store(node, &key).await?;
     let request = Request::StoreStorageKey(key.clone());
     let send = async |id| (id, node.request(id, &request, PEER_TIMEOUT).await);
-    let mut responses: FuturesUnordered<_> = others(node, &cluster).into_iter().map(send).collect();
+    let mut responses: FuturesUnordered<_> = others(node, cluster).into_iter().map(send).collect();
     let (mut holders, mut failures) = (1, Vec::new());
     while holders < required {
         match responses.next().await {

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`inspect`] | validates uploaded files (pure) |
 //! | [`keys`] | exchanges the storage keys, which encrypt the private keys, between directors |
+//! | [`reseal`] | moves a certificate from an exposed storage key to a new one (pure) |
 //! | [`acme`] | obtains and renews certificates on the control group's leader |
 //! | [`coverage`] | finds the names that have no certificate, or would lose it (pure) |
 //! | [`report`] | describes the certificates for operators (pure) |
@@ -14,6 +15,7 @@ pub mod coverage;
 pub mod inspect;
 pub mod keys;
 pub mod report;
+pub mod reseal;
 #[cfg(test)]
 mod tests;
 

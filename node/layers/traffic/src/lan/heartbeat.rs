@@ -115,24 +115,47 @@ pub struct Key {
     /// Distinguishes clusters on one LAN without a computation for each frame.
     cluster: [u8; 8],
     secret: hmac::Key,
+    source: BucketKey,
 }
 
 impl PartialEq for Key {
     fn eq(&self, other: &Key) -> bool {
-        self.cluster == other.cluster
+        (self.cluster, self.source) == (other.cluster, other.source)
     }
 }
 
 impl Key {
-    /// Derives the key from the bucket key, a secret that every director has even before its store has started.
-    pub fn derive(cluster_id: &str, secret: &BucketKey) -> Key {
-        let root = hmac::Key::new(hmac::HMAC_SHA256, &secret.0);
-        let derive =
-            |purpose: &str| hmac::sign(&root, format!("{purpose} {cluster_id}").as_bytes());
+    /// Derives the key from values that every director has even before its store has started. The bucket key only
+    /// identifies the cluster, so that the identifier stays the same when `secret` is replaced.
+    pub fn derive(cluster_id: &str, bucket_key: &BucketKey, secret: &BucketKey) -> Key {
+        let derive = |root: &BucketKey, purpose: &str| {
+            hmac::sign(
+                &hmac::Key::new(hmac::HMAC_SHA256, &root.0),
+                format!("{purpose} {cluster_id}").as_bytes(),
+            )
+        };
         Key {
-            cluster: derive("LAN cluster").as_ref().first_chunk().copied().unwrap_or_default(),
-            secret: hmac::Key::new(hmac::HMAC_SHA256, derive("LAN heartbeat").as_ref()),
+            cluster: derive(bucket_key, "LAN cluster")
+                .as_ref()
+                .first_chunk()
+                .copied()
+                .unwrap_or_default(),
+            secret: hmac::Key::new(hmac::HMAC_SHA256, derive(secret, "LAN heartbeat").as_ref()),
+            source: *secret,
         }
+    }
+
+    /// The director that a frame of this cluster names as its sender. The frame need not be authentic.
+    pub fn claimed_sender(&self, frame: &[u8]) -> Option<DirectorId> {
+        let mut reader = Reader(frame);
+        let is_own = reader.take::<14>().is_some()
+            && reader.take() == Some(MAGIC)
+            && reader.take() == Some(self.cluster);
+        reader
+            .take::<6>()
+            .filter(|_| is_own)
+            .and(reader.take())
+            .map(|id| DirectorId(u32::from_be_bytes(id)))
     }
 
     /// Builds the frame of a heartbeat.
@@ -262,7 +285,7 @@ mod tests {
     use super::*;
 
     fn key(cluster: &str) -> Key {
-        Key::derive(cluster, &BucketKey([7; 16]))
+        Key::derive(cluster, &BucketKey([7; 16]), &BucketKey([7; 16]))
     }
 
     fn full() -> Heartbeat {

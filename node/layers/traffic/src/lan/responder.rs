@@ -219,6 +219,11 @@ impl Responder<'_> {
         let Sockets { heartbeats, arp, discovery } = self.sockets;
         let mut flooded = drain(heartbeats, settings, |_, frame| {
             let accepted = settings.key.open(frame).map(|h| self.machine.on_heartbeat(h, now_ms));
+            if let Some(sender) =
+                settings.key.claimed_sender(frame).filter(|id| !settings.config.others.contains(id))
+            {
+                self.lan.node.store.note_former_member(sender);
+            }
             self.lan.count(match accepted {
                 Ok(true) => Event::HeartbeatReceived,
                 Err(Rejection::OtherCluster) => Event::HeartbeatOtherCluster,

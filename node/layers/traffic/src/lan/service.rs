@@ -45,7 +45,7 @@ fn settings(
     spec: &NodeSpec,
     network: &Network,
     interfaces: Vec<Interface>,
-    (linked, has_quorum): (BTreeSet<DirectorId>, bool),
+    (linked, has_quorum, is_confirmed): (BTreeSet<DirectorId>, bool, bool),
 ) -> Option<Settings> {
     let vips = cluster.vips().into_iter().map(|vip| (vip, AddressKind::Vip));
     let mut addresses: BTreeMap<IpAddr, AddressKind> =
@@ -78,6 +78,7 @@ fn settings(
         slack_ms: spec.guard_timeout_ms.saturating_sub(USUAL_GUARD_TIMEOUT_MS).into(),
         linked,
         has_quorum,
+        is_unconfirmed: !is_confirmed,
         detects_isolation: cluster.format >= Format::ELEVENTH,
         addresses,
         own_lips: cluster.lips_of(me).collect(),
@@ -89,7 +90,8 @@ fn settings(
         has_neighbours: !neighbours.first()?.is_empty(),
         checks_second_link: neighbours.iter().skip(1).any(|hosts| !hosts.is_empty()),
     };
-    let key = Key::derive(&cluster.cluster_id, &cluster.bucket_key);
+    let key =
+        Key::derive(&cluster.cluster_id, &cluster.bucket_key, cluster.authentication_secret());
     Some(Settings { config, key, interfaces, neighbours })
 }
 
@@ -117,11 +119,16 @@ pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
     let (mut cluster_changed, mut network_changed) = (node.store.cluster(), node.network.clone());
     let (mut kernel, mut logged) = (Kernel::new(node.spec.interfaces()), lan.view());
     let mut linked = Linked::default();
-    let (mut refresh_ms, mut last_contact) = (0, (BTreeSet::new(), false));
+    let (mut refresh_ms, mut last_contact) = (0, (BTreeSet::new(), false, false));
     while !node.has_begun(Shutdown::Withdrawing) {
         let now_ms = mono_ms();
         let up = node.store.peers().into_iter().filter(|peer| peer.up);
-        let contact = (linked.observe(up.map(|peer| peer.id), now_ms), node.store.has_majority());
+        let is_confirmed = last_contact.2 || node.store.has_current_cluster();
+        let contact = (
+            linked.observe(up.map(|peer| peer.id), now_ms),
+            node.store.has_majority(),
+            is_confirmed,
+        );
         let network = network_changed.borrow_and_update().clone();
         if (now_ms >= refresh_ms || contact != last_contact)
             && let (Some(cluster), Some(me), incarnation @ 1..) =

@@ -1,9 +1,14 @@
 //! Builds the sample values for the state and the commands that are encoded by name.
 
+use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::*;
 
-use super::{Samples, name};
+use super::{Samples, name, socket};
 use crate::codec::wire::{LogState, Response};
+
+fn secret() -> ClusterSecret {
+    ClusterSecret { authentication: BucketKey([29; 16]), storage_key: StorageKeyId(30) }
+}
 
 impl Samples {
     pub(crate) fn extensions(&self) -> Extensions {
@@ -21,6 +26,14 @@ impl Samples {
         Extensions {
             choices,
             header_mac_pending: (self.0 >= 11).then_some(24),
+            skipped_from: (self.0 >= 11).then_some(DirectorId(25)),
+            former: Vec::from_iter((self.0 >= 11).then(|| FormerMember {
+                id: DirectorId(26),
+                name: "gone".to_owned(),
+                address: socket(27),
+                key_fingerprint: [28; 32],
+            })),
+            secret: (self.0 >= 11).then(secret),
             tie_breaker: self.members().pop().map(|member| Member { id: DirectorId(16), ..member }),
             stopped: [DirectorId(17)].into(),
             merging: Merging {
@@ -53,6 +66,12 @@ impl Samples {
             10 ExtensionCommand::CountDown(_) => ExtensionCommand::CountDown([(14, 15)].into()),
             10 ExtensionCommand::Stop(..) => ExtensionCommand::Stop(DirectorId(22), 23),
             11 ExtensionCommand::RequireHeaderMac => ExtensionCommand::RequireHeaderMac,
+            11 ExtensionCommand::SuspendHeaderMac => ExtensionCommand::SuspendHeaderMac,
+            11 ExtensionCommand::ReplaceSecret(_) => ExtensionCommand::ReplaceSecret(secret()),
+            11 ExtensionCommand::Reseal(..) => {
+                let item = Samples(11).certificates().items.into_values().next().unwrap();
+                ExtensionCommand::Reseal("shop".to_owned(), 31, Box::new(item.content))
+            },
         })
     }
 }

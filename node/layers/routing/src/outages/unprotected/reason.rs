@@ -66,7 +66,7 @@ fn shortfall_texts(coverage: Coverage, shortfall: Shortfall, directors: &str) ->
     let (cause, remedy) = match shortfall {
         Shortfall::OldFormat => (
             "the cluster has not switched to format 11".to_owned(),
-            "upgrade all directors, and run `holdfast cluster release-format` if the format is held",
+            "upgrade all directors, and run `holdfast cluster switch-format`, which ends the possibility of a downgrade",
         ),
         Shortfall::SoleDirector => (
             "the cluster has only one director".to_owned(),

@@ -95,6 +95,9 @@ pub struct Config {
     pub linked: BTreeSet<DirectorId>,
     /// Whether this director reaches a majority of the voters.
     pub has_quorum: bool,
+    /// Whether this director has had no leader since its start, and may therefore have been removed. It then takes no
+    /// address for which another director answers, even if that director ignores its heartbeats.
+    pub is_unconfirmed: bool,
     /// Whether directors raise their metrics as soon as their probes lose the majority, which needs format 11.
     pub detects_isolation: bool,
     /// The VIPs and LIPs that are on the LAN.
@@ -256,7 +259,9 @@ impl Machine {
             && !self.peers.has_live_mac(message.mac)
         {
             let before = address.foreign();
-            match self.peers.has_mac(message.mac) {
+            match self.peers.has_mac(message.mac)
+                && (address.is_held() || !self.config.is_unconfirmed)
+            {
                 true => address.on_silent_rival(),
                 false => address.on_foreign(message.mac, now_ms),
             }
@@ -404,7 +409,14 @@ impl Machine {
             holding.map(|(id, _)| *id).collect()
         };
         for (ip, address) in &mut self.addresses {
-            if address.foreign().is_some_and(|mac| peers.has_mac(mac)) {
+            let is_director = |mac| {
+                if self.config.is_unconfirmed {
+                    peers.has_live_mac(mac)
+                } else {
+                    peers.has_mac(mac)
+                }
+            };
+            if address.foreign().is_some_and(is_director) {
                 address.forget_foreign();
             }
             let claims = others.iter().filter_map(|(director, table)| {

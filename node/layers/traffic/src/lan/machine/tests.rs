@@ -87,6 +87,7 @@ impl Lan {
             slack_ms: 0,
             linked: others.clone(),
             has_quorum: true,
+            is_unconfirmed: false,
             detects_isolation: true,
             others,
             addresses: (0..self.vips).map(|n| (vip(n), AddressKind::Vip)).collect(),
@@ -404,6 +405,24 @@ fn foreign_address_is_taken_only_after_its_host_has_gone() {
     lan.foreign = None;
     lan.run(2_200);
     lan.assert_settled("the host has gone");
+}
+
+#[test]
+fn unconfirmed_director_leaves_an_address_to_a_silent_member() {
+    for is_unconfirmed in [true, false] {
+        let mut lan = Lan::settled(2, 1);
+        let (holder, other) = (lan.holders(0)[0], 1 - lan.holders(0)[0]);
+        // The holder ignores the heartbeats of a removed director, and answers for the address.
+        lan.reconfigure(holder, |config| config.others.clear());
+        lan.restart(other);
+        lan.reconfigure(other, |config| config.is_unconfirmed = is_unconfirmed);
+        for _ in 0..500 {
+            let claim = Message { mac: mac(holder), sender: Some(vip(0)), target: None };
+            lan.deliver(other, Frame::Message(claim));
+            lan.run(20);
+        }
+        assert_eq!(lan.holders(0).contains(&other), !is_unconfirmed);
+    }
 }
 
 #[test]
