@@ -28,6 +28,9 @@ const MAX_UNUSED_KEYS: usize = 32;
 /// The length of a storage key, in bytes.
 pub const KEY_LEN: usize = 32;
 
+/// The purpose with which the private keys of certificates are sealed.
+pub const PRIVATE_KEY: &str = "private key";
+
 /// A key that seals secrets.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]

@@ -37,6 +37,7 @@ pub struct CertificateReplaceRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
+#[expect(clippy::large_enum_variant, reason = "a request holds one value")]
 pub enum CertificateSource {
     /// A server certificate and its key.
     Uploaded {
@@ -45,11 +46,17 @@ pub enum CertificateSource {
         /// A PEM file with the private key. If it is absent, the key must be in `chain`.
         #[serde(default)]
         key: Option<Blob>,
+        /// Whether the certificate is for `backend-certificate` or a health check, and therefore needs no names.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        client: bool,
     },
     /// Trusted CA certificates.
     Ca {
         /// A PEM file with one or more CA certificates.
         certificates: Blob,
+        /// A PEM file with a revocation list of each CA. It needs format 11.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        revocation_lists: Option<Blob>,
     },
     /// A server certificate that the cluster obtains and renews with ACME.
     Acme {
@@ -72,6 +79,9 @@ pub enum CertificateSource {
         /// The external account binding, for a CA that requires one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         binding: Option<AccountBinding<super::Secret>>,
+        /// The CA's profile for the certificate. It needs format 11.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        profile: Option<String>,
     },
 }
 

@@ -24,7 +24,7 @@ pub struct SourceStatus {
     pub kind: DiscoveryType,
     /// The DNS name, key prefix or file name.
     pub target: String,
-    /// `pending` until the first query has ended, and then `ok` or `failing`.
+    /// `pending` until the first query has ended, and then `ok`, `empty` or `failing`.
     pub state: String,
     /// The number of the source's backends, without those that have vanished.
     pub backends: u32,

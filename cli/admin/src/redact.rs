@@ -91,10 +91,18 @@ fn secret_start(line: &str) -> Option<usize> {
             line[end..].trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix(": ")?;
         Some(line.len() - rest.len())
     });
-    let values = SECRET_WORDS.into_iter().flat_map(ends).filter_map(|end| {
-        let rest = line[end..].trim_start_matches(' ').strip_prefix(['=', ':', '"', '\\'])?;
-        Some(line.len() - rest.len())
-    });
+    // The items of an owner have names such as `k8s:auth-token:web`.
+    let is_in_name = |end: &usize| {
+        let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+        let owner = line[..*end].trim_end_matches(is_name).strip_suffix(':');
+        owner.is_some_and(|owner| owner.ends_with(is_name))
+            && line[*end..].strip_prefix(':').is_some_and(|rest| rest.starts_with(is_name))
+    };
+    let values =
+        SECRET_WORDS.into_iter().flat_map(ends).filter(|end| !is_in_name(end)).filter_map(|end| {
+            let rest = line[end..].trim_start_matches(' ').strip_prefix(['=', ':', '"', '\\'])?;
+            Some(line.len() - rest.len())
+        });
     let credentials = ends("://").filter(|end| {
         line[*end..].split(['/', ' ']).next().is_some_and(|authority| authority.contains('@'))
     });
@@ -245,7 +253,7 @@ mod tests {
         ] {
             assert_eq!(text(&format!("{line}\nnext")), format!("{kept}[redacted]\nnext"));
         }
-        let harmless = "the token has expired; received 3 packets from https://a/b@c\nthe program exited with 1\n";
+        let harmless = "k8s:auth-token:g/s1 is down; the token has expired; received 3 packets from https://a/b@c\nthe program exited with 1\n";
         assert_eq!(text(harmless), harmless);
         let key = "a\n-----BEGIN EC PRIVATE KEY-----\nMHc\n-----END EC PRIVATE KEY-----\nb";
         assert_eq!(text(key), "a\n[redacted]\n[redacted]\n[redacted]\nb");

@@ -13,6 +13,9 @@ pub const SYSTEM_CA: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// Generic file names. A certificate in such a file is named after its folder.
 const GENERIC_STEMS: [&str; 4] = ["fullchain", "cert", "tls", "chain"];
 
+/// The number of host names that a note suggests for one ACME certificate.
+const MAX_HOSTS: usize = 100;
+
 #[derive(Default)]
 pub struct Certificates {
     names: Names,
@@ -20,14 +23,51 @@ pub struct Certificates {
 }
 
 impl Context<'_> {
-    /// Returns the name of the certificate in these files.
-    pub fn certificate(&mut self, origin: &Origin, chain: &str, key: &str) -> String {
-        self.stored(origin, chain, format!("--chain {} --key {}", quoted(chain), quoted(key)))
+    /// Returns the name of the certificate in these files. `hosts` are the names that it serves, if they are known.
+    pub fn certificate(
+        &mut self,
+        origin: &Origin,
+        chain: &str,
+        key: &str,
+        hosts: &[&str],
+    ) -> String {
+        let arguments = format!("--chain {} --key {}", quoted(chain), quoted(key));
+        let name = self.stored(origin, chain, arguments.clone());
+        if let Some(lineage) = certbot_lineage(chain) {
+            let hosts = hosts.iter().chain(hosts.is_empty().then_some(&lineage));
+            let hosts = Vec::from_iter(hosts.take(MAX_HOSTS).map(|host| quoted(host))).join(",");
+            let challenge = if hosts.contains('*') { " and the options of DNS-01" } else { "" };
+            let hook = quoted(&format!("holdfast certificate replace {name} {arguments}"));
+            let reason = format!(
+                "certbot's renewals do not reach the cluster; either let the directors renew the certificate, with \
+                 `--acme {hosts} --agree-terms`{challenge} in place of `--chain` and `--key`, or give certbot `--deploy-hook {hook}` \
+                 and keep its challenges reachable (docs/how-to/certificates.md)"
+            );
+            self.note(origin, Class::LeftOut, reason);
+        }
+        name
     }
 
-    /// Returns the name of the CA in this file.
-    pub fn authority(&mut self, origin: &Origin, file: &str) -> String {
-        self.stored(origin, file, format!("--ca {}", quoted(file)))
+    /// Returns the name of the certificate in these files, which proxies present to servers.
+    pub fn client_certificate(&mut self, origin: &Origin, chain: &str, key: &str) -> String {
+        self.stored(
+            origin,
+            chain,
+            format!("--chain {} --key {} --client", quoted(chain), quoted(key)),
+        )
+    }
+
+    /// Returns the name of the CA in this file, with the revocation lists in the file `crl`.
+    pub fn authority(&mut self, origin: &Origin, file: &str, crl: Option<&str>) -> String {
+        let lists = crl.map(|crl| format!(" --crl {}", quoted(crl))).unwrap_or_default();
+        let name = self.stored(origin, file, format!("--ca {}{lists}", quoted(file)));
+        if crl.is_some() {
+            let reason = format!(
+                "the revocation list is stored with the CA `{name}`; replace that whenever the list is renewed, because an expired list refuses all certificates"
+            );
+            self.note(origin, Class::Approximated, reason);
+        }
+        name
     }
 
     /// Chooses a file name for `source` on the proxies, and adds a note that asks the operator to put the file there.
@@ -76,6 +116,16 @@ impl Context<'_> {
         self.note(origin, Class::Certificate, reason);
         name
     }
+}
+
+/// Returns certbot's name for the certificate in a file, if certbot manages that file. It is usually the first host name.
+fn certbot_lineage(file: &str) -> Option<&str> {
+    let (folder, rest) = file.split_once("/live/").or_else(|| file.split_once("/archive/"))?;
+    let name = rest
+        .split_once('/')
+        .filter(|_| folder.contains("letsencrypt") || folder.contains("certbot"))?
+        .0;
+    Some(name.rsplit_once("-000").map_or(name, |(name, _)| name))
 }
 
 /// Quotes a path, so that it stays one word when the command is pasted into a shell.

@@ -64,6 +64,10 @@ pub struct Context<'a> {
     /// The import's notes. The set removes duplicates, because a shared setting (as in `defaults`) produces the same
     /// note each time it is used.
     notes: BTreeSet<(Place, Class, String, String)>,
+    /// The places of the settings that close listeners or rules.
+    closures: BTreeSet<Place>,
+    /// The defaults of the source program that have a note.
+    defaults: BTreeSet<&'static str>,
     bytes: usize,
     items: usize,
 }
@@ -80,6 +84,8 @@ impl<'a> Context<'a> {
             includers: HashMap::new(),
             ports,
             notes: BTreeSet::new(),
+            closures: BTreeSet::new(),
+            defaults: BTreeSet::new(),
             bytes: 0,
             items: 0,
         }
@@ -255,7 +261,24 @@ impl<'a> Context<'a> {
         let reason = format!(
             "{cause}; the listeners and rules that it affects are closed, and their REVIEW comments show how to open them"
         );
+        self.note_refusal(origin, reason);
+    }
+
+    /// Writes a note for a setting whose loss makes listeners or rules refuse clients.
+    pub fn note_refusal(&mut self, origin: &Origin, reason: impl AsRef<str>) {
+        self.closures.insert(origin.place);
         self.note(origin, Class::LeftOut, reason);
+    }
+
+    /// Writes a note for a default of the source program that Holdfast does not share, once for each import.
+    pub fn note_default(&mut self, place: Place, default: &'static str, reason: &str) {
+        if self.defaults.insert(default) {
+            self.note(
+                &Origin { place, text: format!("default: {default}") },
+                Class::Approximated,
+                reason,
+            );
+        }
     }
 
     /// Writes a note that covers a statement and its block.
@@ -329,6 +352,7 @@ impl<'a> Context<'a> {
             class,
             setting,
             reason,
+            closes: class == Class::LeftOut && self.closures.contains(&place),
         };
         self.notes.into_iter().map(note).collect()
     }

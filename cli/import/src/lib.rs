@@ -44,6 +44,7 @@ use std::net::IpAddr;
 
 use holdfast_config::check_cluster;
 use holdfast_schema::config::NumberSet;
+use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
 
 use context::Context;
@@ -127,6 +128,10 @@ pub struct Options {
     pub loopback: Option<IpAddr>,
     /// The VIP and ports for each firewall mark that the imported file uses.
     pub marks: Vec<Mark>,
+    /// The ports that keepalived's machines serve on a floating address without a virtual server.
+    pub ports: Vec<(Protocol, NumberSet)>,
+    /// The addresses of those machines, beginning with the master's.
+    pub machines: Vec<IpAddr>,
     /// The contents of `/etc/services`, for ports that are given by name.
     pub services: String,
 }
@@ -175,6 +180,15 @@ fn translate(context: &mut Context<'_>, name: &str, bytes: &[u8]) -> Result<Impo
             "name its format with `--from`; for IPVS, import the output of `ipvsadm-save -n`",
         )
     })?;
+    if program != Program::Keepalived
+        && !(context.options.ports.is_empty() && context.options.machines.is_empty())
+    {
+        let message = format!("the file is a configuration of {}", program.name());
+        return Err(error(
+            &message,
+            "`--ports`, `--udp-ports` and `--machine` apply only to keepalived",
+        ));
+    }
     let (statements, keywords) = match program {
         Program::Keepalived => (keepalived::parse(context, &source)?, keepalived::KEYWORDS),
         Program::Ipvs => (ipvs::parse(context, &source)?, ""),
@@ -188,11 +202,18 @@ fn translate(context: &mut Context<'_>, name: &str, bytes: &[u8]) -> Result<Impo
         Program::Nginx => nginx::read(context, &statements),
     }?;
     context.report_unused(&statements, keywords);
+    let is_lan = model.lan.is_some();
     let built = build::build(context, model)?;
     if built.spec.listeners.is_empty() {
+        let hint = match is_lan {
+            true => {
+                "name the ports that the machines serve on the floating address, as in `--ports 80,443`"
+            }
+            false => "see the notes; if the format is wrong, name it with `--from`",
+        };
         return Err(error(
             &format!("the file has no {} service that can become a listener", program.name()),
-            "see the notes; if the format is wrong, name it with `--from`",
+            hint,
         ));
     }
     let text = write::cluster_file(program, &built);

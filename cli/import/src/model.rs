@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 
 use holdfast_schema::config::{
-    CheckType, GroupSpec, HealthCheck, HealthSpec, HttpOptions, ListenerOptions, ListenerProtocol,
-    ListenerSpec, NoBackend, NumberSet, Scheduler, limits,
+    BackendSni, CheckType, GroupSpec, HealthCheck, HealthSpec, HttpOptions, ListenerOptions,
+    ListenerProtocol, ListenerSpec, NoBackend, NumberSet, Scheduler, TlsVersion, limits,
 };
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
@@ -241,7 +241,7 @@ pub struct Pool {
     pub single_active: Option<Origin>,
     /// Whether the source program answers the pool's requests itself when the pool has no servers.
     pub answers: bool,
-    /// The settings for connections to the servers. Only the `backend-*` keys of this `GroupSpec` are set.
+    /// The settings for connections to the servers. Only the keys for connections and queues are set.
     pub connection: GroupSpec,
     /// Whether the listeners and rules that use the pool refuse all clients until an operator has reviewed them.
     pub is_closed: bool,
@@ -282,8 +282,10 @@ impl Pool {
             );
         }
         if group.backend_ca.is_some() && group.backend_server_name.is_none() {
-            let reason = "each server's certificate must name its address, unless you set `backend-server-name`";
-            context.note(&self.origin, Class::Approximated, reason);
+            context.note(&self.origin, Class::Approximated, SERVER_NAME_REASON);
+        } else if server_name.is_none() {
+            // Neither nginx nor haproxy sends a name by default, and a name could select another virtual host.
+            group.backend_sni = Some(BackendSni::None);
         }
     }
 }
@@ -337,6 +339,16 @@ impl Server {
     }
 }
 
+/// Returns the value of `tls-version` for a setting that allows the versions for which `allows` is true. Its argument is
+/// the minor version, such as 2 for TLS 1.2.
+pub fn tls_version(allows: impl Fn(u8) -> bool) -> Option<TlsVersion> {
+    match (allows(2), allows(3)) {
+        (true, false) => Some(TlsVersion::V12),
+        (false, true) => Some(TlsVersion::V13),
+        _ => None,
+    }
+}
+
 /// Converts a count of check results, such as `fall`, with saturation. The builder reports a count that is too large.
 pub fn check_count(count: u32) -> u8 {
     u8::try_from(count).unwrap_or(u8::MAX)
@@ -345,14 +357,16 @@ pub fn check_count(count: u32) -> u8 {
 // Explanations that the importers of several programs use in their notes.
 pub const IDLE_REASON: &str = "became `idle-timeout`, after which an idle TCP connection is probed, \
     and is kept if both ends respond";
+pub const STATIC_REASON: &str = "proxies serve no files, store no responses and use only HTTP with servers; to keep this, \
+    let nginx listen on another port and make it a backend (docs/how-to/from-nginx.md#keeping-nginx-as-a-backend)";
 pub const CONNECT_REASON: &str =
     "directors forward the client's own SYN, so the client's connect timeout applies";
 pub const MONITORING_REASON: &str = "logging and monitoring; Holdfast has metrics, alerts and \
     `holdfast status` (docs/how-to/monitoring.md)";
 pub const PROCESS_REASON: &str = "concerns the process or its sockets, not the service";
 pub const HTTP_REASON: &str = "has no equivalent in an HTTP listener";
-pub const FORWARDED_REASON: &str =
-    "proxies always set X-Forwarded-For, -Proto and -Host, without the client's values";
+pub const FORWARDED_REASON: &str = "proxies always set X-Forwarded-For, -Proto and -Host, and remove the client's values; behind a CDN or another \
+    proxy, set `trusted-proxies`";
 pub const COOKIE_REASON: &str =
     "a listener can only replace a header, which would remove the servers' own cookies";
 pub const CREDENTIAL_REASON: &str = "the cluster file contains this credential, so every user who may read the configuration sees it";
@@ -369,7 +383,10 @@ pub const TRUST_REASON: &str = "the client is the last address in the header tha
 pub const SINGLE_CAUSE: &str =
     "keeps different clients on one server, which this listener cannot do";
 pub const GZIP_REASON: &str = "`gzip` compresses a fixed set of text types, for the whole listener";
-pub const CIPHERS_REASON: &str = "proxies use TLS 1.2 and 1.3 with a fixed set of ciphers";
+pub const TICKET_REASON: &str = "proxies always issue session tickets";
+pub const SERVER_NAME_REASON: &str =
+    "each server's certificate must name its address, unless you set `backend-server-name`";
+pub const CIPHERS_REASON: &str = "proxies use only TLS 1.2 and 1.3, with a fixed set of ciphers";
 pub const ERROR_PAGE_REASON: &str = "proxies send a short text of their own with an error status";
 pub const KEEP_ALIVE_REASON: &str =
     "proxies keep connections open for `idle-timeout`, and reuse those to servers";

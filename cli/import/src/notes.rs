@@ -1,6 +1,8 @@
 //! Defines the notes that list every difference between the imported file and the cluster file.
 
-/// The kinds of note, from the most to the least important.
+use super::model::{FORGEABLE_REASON, SERVER_NAME_REASON};
+
+/// The kinds of note.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Class {
     /// The cluster file has an example address that the operator must replace.
@@ -67,18 +69,40 @@ pub struct Note {
     pub setting: String,
     /// The reason, or Holdfast's equivalent.
     pub reason: String,
+    /// Whether listeners or rules refuse clients because the setting was left out.
+    pub closes: bool,
 }
 
-/// Formats the notes, one on each line, followed by their counts.
-pub fn report(notes: &[Note]) -> String {
+impl Note {
+    /// The note's position in a report: the differences, worst first, and then the tasks of the operator.
+    fn rank(&self) -> (u8, Class) {
+        let rank = match self.class {
+            _ if self.closes => 0,
+            // These differences can fail every request or every login.
+            _ if [FORGEABLE_REASON, SERVER_NAME_REASON].contains(&self.reason.as_str()) => 1,
+            Class::LeftOut | Class::Approximated => 2,
+            _ => 3,
+        };
+        (rank, self.class)
+    }
+}
+
+/// Formats the notes, one on each line, followed by their counts. Harmless notes are only counted, unless `lists_all`.
+pub fn report(notes: &[Note], lists_all: bool) -> String {
     let count = |class| notes.iter().filter(|note| note.class == class).count();
-    let line = |Note { file, line, class, setting, reason }: &Note| {
+    let line = |Note { file, line, class, setting, reason, .. }: &Note| {
         format!("{file}:{line}: {}: `{setting}`: {reason}\n", class.label())
     };
-    let mut out: String = notes.iter().map(line).collect();
+    let mut listed =
+        Vec::from_iter(notes.iter().filter(|note| lists_all || note.class != Class::NotNeeded));
+    listed.sort_by_key(|note| note.rank());
+    let mut out: String = listed.into_iter().map(line).collect();
     let counts =
         Class::ALL.map(|class| format!("{} {}", class.label().to_lowercase(), count(class)));
     out += &format!("notes: {}", counts.join(", "));
+    if !lists_all && count(Class::NotNeeded) > 0 {
+        out += " (`--all-notes` lists those)";
+    }
     if count(Class::Placeholder) > 0 {
         out += "\nReplace the addresses that are marked PLACEHOLDER before you apply the file.";
     }

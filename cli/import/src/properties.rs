@@ -46,7 +46,7 @@ pub fn check(bytes: &[u8]) {
                 error.message
             }
         };
-        let report = report(&notes);
+        let report = report(&notes, true);
         assert!(report.lines().count() <= notes.len() + 2, "{report}");
         assert!(!(output + &report).contains(|c: char| c.is_control() && c != '\n'), "{report}");
     }

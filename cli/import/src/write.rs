@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use holdfast_schema::config::keys::Presence;
-use holdfast_schema::config::{ClusterSpec, ListenerSpec, Settings};
+use holdfast_schema::config::{ClusterSpec, HealthSpec, ListenerSpec, Settings};
 use holdfast_schema::prefix::Prefix;
 
 use super::Program;
@@ -90,7 +90,12 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
     }
     for group in &spec.groups {
         out += &table(group, &Default::default(), "");
-        let health = assignments(&group.health, &Default::default());
+        // The default `timeout` is at most the `interval`.
+        let mut defaults = HealthSpec::default();
+        if group.health.timeout_ms > group.health.interval_ms {
+            defaults.timeout_ms = group.health.interval_ms;
+        }
+        let health = assignments(&group.health, &defaults);
         let health: Vec<String> = health.into_iter().map(|(_, assignment)| assignment).collect();
         out += &format!("health = {{ {} }}\n", health.join(", "));
         out.extend(

@@ -19,7 +19,9 @@ use super::Context;
 use super::editing::Force;
 use crate::client::Client;
 use crate::failure::Failure;
-use crate::operations::certificate_files::{DEFAULT_DIRECTORY, Unreadable, to_pem};
+use crate::operations::certificate_files::{
+    DEFAULT_DIRECTORY, Unreadable, revocation_list_to_pem, to_pem,
+};
 use crate::operations::edit;
 use crate::passphrase;
 use crate::table::Table;
@@ -27,6 +29,9 @@ use crate::values;
 
 /// The number of names that the table shows for one certificate.
 const SHOWN_NAMES: usize = 3;
+
+/// The lowest key level that supports `--crl`, `--client` and `--profile`.
+const MUTUAL_TLS_KEY_LEVEL: u16 = 8;
 
 /// Commands for certificates.
 #[derive(Subcommand, Debug)]
@@ -60,13 +65,45 @@ pub struct CertificateArgs {
     /// A PEM or DER file with CA certificates, for `client-ca` or `backend-ca`
     #[arg(long, value_name = "FILE", conflicts_with_all = KEY_OPTIONS)]
     ca: Option<PathBuf>,
+    /// A PEM or DER file with a revocation list of these CAs; may be repeated
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["chain", "acme"])]
+    crl: Vec<PathBuf>,
+    /// The certificate is for `backend-certificate` or a health check, and needs no host names
+    #[arg(long, conflicts_with_all = ["ca", "acme"])]
+    client: bool,
     #[command(flatten)]
     source: SourceArgs,
 }
 
+impl CertificateArgs {
+    async fn read(self, api: &Client) -> Result<CertificateSource, Failure> {
+        if self.client || !self.crl.is_empty() {
+            edit::require_level(
+                api,
+                MUTUAL_TLS_KEY_LEVEL,
+                if self.client { "--client" } else { "--crl" },
+            )
+            .await?;
+        }
+        let mut source = source(api, self.source, self.ca).await?;
+        match &mut source {
+            CertificateSource::Uploaded { client, .. } => *client = self.client,
+            CertificateSource::Ca { revocation_lists, .. } => {
+                for file in &self.crl {
+                    let list = revocation_list_to_pem(read(file)?);
+                    revocation_lists.get_or_insert(Blob(Vec::new())).0.extend(list.0);
+                }
+            }
+            CertificateSource::Acme { .. } => {}
+        }
+        Ok(source)
+    }
+}
+
 /// The options that only a certificate with a private key has.
-pub const KEY_OPTIONS: [&str; 11] = [
+pub const KEY_OPTIONS: [&str; 12] = [
     "key",
+    "profile",
     "agree_terms",
     "contact",
     "directory",
@@ -101,6 +138,9 @@ pub struct SourceArgs {
     /// The email address at which the ACME CA can reach you
     #[arg(long, value_name = "ADDRESS", conflicts_with = "chain")]
     contact: Option<String>,
+    /// The ACME CA's profile for the certificate, such as `shortlived`
+    #[arg(long, value_name = "NAME", conflicts_with = "chain")]
+    profile: Option<String>,
     /// The directory of the ACME CA
     #[arg(long, value_name = "URL", default_value = DEFAULT_DIRECTORY, conflicts_with = "chain")]
     directory: String,
@@ -147,18 +187,14 @@ pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), F
             return context.output.result(&response.json, || table(&response.value.certificates));
         }
         CertificateCommand::Add(args) => {
-            let request = CertificateAddRequest {
-                name: args.name.clone(),
-                source: source(client, args.source, args.ca).await?,
-            };
+            let request =
+                CertificateAddRequest { name: args.name.clone(), source: args.read(client).await? };
             client.send::<CertificateChanged>(Method::POST, "/v1/certificates", &request).await?
         }
         CertificateCommand::Replace { args, force } => {
             let path = format!("/v1/certificates/{}", args.name);
-            let request = CertificateReplaceRequest {
-                source: source(client, args.source, args.ca).await?,
-                force: force.force,
-            };
+            let request =
+                CertificateReplaceRequest { source: args.read(client).await?, force: force.force };
             client.send(Method::PUT, &path, &request).await?
         }
         CertificateCommand::Remove { name } => {
@@ -179,6 +215,9 @@ pub async fn source(
     }
     if args.eab_id.is_some() {
         edit::require_level(client, edit::FORECAST_KEY_LEVEL, "--eab-id").await?;
+    }
+    if args.profile.is_some() {
+        edit::require_level(client, MUTUAL_TLS_KEY_LEVEL, "--profile").await?;
     }
     let optional = |path: Option<PathBuf>| path.as_deref().map(read).transpose();
     let dns = args.uses_dns().then_some(DnsSettings {
@@ -223,9 +262,11 @@ pub async fn source(
                 Some(file) => Some(pem(&file).await?),
                 None => None,
             };
-            CertificateSource::Uploaded { chain: Blob(chain), key }
+            CertificateSource::Uploaded { chain: Blob(chain), key, client: false }
         }
-        ([], Some(ca)) => CertificateSource::Ca { certificates: pem(&ca).await? },
+        ([], Some(ca)) => {
+            CertificateSource::Ca { certificates: pem(&ca).await?, revocation_lists: None }
+        }
         ([], None) => CertificateSource::Acme {
             hosts: args.acme,
             agree_terms: args.agree_terms,
@@ -237,6 +278,7 @@ pub async fn source(
                 .zip(eab_key)
                 .map(|(id, key)| AccountBinding { id, key: Secret(key) }),
             dns,
+            profile: args.profile,
         },
     })
 }

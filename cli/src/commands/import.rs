@@ -5,10 +5,11 @@ use std::io::{self, Read};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{ArgGroup, Args};
 use holdfast_import::{self as import, Files, MAX_BYTES, Mark, Note, Options, Program};
 use holdfast_schema::config::{NumberSet, limits};
+use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
 use serde_json::{Value, json};
 
@@ -17,6 +18,7 @@ use crate::failure::Failure;
 
 /// The arguments of `holdfast import`.
 #[derive(Args, Debug)]
+#[command(group = ArgGroup::new("floating").args(["ports", "udp_ports"]).multiple(true))]
 pub struct ImportArgs {
     /// The file to translate; `-` reads standard input
     file: PathBuf,
@@ -35,6 +37,22 @@ pub struct ImportArgs {
     /// The traffic that has a firewall mark, such as `1=203.0.113.10:80,443`; repeat the option for each VIP
     #[arg(long, value_name = "MARK=VIP:PORTS", value_parser = mark)]
     fwmark: Vec<Mark>,
+    /// The TCP ports that keepalived's machines serve on a floating address, such as `80,443`; the lowest is checked
+    #[arg(long, value_name = "PORTS", value_parser = ports)]
+    ports: Option<NumberSet>,
+    /// The UDP ports that keepalived's machines serve on a floating address
+    #[arg(long, value_name = "PORTS", value_parser = ports)]
+    udp_ports: Option<NumberSet>,
+    /// The address of one of those machines; repeat the option, beginning with the master [default: the unicast peers]
+    #[arg(long, value_name = "ADDRESS", requires = "floating")]
+    machine: Vec<IpAddr>,
+    /// Also list the settings that are not needed
+    #[arg(long)]
+    all_notes: bool,
+}
+
+fn ports(text: &str) -> Result<NumberSet, String> {
+    NumberSet::parse(text, &limits::PORT).map_err(|e| format!("the list of ports {e}"))
 }
 
 fn program() -> impl TypedValueParser<Value = Program> {
@@ -48,17 +66,30 @@ fn mark(text: &str) -> Result<Mark, String> {
         "write MARK=VIP:PORTS, for example 1=203.0.113.10:80,443 or 2=[2001:db8::1]:all".to_owned()
     };
     let (mark, rest) = text.split_once('=').ok_or_else(syntax)?;
-    let (vip, ports) = rest.rsplit_once(':').ok_or_else(syntax)?;
+    let (vip, list) = rest.rsplit_once(':').ok_or_else(syntax)?;
     Ok(Mark {
         mark: import::parse_mark(mark).ok_or_else(syntax)?,
         vip: vip.trim_matches(['[', ']']).parse().map_err(|_| syntax())?,
-        ports: NumberSet::parse(ports, &limits::PORT)
-            .map_err(|e| format!("the list of ports {e}"))?,
+        ports: ports(list)?,
     })
 }
 
 pub fn run(context: &Context, args: ImportArgs) -> Result<(), Failure> {
-    let ImportArgs { file, from, lip_pool, vip: vips, loopback, fwmark: marks } = args;
+    let ImportArgs {
+        file,
+        from,
+        lip_pool,
+        vip: vips,
+        loopback,
+        fwmark: marks,
+        ports,
+        udp_ports,
+        machine: machines,
+        all_notes,
+    } = args;
+    let ports = [(Protocol::Tcp, ports), (Protocol::Udp, udp_ports)];
+    let ports =
+        ports.into_iter().filter_map(|(protocol, ports)| Some((protocol, ports?))).collect();
     let (name, bytes) = match file.to_string_lossy().into_owned() {
         name if name == "-" => ("stdin".to_owned(), read_bounded(io::stdin())),
         name => (name, File::open(&file).and_then(read_bounded)),
@@ -66,11 +97,11 @@ pub fn run(context: &Context, args: ImportArgs) -> Result<(), Failure> {
     let bytes = bytes
         .map_err(|e| Failure::error(format!("cannot read {}: {e}", name.escape_debug()), ""))?;
     let services = fs::read_to_string("/etc/services").unwrap_or_default();
-    let options = Options { from, lip_pool, vips, loopback, marks, services };
+    let options = Options { from, lip_pool, vips, loopback, marks, ports, machines, services };
     let (result, notes) = import::import(&name, &bytes, &options, &Disk);
     let output = context.output;
     if !output.is_json() && !notes.is_empty() {
-        output.note(&import::report(&notes));
+        output.note(&import::report(&notes, all_notes));
     }
     let notes: Value = notes.iter().filter(|_| output.is_json()).map(note_json).collect();
     match result {
@@ -83,8 +114,8 @@ pub fn run(context: &Context, args: ImportArgs) -> Result<(), Failure> {
     }
 }
 
-fn note_json(Note { file, line, class, setting, reason }: &Note) -> Value {
-    json!({ "file": file, "line": line, "class": class.name(), "setting": setting, "reason": reason })
+fn note_json(Note { file, line, class, setting, reason, closes }: &Note) -> Value {
+    json!({ "file": file, "line": line, "class": class.name(), "setting": setting, "reason": reason, "closes": closes })
 }
 
 /// Reads one byte more than the limit, so that the importer detects a file that is too large.

@@ -128,15 +128,16 @@ pub async fn run(context: &Context, SiteCommand::Add(args): SiteCommand) -> Resu
     let (client, options) = (&context.client, note.forcible(force));
     let is_new = !source.chain.is_empty() || !source.acme.is_empty();
     if (protocol == ListenerProtocol::Https) != (is_new || certificate.is_some()) {
-        let hint = "pass --chain, --acme or --certificate for HTTPS, or else --protocol";
-        return Err(Failure::usage(
-            if protocol == ListenerProtocol::Https {
-                "an HTTPS site needs a certificate"
-            } else {
-                "only an HTTPS site can use a certificate"
-            },
-            hint,
-        ));
+        return Err(match protocol {
+            ListenerProtocol::Https => Failure::usage(
+                "an HTTPS site needs a certificate",
+                "pass --chain, --acme or --certificate, or else --protocol",
+            ),
+            _ => Failure::usage(
+                "only an HTTPS site can use a certificate",
+                "omit --protocol, or the certificate",
+            ),
+        });
     }
     let status = client.get::<Status>("/v1/status").await?.value;
     let cluster = status.cluster.ok_or_else(|| no_cluster(&status.director))?;
@@ -162,6 +163,7 @@ pub async fn run(context: &Context, SiteCommand::Add(args): SiteCommand) -> Resu
     let site = Site::new(entry, conversion)
         .map_err(|(field, cause)| Failure::usage(format!("--{field}: {cause}"), ""))?;
     let mut site = Site { certificate, ..site };
+    site.protect_backends(&cluster);
     if is_new {
         // Check the rest first, because an ACME order begins as soon as the certificate is stored.
         let current = edit::current(client).await?.value;

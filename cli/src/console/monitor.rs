@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use holdfast_admin::{ConfigDocument, DirectorReports, OwnerList, Status, Traffic};
+use holdfast_admin::{ConfigDocument, DirectorReports, OwnerList, Role, Status, Traffic};
 use holdfast_schema::cluster::MemberState;
+use holdfast_schema::config::REDACTED;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -114,7 +115,7 @@ impl Monitor {
     /// until the configuration or a service changes.
     pub async fn config(
         &self,
-        client: &Client,
+        (client, role): (&Client, Role),
         [revision, services]: [u64; 2],
         limit: Duration,
     ) -> Result<Rc<ConfigDocument>, Problem> {
@@ -131,7 +132,10 @@ impl Monitor {
             get_within::<OwnerList>(client, "/v1/owners", limit).await?.add_to(&mut config.spec);
         }
         let config = Rc::new(config);
-        self.config.replace(Some(([revision, services], config.clone())));
+        // A director without a leader redacts the configuration for every role.
+        if !role.reads_secrets() || !config.spec.to_toml().contains(REDACTED) {
+            self.config.replace(Some(([revision, services], config.clone())));
+        }
         Ok(config)
     }
 

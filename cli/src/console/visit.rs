@@ -132,7 +132,11 @@ impl Visit {
         let ClusterStatus { revision, services_version, .. } = self.cluster()?;
         self.login
             .monitor
-            .config(&self.login.client, [*revision, services_version.unwrap_or(0)], PAGE_TIMEOUT)
+            .config(
+                (&self.login.client, self.login.identity.role),
+                [*revision, services_version.unwrap_or(0)],
+                PAGE_TIMEOUT,
+            )
             .await
     }
 

@@ -61,6 +61,13 @@ pub fn to_pem(bytes: &[u8], passphrase: &str) -> Result<Blob, Unreadable> {
     Ok(Blob(converted.map_or_else(|| bytes.to_vec(), String::into_bytes)))
 }
 
+pub fn revocation_list_to_pem(file: Blob) -> Blob {
+    match x509_parser::parse_x509_crl(&file.0) {
+        Ok(_) => Blob(block("X509 CRL", &file.0).into_bytes()),
+        Err(_) => file,
+    }
+}
+
 fn certificates(mut der: &[u8]) -> String {
     let next = || {
         let rest = x509_parser::parse_x509_certificate(der).map_or(0, |(rest, _)| rest.len());

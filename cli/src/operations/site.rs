@@ -3,9 +3,12 @@
 
 use std::net::SocketAddr;
 
+use holdfast_admin::ClusterStatus;
 use holdfast_schema::config::{
-    CheckType, ClusterSpec, GroupSpec, ListenerProtocol, ListenerSpec, RuleSpec, Settings,
+    CheckType, ClusterSpec, GroupSpec, ListenerProtocol, ListenerSpec, RequestBody, RuleSpec,
+    Settings,
 };
+use holdfast_schema::format::Format;
 
 use super::servers;
 
@@ -20,7 +23,12 @@ pub struct Site {
     pub certificate: Option<String>,
     /// Whether a TCP listener on port 80 may become an HTTP listener. The error is the remedy if it may not.
     pub conversion: Result<(), &'static str>,
+    /// The site's `request-body`.
+    pub request_body: Option<RequestBody>,
 }
+
+/// The `queue-timeout` of a new site.
+const QUEUE_TIMEOUT_MS: u32 = 30_000;
 
 /// The remedy if a listener cannot be converted because no proxy would serve it.
 pub const NEEDS_PROXY: &str =
@@ -75,7 +83,25 @@ impl Site {
         } else {
             check.tls = group.backend_tls;
         }
-        Ok(Site { group, protocol, address, hosts, certificate: None, conversion })
+        Ok(Site {
+            group,
+            protocol,
+            address,
+            hosts,
+            certificate: None,
+            conversion,
+            request_body: None,
+        })
+    }
+
+    /// Enables the queue and the buffering of requests, unless that would prevent a downgrade of the cluster.
+    pub fn protect_backends(&mut self, cluster: &ClusterStatus) {
+        if self.protocol.is_proxied()
+            && cluster.format.as_ref().is_some_and(|format| format.in_use >= Format::ELEVENTH)
+        {
+            (self.group.queue_timeout_ms, self.request_body) =
+                (Some(QUEUE_TIMEOUT_MS), Some(RequestBody::Buffered));
+        }
     }
 
     /// Whether a listener or a group has the site's name.
@@ -122,7 +148,7 @@ impl Site {
         spec.groups.push(self.group.clone());
         let rule =
             RuleSpec { name: Some(name.clone()), hosts: self.hosts.clone(), ..Default::default() };
-        let forward = RuleSpec { group: Some(name.clone()), ..rule.clone() };
+        let mut forward = RuleSpec { group: Some(name.clone()), ..rule.clone() };
         if matches!(
             (own.protocol, own.port),
             (ListenerProtocol::Https, 443) | (ListenerProtocol::Http, 80)
@@ -148,6 +174,9 @@ impl Site {
             }
         }
         if let Some(shared) = position(spec, &own).map(|index| &mut spec.listeners[index]) {
+            forward.request.request_body = self
+                .request_body
+                .filter(|_| shared.options.http.request.request_body != self.request_body);
             share(shared, self.protocol, forward)?;
             let certificates = &mut shared.options.http.certificates;
             certificates.extend(self.certificate.clone().filter(|new| !certificates.contains(new)));
@@ -156,6 +185,7 @@ impl Site {
         // Add a rule for the site's host names, although the site has the listener to itself. Without the rule, another
         // site could later join this listener and take these names.
         own.options.http.rules.extend((!self.hosts.is_empty()).then_some(forward));
+        own.options.http.request.request_body = self.request_body;
         own.options.http.certificates.extend(self.certificate.clone());
         if own.protocol == ListenerProtocol::Https && self.certificate.is_none() {
             own.protocol = ListenerProtocol::Http;
@@ -234,6 +264,7 @@ mod tests {
             hosts: hosts.iter().map(ToString::to_string).collect(),
             certificate: Some(name.into()),
             conversion: Ok(()),
+            request_body: None,
         };
         let mut spec = ClusterSpec::default();
         site("plain", ListenerProtocol::Http, 80, &[]).add_to(&mut spec).unwrap();

@@ -38,6 +38,38 @@ pub fn any_client() -> Arc<dyn ClientCertVerifier> {
     Arc::new(Verifier { check: (), verifies_signature: true })
 }
 
+/// Explains why a TLS connection to a backend has failed, for the causes that the library's message leaves obscure.
+pub fn backend_failure(error: &std::io::Error) -> Option<&'static str> {
+    use rustls::AlertDescription::*;
+    Some(match error.get_ref()?.downcast_ref()? {
+        Error::AlertReceived(CertificateRequired) => {
+            "the backend demands a client certificate: set `backend-certificate`"
+        }
+        Error::AlertReceived(
+            BadCertificate
+            | CertificateExpired
+            | CertificateRevoked
+            | CertificateUnknown
+            | UnknownCA
+            | UnsupportedCertificate,
+        ) => {
+            "the backend rejects the client certificate, or its absence: check `backend-certificate`"
+        }
+        Error::AlertReceived(HandshakeFailure | InsufficientSecurity) => {
+            "the backend demands a client certificate, or supports no cipher with ECDHE and AES-GCM or ChaCha20"
+        }
+        Error::AlertReceived(ProtocolVersion) | Error::PeerIncompatible(_) => {
+            "the backend supports none of the permitted TLS versions or algorithms"
+        }
+        Error::AlertReceived(UnrecognisedName) => "the backend does not know the server name",
+        Error::AlertReceived(NoApplicationProtocol) => {
+            "the backend does not support this version of HTTP"
+        }
+        Error::InvalidMessage(_) => "the backend does not speak TLS on this port",
+        _ => return None,
+    })
+}
+
 struct Verifier<F> {
     check: F,
     verifies_signature: bool,

@@ -27,6 +27,7 @@ mod rates;
 mod request;
 mod routing;
 mod server;
+mod spool;
 mod timer;
 pub mod tls;
 

@@ -49,6 +49,18 @@ pub(crate) const BACKEND_BUFFER: usize = 256 << 10;
 pub(crate) const STREAM_WINDOW: u32 = 512 << 10;
 /// The maximum size of a request body that is buffered for a retry.
 pub(crate) const REPLAY_BYTES: usize = 64 << 10;
+/// The size up to which a buffered request body stays in memory.
+pub(crate) const BUFFER_MEMORY: usize = 64 << 10;
+/// The space that buffered bodies leave free on their disk, unless a tenth of the disk is less.
+pub(crate) const DISK_RESERVE: u64 = 1 << 30;
+/// The number of threads on which one worker reads and writes files, and checks passwords.
+pub(crate) const BLOCKING_THREADS: usize = 16;
+/// The default of `max-queued`.
+pub(crate) const QUEUED: usize = 10_000;
+/// How long a request of a group with a queue keeps trying while no backend accepts a connection.
+pub(crate) const RECONNECT_TIME: Duration = Duration::from_secs(3);
+/// The pause between those attempts.
+pub(crate) const RECONNECT_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of backends that one request tries.
 pub(crate) const BACKENDS_TRIED: usize = 3;
 /// The maximum number of retries for a request whose HTTP/2 backend connection closed without processing the request.

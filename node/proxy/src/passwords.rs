@@ -7,7 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use md5::{Digest, Md5};
 use parking_lot::Mutex;
 use ring::{digest, hmac};
-use sha_crypt::{PasswordVerifier, ShaCrypt};
+use sha_crypt::{Params, sha256_crypt, sha512_crypt};
 
 pub(crate) struct Passwords {
     users: BTreeMap<String, User>,
@@ -103,7 +103,7 @@ impl Passwords {
         };
         let matches = match user.scheme {
             Scheme::Bcrypt => bcrypt::verify(password, hash).unwrap_or(false),
-            Scheme::ShaCrypt => ShaCrypt::default().verify_password(password, hash).is_ok(),
+            Scheme::ShaCrypt => sha_crypt(password, hash).is_some_and(equals),
             Scheme::Md5Crypt => md5_crypt(password, hash).is_some_and(equals),
             Scheme::Sha1 => {
                 let digest = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, password);
@@ -118,10 +118,42 @@ impl Passwords {
     }
 }
 
+/// Encodes the bytes of a digest in the base64 of crypt(3), in which the least significant bits come first.
+fn encode(setting: &str, bytes: &[u8]) -> String {
+    const ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let digits = bytes.chunks(3).flat_map(|group| {
+        let number = group.iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte));
+        (0..=group.len()).map(move |digit| char::from(ALPHABET[(number >> (6 * digit)) % 64]))
+    });
+    format!("{setting}${}", String::from_iter(digits))
+}
+
+/// Computes SHA-crypt with the settings of `hash`. The library's own parser refuses salts with characters such as `_`.
+fn sha_crypt(password: &[u8], hash: &str) -> Option<String> {
+    let (setting, _) = hash.rsplit_once('$')?;
+    let (start, salt) = setting.rsplit_once('$')?;
+    let params = match start.split_once("$rounds=") {
+        Some((_, rounds)) => Params::new(rounds.parse().ok()?).ok()?,
+        None => Params::RECOMMENDED,
+    };
+    let is_256 = hash.starts_with("$5$");
+    let digest = match is_256 {
+        true => sha256_crypt(password, salt.as_bytes(), params).to_vec(),
+        false => sha512_crypt(password, salt.as_bytes(), params).to_vec(),
+    };
+    // Each group of three bytes takes one from each third of the digest, in a rotating order.
+    let third = digest.len() / 3;
+    let groups = (0..third).flat_map(|index| {
+        let mut group = [2, 1, 0].map(|part| digest[index + part * third]);
+        group.rotate_left(if is_256 { index % 3 } else { 2 * index % 3 });
+        group
+    });
+    Some(encode(setting, &Vec::from_iter(groups.chain(digest[3 * third..].iter().copied()))))
+}
+
 /// Computes MD5-crypt with the variant and the salt of `hash`. It is implemented here because the crates `md5crypt` and
 /// `pwhash` lack the variant `apr1`, which is still the default of `htpasswd`.
 fn md5_crypt(password: &[u8], hash: &str) -> Option<String> {
-    const ALPHABET: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let (setting, _) = hash.rsplit_once('$')?;
     let salt = setting.rsplit_once('$')?.1.as_bytes();
     let md5 = |parts: &[&[u8]]| -> [u8; 16] { Md5::digest(parts.concat()).into() };
@@ -142,7 +174,5 @@ fn md5_crypt(password: &[u8], hash: &str) -> Option<String> {
         ]);
     }
     let order = [12, 6, 0, 13, 7, 1, 14, 8, 2, 15, 9, 3, 5, 10, 4, 11];
-    let number = u128::from_le_bytes(order.map(|index| state[index]));
-    let digits = (0..22).map(|digit| char::from(ALPHABET[(number >> (6 * digit)) as usize % 64]));
-    Some(format!("{setting}${}", String::from_iter(digits)))
+    Some(encode(setting, &order.map(|index| state[index])))
 }

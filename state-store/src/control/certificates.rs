@@ -7,6 +7,7 @@ use holdfast_schema::cluster::{
     ClusterState, Refusal, RefusalCode, certificate_uses,
 };
 use holdfast_schema::config::{ClusterSpec, closest};
+use holdfast_schema::format::Format;
 
 use super::{CommandResult, refuse};
 use crate::codec;
@@ -17,10 +18,17 @@ pub const MAX_CERTIFICATES: usize = 500;
 /// The maximum size of the stored certificates, in bytes. Every replica keeps them in memory and in each snapshot.
 pub const MAX_CERTIFICATE_BYTES: usize = 4 << 20;
 
+/// The number of ACME accounts that are kept although no certificate uses them.
+const MAX_UNUSED_ACCOUNTS: usize = 32;
+
 const LIST_HINT: &str = "`holdfast certificate list` shows the stored certificates";
 
 /// Applies a change, and returns the new version of the certificates.
-pub(super) fn change(stored: &mut Certificates, change: &CertificateChange) -> CommandResult {
+pub(super) fn change(
+    stored: &mut Certificates,
+    change: &CertificateChange,
+    format: Format,
+) -> CommandResult {
     let version = stored.version + 1;
     let new = |content| Certificate { configured: version, changed: version, content };
     match change {
@@ -56,7 +64,9 @@ pub(super) fn change(stored: &mut Certificates, change: &CertificateChange) -> C
     }
     let managed = stored.items.values().filter_map(|item| item.content.acme());
     let accounts: BTreeSet<String> = managed.map(|acme| acme.settings.account()).collect();
-    stored.accounts.retain(|account, _| accounts.contains(account));
+    // A CA limits new accounts, and may accept the key of an external account binding only once.
+    let mut spare = 0..if format >= Format::ELEVENTH { MAX_UNUSED_ACCOUNTS } else { 0 };
+    stored.accounts.retain(|account, _| accounts.contains(account) || spare.next().is_some());
     stored.version = version;
     Ok(Some(version))
 }
@@ -121,7 +131,7 @@ fn progress(
 pub(super) fn objection(cluster: &ClusterState, proposed: &CertificateChange) -> Option<Refusal> {
     let mut after = cluster.certificates.clone();
     // The replicas refuse such a change themselves, unless it is a retry that they have already applied.
-    change(&mut after, proposed).ok()?;
+    change(&mut after, proposed, cluster.format).ok()?;
     let refusal = |message, hint: &str| {
         Some(Refusal { code: RefusalCode::Precondition, message, hint: hint.to_owned() })
     };
@@ -168,12 +178,27 @@ pub(super) fn problems(stored: &Certificates, spec: &ClusterSpec) -> Vec<String>
 
 fn problem(stored: &Certificates, place: &CertificateUse<'_>) -> Option<String> {
     let (name, key) = (place.certificate, place.key);
-    let flags = if place.authority { "--ca FILE" } else { "--chain FILE --key FILE" };
-    match stored.items.get(name).map(|item| item.content.is_authority()) {
+    let flags = match key {
+        _ if place.authority => "--ca FILE",
+        "certificates" => "--chain FILE --key FILE",
+        _ => "--chain FILE --key FILE --client",
+    };
+    let content = stored.items.get(name).map(|item| &item.content);
+    let is_for_clients =
+        matches!(content, Some(CertificateContent::Uploaded(own)) if own.chain.names.is_empty());
+    match content.map(CertificateContent::is_authority) {
+        _ if is_for_clients && key == "certificates" => Some(format!(
+            "{place}: `{key}` needs {}, but {name} was stored with `--client`",
+            kind(false)
+        )),
         Some(authority) if authority == place.authority => None,
         Some(authority) => Some(format!(
             "{place}: `{key}` needs {}, but {name} is {}: store one with `holdfast certificate add NAME {flags}`",
-            kind(place.authority),
+            if flags.ends_with("--client") {
+                "a certificate with its key"
+            } else {
+                kind(place.authority)
+            },
             kind(authority)
         )),
         None => {

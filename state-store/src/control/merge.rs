@@ -333,7 +333,7 @@ fn apply(cluster: &mut ClusterState, Change { name, value, authority, .. }: &Cha
             };
             certificates::objection(cluster, &change).is_none().then_some(())?;
             let stored = &mut cluster.certificates;
-            certificates::change(stored, &change).ok()?;
+            certificates::change(stored, &change, cluster.format).ok()?;
             if let Some(content) = content {
                 stored.accounts.extend(
                     content.acme().map(|acme| acme.settings.account()).zip(account.flatten()),

@@ -213,7 +213,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
         ControlCommand::Extension(command) => extensions::apply(cluster, command),
         ControlCommand::Proxy(command) => proxies::apply(record, command),
         ControlCommand::Certificates(change) => {
-            certificates::change(&mut cluster.certificates, change)
+            certificates::change(&mut cluster.certificates, change, cluster.format)
         }
         ControlCommand::IssueToken { name, slot, now_s } => {
             tokens::issue(cluster, name, slot, *now_s)

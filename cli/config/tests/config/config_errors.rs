@@ -437,9 +437,10 @@ fn invalid_health_checks_are_refused() {
     assert!(
         parse_cluster(&with("protocol = \"udp\"", "{ type = \"http\", port = 8080 }"), "").is_ok()
     );
-    let errors =
-        cluster_errors(&with("", "{ type = \"tcp\", interval = \"1s\", timeout = \"2s\" }"));
-    assert!(errors.contains("(2s) is longer than its `interval` (1s)"), "{errors}");
+    let slow =
+        parse_cluster(&with("", "{ type = \"tcp\", interval = \"1s\", timeout = \"2s\" }"), "")
+            .unwrap();
+    assert_eq!(slow.required_format(), holdfast_schema::format::Format::ELEVENTH);
     let errors =
         cluster_errors(&with("", "{ type = \"http\", path = \"/a b\", host = \"x\\ny\" }"));
     assert_eq!(errors.matches("c.toml:10:").count(), 2, "{errors}");

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use holdfast_schema::config::keys::HEALTH;
 use holdfast_schema::config::{
     BackendSpec, CheckType, DiscoverySpec, DiscoveryType, Fields, GroupSpec, HealthCheck,
-    HealthSpec, Keys, ListenerSpec, Settings, Value, format_millis, limits,
+    HealthSpec, Keys, ListenerSpec, Settings, Value, limits,
 };
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
@@ -192,14 +192,6 @@ fn fit_check(context: &mut Context<'_>, server: &mut Server) {
     }
     health.interval_ms =
         clamp(context, origin, "interval", health.interval_ms, &limits::HEALTH_INTERVAL_MS);
-    if health.timeout_ms > health.interval_ms {
-        let (timeout, interval) =
-            (format_millis(health.timeout_ms), format_millis(health.interval_ms));
-        let reason =
-            format!("the check's timeout of {timeout} was shortened to its interval, {interval}");
-        context.note(origin, Class::Approximated, reason);
-        health.timeout_ms = health.interval_ms;
-    }
     health.timeout_ms =
         clamp(context, origin, "timeout", health.timeout_ms, &limits::HEALTH_TIMEOUT_MS);
     health.rise = clamp(context, origin, "rise", health.rise.into(), &limits::HEALTH_COUNT) as u8;
@@ -289,6 +281,11 @@ fn lacks(own: &HealthSpec, shared: &HealthSpec, key: &holdfast_schema::config::k
 /// The keys in which a server's check differs from the group's.
 fn overrides(shared: &HealthSpec, own: &HealthSpec) -> Fields {
     let keys = HEALTH.keys().filter(|key| own.check.kind != CheckType::None || key.name == "type");
-    let differing = keys.filter(|key| !own.same(shared, key.name) && own.objection(key).is_none());
+    // An `interval` without a `timeout` would shorten the inherited timeout.
+    let is_slow = own.timeout_ms > own.interval_ms;
+    let differs = |name| {
+        !own.same(shared, name) || name == "timeout" && is_slow && !own.same(shared, "interval")
+    };
+    let differing = keys.filter(|key| differs(key.name) && own.objection(key).is_none());
     differing.filter_map(|key| Some((key.name.to_owned(), own.get(key.name)?))).collect()
 }

@@ -116,6 +116,12 @@ pub fn read<'s>(
                 "proto" if value == "h1" => {
                     context.explain_words(statement, words, Class::NotNeeded, PROCESS_REASON)
                 }
+                "maxconn" | "mss" => context.explain_words(
+                    statement,
+                    words,
+                    Class::LeftOut,
+                    "only a whole listener has limits",
+                ),
                 _ if is_one_of(option, HARMLESS) || is_one_of(option, HARMLESS_FLAGS) => {
                     context.explain_words(statement, words, Class::NotNeeded, PROCESS_REASON);
                 }

@@ -21,7 +21,8 @@ pub const SECTIONS: &[Explanation] = &[
         Class::Network,
         "directors resolve host names themselves (docs/how-to/discovery.md)",
     ),
-    ("mailers ring log-forward log-profile traces", Class::NotNeeded, MONITORING_REASON),
+    ("mailers", Class::LeftOut, MONITORING_REASON),
+    ("ring log-forward log-profile traces", Class::NotNeeded, MONITORING_REASON),
     ("crt-store", Class::NotNeeded, "no imported listener uses it"),
     (
         "acme",
@@ -34,6 +35,17 @@ pub const SECTIONS: &[Explanation] = &[
 ];
 
 pub const GLOBAL: &[Explanation] = &[
+    ("ssl-default-bind-c* ssl-default-bind-sigalgs", Class::Approximated, CIPHERS_REASON),
+    (
+        "maxconnrate maxsessrate maxsslconn maxsslrate",
+        Class::LeftOut,
+        "only listeners have limits (docs/how-to/connection-limits.md)",
+    ),
+    (
+        "tune.bufsize tune.http.maxhdr",
+        Class::Approximated,
+        "a header has at most 64 KiB and 100 fields",
+    ),
     (
         "log* stats* description node trace* profiling.* anonkey",
         Class::NotNeeded,
@@ -76,6 +88,11 @@ const PROXY: &[Explanation] = &[
          server-state-file-name clitcpka-* srvtcpka-*",
         Class::NotNeeded,
         PROCESS_REASON,
+    ),
+    (
+        "hash-balance-factor",
+        Class::LeftOut,
+        "a backend receives its share of the hashes, whatever its load",
     ),
     ("hash-*", Class::NotNeeded, "hashing is always consistent"),
     ("retry-on", Class::Approximated, "the conditions for a retry are fixed"),
@@ -177,7 +194,10 @@ pub fn explanation(statement: &Statement, is_http: bool) -> Option<(Class, &'sta
         {
             (Class::Approximated, ERROR_PAGE_REASON)
         }
-        _ if is_http && (option("forwardfor") || timeout("http-request")) => {
+        _ if is_http
+            && (option("forwardfor http-buffer-request h1-case-adjust-*")
+                || timeout("http-request")) =>
+        {
             (Class::NotNeeded, "no listener inherits this value")
         }
         _ if needs_http && is_http && at == 0 => (Class::LeftOut, HTTP_REASON),
@@ -192,14 +212,18 @@ pub fn explanation(statement: &Statement, is_http: bool) -> Option<(Class, &'sta
             (Class::Approximated, "directors probe both ends of a connection after `idle-timeout`")
         }
         _ if option("persist") => (Class::LeftOut, "an unhealthy backend gets no new sessions"),
-        _ if timeout("queue") => (Class::NotNeeded, "directors do not queue connections"),
+        _ if timeout("queue") => (Class::NotNeeded, "only HTTP requests are queued"),
         _ if timeout("client-fin server-fin") => {
             (Class::Approximated, "the timeout after a FIN is fixed")
         }
         _ if timeout("client server tunnel") && millis(statement.word(2)).is_some() => {
             (Class::NotNeeded, "no listener inherits this value")
         }
-        _ if timeout("connect") || keyword == "contimeout" => (Class::NotNeeded, CONNECT_REASON),
+        _ if is_http && timeout("connect") => (Class::NotNeeded, "no listener inherits this value"),
+        _ if timeout("connect") || keyword == "contimeout" => (Class::Approximated, CONNECT_REASON),
+        "stats" | "email-alert" if is_one_of(argument, "enable uri to") => {
+            (Class::LeftOut, MONITORING_REASON)
+        }
         "filter" if is_one_of(argument, "compression comp-* cache trace bwlim-*") => {
             (Class::LeftOut, "Holdfast has no filters")
         }

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use holdfast_schema::config::{
-    AccessLog, CookieMode, HttpOptions, LogFormat, NumberSet, RuleSpec, SameSite,
+    AccessLog, CookieMode, HttpOptions, LogFormat, NumberSet, RequestBody, RuleSpec, SameSite,
+    limits,
 };
 
 use super::proxy::Proxy;
 use crate::Class;
 use crate::context::Context;
-use crate::model::{FORWARDED_REASON, GZIP_REASON, RETRY_REASON, Service, accepts};
+use crate::model::{FORWARDED_REASON, GZIP_REASON, Pool, RETRY_REASON, Service, accepts};
 use crate::statement::Statement;
 use crate::values::{error_statuses, millis, seconds};
 
@@ -28,6 +29,17 @@ impl<'s> Proxy<'s> {
     fn timeout(&self, name: &str) -> Option<u32> {
         self.setting("timeout", name)?.option(1, millis).filter(|millis| *millis > 0)
     }
+
+    /// The `queue-timeout` of a backend's group. A queue also reproduces haproxy's retries while a server restarts.
+    pub fn queue_timeout(&self, pool: &Pool) -> Option<u32> {
+        let (longest, is_limited) = (
+            *limits::QUEUE_TIMEOUT_MS.end(),
+            pool.servers.iter().any(|s| s.max_connections.is_some()),
+        );
+        let timeout =
+            self.timeout("queue").or(self.timeout("connect")).map_or(longest, |ms| ms.min(longest));
+        Some(timeout).filter(|_| is_limited || !matches!(self.retries, Some((0, _))))
+    }
 }
 
 /// The settings of the rules that forward to one backend.
@@ -36,6 +48,7 @@ pub struct Forwarding {
     /// The values of `idle-timeout`, `response-timeout` and `connect-timeout`.
     timeouts: [Option<u32>; 3],
     retry_status: Option<NumberSet>,
+    request_body: Option<RequestBody>,
     pub error_pages: Vec<String>,
 }
 
@@ -43,6 +56,7 @@ impl Forwarding {
     pub fn apply(&self, rule: &mut RuleSpec) {
         [rule.idle_timeout_ms, rule.response_timeout_ms, rule.connect_timeout_ms] = self.timeouts;
         rule.request.retry_status.clone_from(&self.retry_status);
+        rule.request.request_body = self.request_body;
         rule.request.error_pages.clone_from(&self.error_pages);
     }
 }
@@ -50,13 +64,44 @@ impl Forwarding {
 pub fn of_backend(context: &mut Context<'_>, front: &Proxy<'_>, back: &Proxy<'_>) -> Forwarding {
     let server = back.timeout("server");
     let idle = front.timeout("client").max(server).max(back.timeout("tunnel"));
+    if let Some(client) =
+        front.setting("timeout", "client").filter(|_| front.timeout("client") < idle)
+    {
+        let reason = "a stalled client is kept for `idle-timeout`, the longest of the timeouts `client`, `server` and `tunnel`";
+        context.note(&client.origin(), Class::Approximated, reason);
+    }
+    if back.setting("retry-on", "").is_none() {
+        let reason = "proxies also repeat an idempotent request whose server closes the connection without a response";
+        context.note_default(
+            back.sections[back.sections.len() - 1].place,
+            "retry-on conn-failure",
+            reason,
+        );
+    }
     let retry = back.setting("retry-on", "").filter(|_| !matches!(back.retries, Some((0, _))));
     let retry_status = retry.and_then(|statement| {
         context.explain(statement, Class::Approximated, RETRY_REASON);
         let codes = |word| if word == "all-retryable-errors" { "500 502 503 504" } else { word };
         error_statuses(statement.words_from(1).flat_map(|word| codes(word).split(' ')))
     });
+    let buffers = [front, back]
+        .into_iter()
+        .filter_map(|proxy| proxy.setting("option", "http-buffer-request"));
+    let reason = "proxies buffer the whole body, whereas haproxy waits only for its first 16 KiB";
+    let request_body = buffers
+        .inspect(|option| context.explain(option, Class::Approximated, reason))
+        .last()
+        .map(|_| RequestBody::Buffered);
+    if server.is_none() {
+        let section = back.sections[back.sections.len() - 1];
+        context.note_default(
+            section.place,
+            "no `timeout server`",
+            "a server must answer within `idle-timeout`",
+        );
+    }
     Forwarding {
+        request_body,
         timeouts: [idle, server, back.timeout("connect")],
         retry_status,
         error_pages: error_pages(context, back),
@@ -104,6 +149,13 @@ pub fn read(
     http.header_timeout_ms =
         front.timeout("http-request").filter(|ms| *ms != http.header_timeout_ms());
 
+    let place = service.origin.place;
+    if front.timeout("http-request").is_none() {
+        context.note_default(place, "no `timeout http-request`", "`header-timeout` is 10s");
+    }
+    if !backends.is_empty() && http.trusted_proxies.is_empty() {
+        context.note_default(place, "X-Forwarded-* is passed on", FORWARDED_REASON);
+    }
     if let Some(statement) = front.setting("option", "httplog") {
         http.access_log = AccessLog::Journal;
         if statement.word(2) == "clf" {
@@ -122,6 +174,15 @@ pub fn read(
             for statement in types.into_iter().chain([statement]) {
                 context.explain(statement, Class::Approximated, GZIP_REASON);
             }
+        }
+        for option in ["h1-case-adjust-bogus-client", "h1-case-adjust-bogus-server"] {
+            let Some(statement) = proxy.setting("option", option) else { continue };
+            http.keep_header_case = true;
+            context.explain(
+                statement,
+                Class::Approximated,
+                "became `keep-header-case`, which keeps the sender's spelling",
+            );
         }
         match proxy.setting("option", "forwardfor") {
             Some(statement) if statement.words_from(2).any(|word| word == "header") => {
@@ -142,7 +203,9 @@ pub fn read(
                 let reason = "proxies set X-Forwarded-For in every request, without exceptions";
                 context.explain(statement, Class::Approximated, reason);
             }
-            Some(statement) => context.explain(statement, Class::NotNeeded, FORWARDED_REASON),
+            Some(statement) => {
+                context.explain(statement, Class::NotNeeded, "proxies always set this header")
+            }
             None => {}
         }
     }

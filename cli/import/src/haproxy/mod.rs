@@ -147,6 +147,11 @@ fn frontend<'s>(
             "became several listeners, and its connection limits apply to each of them separately";
         context.note(&section.origin(), Class::Approximated, reason);
     }
+    let limits = [proxy.setting("maxconn", ""), proxy.setting("rate-limit", "sessions")];
+    for statement in limits.into_iter().flatten().filter(|_| !shares.is_empty()) {
+        let reason = "further connections are not accepted, whereas haproxy lets them wait in the kernel's backlog";
+        context.note(&statement.origin(), Class::Approximated, reason);
+    }
     let lacks_content = !proxy.http && !proxy.waits_for_content();
     for (bind, fronts) in shares {
         context.spend(section.place, proxy.words())?;
@@ -239,9 +244,7 @@ fn proxies<'s>(
             continue;
         }
         if keyword != "defaults" && is_monitoring {
-            let inherits_backend = keyword != "backend" && proxy.default_backend.is_some();
-            let class = if inherits_backend { Class::LeftOut } else { Class::NotNeeded };
-            context.explain(section, class, MONITORING_REASON);
+            context.explain(section, Class::LeftOut, MONITORING_REASON);
             reserved.extend(binds::reserved(context, section));
             continue;
         }

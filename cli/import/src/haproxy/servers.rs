@@ -19,14 +19,13 @@ use crate::{Class, Error};
 /// The harmless options that have no translation. Each entry holds the options' names, whether they take a value, and
 /// the class and text of the resulting note.
 const HARMLESS: &[(&str, bool, Class, &str)] = &[
-    ("crt", true, Class::LeftOut, "servers receive no client certificate"),
     (
         "check-sni check-alpn check-proto",
         true,
         Class::LeftOut,
         "a check's server name is its `host`, and its protocol is fixed",
     ),
-    ("ciphers* curves sigalgs ssl-m* npn", true, Class::Approximated, CIPHERS_REASON),
+    ("ciphers* curves sigalgs npn", true, Class::Approximated, CIPHERS_REASON),
     (
         "no-sslv3 no-tls* force-tls* tls-tickets ssl-reuse no-ssl-reuse allow-0rtt",
         false,
@@ -35,7 +34,13 @@ const HARMLESS: &[(&str, bool, Class, &str)] = &[
     ),
     ("fastinter downinter", true, Class::Approximated, "checks always run at the normal interval"),
     ("init-state", true, Class::Approximated, "a backend is always checked before it is used"),
-    ("maxqueue minconn", true, Class::Approximated, "directors do not queue connections"),
+    (
+        "maxqueue",
+        true,
+        Class::Approximated,
+        "a group of HTTP servers has one queue, whose length is `max-queued`",
+    ),
+    ("minconn", true, Class::Approximated, "the limit is always `maxconn`"),
     (
         "resolvers resolve-prefer resolve-opts init-addr",
         true,
@@ -186,6 +191,7 @@ impl ServerOptions {
         // `timeout check` limits the wait for a reply. Without it, a check may take a whole interval.
         let interval_ms = self.interval.unwrap_or(2_000);
         let only_connects = check.kind == CheckType::Tcp
+            && !template.check.tls
             && check.expected_bytes().is_none()
             && !check.needs_whole_body();
         let timeout_ms = match proxy.check_timeout {
@@ -292,7 +298,7 @@ pub fn read(
             pool.close(context, &server.origin, "`id` changes the order of the servers");
         }
         (server.drain, server.max_connections) = (options.disabled, options.max_connections);
-        if server.max_connections.is_some() {
+        if server.max_connections.is_some() && !proxy.http {
             let reason = "at `max-connections`, further connections go to another backend or are refused, not queued";
             context.note(&server.origin, Class::Approximated, reason);
         }
@@ -365,6 +371,9 @@ pub fn read(
     {
         statement.take(1);
         pool.connection.backend_keep_alive_ms = Some(0);
+    }
+    if proxy.http && !pool.servers.is_empty() {
+        pool.connection.queue_timeout_ms = proxy.queue_timeout(&pool);
     }
     context.spend(section.place, proxy.words())?;
     tls::originate(context, sections, proxy, first.tls, &mut pool);

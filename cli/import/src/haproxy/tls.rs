@@ -1,16 +1,17 @@
 //! Translates the TLS and protocol options of `bind` and `server`.
 
-use holdfast_schema::config::{BackendProtocol, BackendSni, ListenerProtocol};
+use holdfast_schema::config::{BackendProtocol, BackendSni, ListenerProtocol, TlsVersion};
 
 use super::proxy::Proxy;
 use crate::Class;
 use crate::certificates::SYSTEM_CA;
 use crate::context::Context;
-use crate::model::{CIPHERS_REASON, Pool, Service, TLS_REASON};
-use crate::statement::{Statement, is_one_of};
+use crate::model::{CIPHERS_REASON, Pool, Service, TICKET_REASON, TLS_REASON, tls_version};
+use crate::statement::{Origin, Statement, is_one_of};
 
 /// The options of `server` that [`originate`] reads. Each has a value.
-pub const SERVER_OPTIONS: &str = "cookie proto verify verifyhost ca-file sni alpn";
+pub const SERVER_OPTIONS: &str =
+    "cookie proto verify verifyhost ca-file crl-file crt sni alpn ssl-min-ver ssl-max-ver";
 
 /// Resolves a file name with the setting `base`, such as `crt-base`, of a section.
 fn in_folder(section: Option<&Statement>, base: &str, file: &str) -> String {
@@ -52,9 +53,10 @@ fn files(sections: &[Statement], name: &str) -> (String, String) {
     })
 }
 
-/// Whether a `bind` admits only clients with a certificate.
+/// Whether a `bind` admits only clients with a certificate. A misspelled value counts as `required`.
 pub fn requires_certificate(bind: &Statement) -> bool {
-    (2..bind.len()).any(|at| (bind.word(at), bind.word(at + 1)) == ("verify", "required"))
+    (2..bind.len())
+        .any(|at| bind.word(at) == "verify" && !is_one_of(bind.word(at + 1), "none optional"))
 }
 
 /// Applies the TLS options of a `bind`. Returns true if the imported listener would admit clients that haproxy refuses.
@@ -66,34 +68,42 @@ pub fn terminate(
 ) -> bool {
     let (http, origin) = (&mut service.options.http, bind.origin());
     let is_required = requires_certificate(bind);
-    let mut is_weaker = false;
+    let option =
+        |name: &str| (2..bind.len()).rfind(|at| bind.word(*at) == name).map(|at| bind.word(at + 1));
+    let is_verified = is_required || option("verify") == Some("optional");
+    let defaults = default_options(context, sections, "ssl-default-bind-options");
+    http.tls_version = version(defaults.into_iter().chain(bind.words_from(2)));
+    if service.protocol != Some(ListenerProtocol::Tls) && option("alpn").or(option("npn")).is_none()
+    {
+        context.note_default(
+            bind.place,
+            "no `alpn`",
+            "proxies offer HTTP/2, as haproxy does from version 2.8",
+        );
+    }
     for at in 2..bind.len() {
         let mut explain =
             |last, class, reason| context.explain_words(bind, at..=last, class, reason);
         match (bind.word(at), bind.word(at + 1)) {
             ("crt" | "crt-list" | "default-crt", _) => {
                 let (chain, key) = files(sections, bind.option(at, Some).unwrap_or_default());
-                let name = context.certificate(&origin, &chain, &key);
+                let name = context.certificate(&origin, &chain, &key, &[]);
                 if !http.certificates.contains(&name) {
                     http.certificates.push(name);
                 }
             }
-            ("ca-file", file) if is_required => {
+            ("ca-file", file) if is_verified => {
                 bind.option(at, Some);
-                let file = in_folder(global(sections), "ca-base", file);
-                http.client_ca = Some(context.authority(&origin, &file));
+                http.client_ca =
+                    Some(authority(context, sections, &origin, file, option("crl-file")));
+                http.client_certificate_optional = !is_required;
             }
-            ("verify", "required" | "none") => _ = bind.option(at, Some),
-            ("verify" | "ca-file", _) => {
-                explain(
-                    at + 1,
-                    Class::LeftOut,
-                    "a client certificate is either required or not requested",
-                );
+            ("verify", "required" | "optional" | "none") => _ = bind.option(at, Some),
+            ("crl-file", _) if is_verified && option("ca-file").is_some() => {
+                _ = bind.option(at, Some)
             }
-            ("crl-file", _) => {
-                is_weaker = is_required;
-                explain(at + 1, Class::LeftOut, "proxies do not read revocation lists");
+            ("ca-file" | "crl-file", _) => {
+                explain(at + 1, Class::NotNeeded, "clients are not asked for a certificate")
             }
             ("alpn", names) if service.protocol == Some(ListenerProtocol::Tls) => {
                 http.alpn = names.split(',').map(str::to_owned).collect();
@@ -103,19 +113,78 @@ pub fn terminate(
                     "clients that offer only other protocols are refused",
                 );
             }
-            ("alpn" | "npn", _) => {
-                explain(at + 1, Class::NotNeeded, "proxies offer HTTP/2 and HTTP/1.1")
+            ("alpn" | "npn", names) => {
+                let class =
+                    if names.contains("h2") { Class::NotNeeded } else { Class::Approximated };
+                explain(at + 1, class, "proxies offer HTTP/2 and HTTP/1.1")
             }
+            ("ssl-min-ver" | "ssl-max-ver", "TLSv1.2" | "TLSv1.3") => _ = bind.option(at, Some),
+            (option, _) if is_one_of(option, VERSION_FLAGS) => _ = bind.take(at),
             (option, _) if is_one_of(option, "ciphers* curves ssl-m*") => {
                 explain(at + 1, Class::Approximated, CIPHERS_REASON);
             }
+            ("no-tls-tickets", _) => explain(at, Class::Approximated, TICKET_REASON),
             (option, _) if is_one_of(option, "no-sslv3 no-tls* force-tls*") => {
                 explain(at, Class::Approximated, CIPHERS_REASON);
             }
             _ => {}
         }
     }
-    is_weaker || is_required && http.client_ca.is_none()
+    is_required && http.client_ca.is_none()
+}
+
+/// The options without a value that [`version`] reproduces exactly.
+const VERSION_FLAGS: &str = "no-sslv3 no-tlsv1* force-tlsv12 force-tlsv13";
+
+/// Returns the only version of TLS that a list of options allows. Later options take precedence.
+fn version<'s>(options: impl Iterator<Item = &'s str>) -> Option<TlsVersion> {
+    let options = Vec::from_iter(options);
+    let bound = |name| options.windows(2).rfind(|pair| pair[0] == name).map(|pair| pair[1]);
+    let forced = options.iter().rev().find_map(|option| option.strip_prefix("force-tlsv1"));
+    tls_version(|minor| {
+        // The names of the versions sort in the order of their age.
+        let name = format!("TLSv1.{minor}");
+        bound("ssl-min-ver").is_none_or(|min| min <= name.as_str())
+            && bound("ssl-max-ver").is_none_or(|max| max >= name.as_str())
+            && forced.is_none_or(|forced| forced == minor.to_string())
+            && !options.contains(&format!("no-tlsv1{minor}").as_str())
+    })
+}
+
+/// Returns the options in the global statements with this keyword.
+fn default_options<'s>(
+    context: &mut Context<'_>,
+    sections: &'s [Statement],
+    keyword: &'s str,
+) -> Vec<&'s str> {
+    let statements =
+        Vec::from_iter(global(sections).into_iter().flat_map(|global| global.all(keyword)));
+    for statement in &statements {
+        let is_exact = |word| {
+            is_one_of(word, VERSION_FLAGS)
+                || is_one_of(word, "ssl-m* TLSv1.2 TLSv1.3 no-tls-tickets")
+        };
+        if keyword.contains("bind") && statement.words_from(1).any(|word| word == "no-tls-tickets")
+        {
+            context.note(&statement.origin(), Class::Approximated, TICKET_REASON);
+        }
+        match statement.words_from(1).all(is_exact) {
+            true => statement.take_all(),
+            false => context.explain(statement, Class::Approximated, CIPHERS_REASON),
+        }
+    }
+    statements.into_iter().flat_map(|statement| statement.words_from(1)).collect()
+}
+
+fn authority(
+    context: &mut Context<'_>,
+    sections: &[Statement],
+    origin: &Origin,
+    file: &str,
+    crl: Option<&str>,
+) -> String {
+    let path = |file| in_folder(global(sections), "ca-base", file);
+    context.authority(origin, &path(file), crl.map(path).as_deref())
 }
 
 fn is_request_host(sample: &str) -> bool {
@@ -150,9 +219,18 @@ pub fn originate(
         let (name, text) = (statement.word(*at), statement.word(at + 1));
         let (class, reason) = match name {
             "cookie" => (Class::NotNeeded, "proxies choose the values of cookies themselves"),
-            _ if !proxy.http => (Class::LeftOut, TLS_REASON),
+            _ if !proxy.http => {
+                if name == "crl-file" {
+                    pool.close(
+                        context,
+                        &statement.origin(),
+                        "clients would reach a server whose certificate is revoked",
+                    );
+                }
+                (Class::LeftOut, TLS_REASON)
+            }
             _ if value(name).is_none_or(|(_, first)| first != text) => {
-                if is_one_of(name, "verify verifyhost ca-file") && text != "none" {
+                if is_one_of(name, "verify verifyhost ca-file crl-file") && text != "none" {
                     pool.close(
                         context,
                         &statement.origin(),
@@ -163,6 +241,9 @@ pub fn originate(
             }
             "sni" if !text.starts_with("str(") && !is_request_host(text) => {
                 (Class::LeftOut, "the server name is a fixed name or the request's host")
+            }
+            "ssl-min-ver" | "ssl-max-ver" if !matches!(text, "TLSv1.2" | "TLSv1.3") => {
+                (Class::Approximated, CIPHERS_REASON)
             }
             "proto" if !matches!(text, "h1" | "h2") => {
                 (Class::LeftOut, "proxies use only HTTP with servers")
@@ -185,13 +266,23 @@ pub fn originate(
         return;
     }
     let name = text("verifyhost").or_else(|| text("sni")?.strip_prefix("str(")?.strip_suffix(')'));
-    let ca =
-        value("ca-file").filter(|_| text("verify") != Some("none")).map(|(statement, file)| {
-            context.authority(&statement.origin(), &in_folder(global(sections), "ca-base", file))
-        });
-    // Use the system's CAs for `verify required` without `ca-file`, as newer haproxy releases do.
-    let system = value("verify").filter(|(_, mode)| *mode == "required");
-    let ca = ca.or_else(|| Some(context.authority(&system?.0.origin(), SYSTEM_CA)));
+    // Without `ca-file`, use the system's CAs, as newer haproxy releases do.
+    let default = global(sections).and_then(|global| global.setting("ssl-server-verify", Some));
+    let ca = (text("verify").or(default) != Some("none")).then(|| {
+        let (origin, file) = value("ca-file")
+            .map_or((pool.origin.clone(), SYSTEM_CA), |(s, file)| (s.origin(), file));
+        authority(context, sections, &origin, file, text("crl-file"))
+    });
+    let defaults = default_options(context, sections, "ssl-default-server-options");
+    let first =
+        proxy.sections.last().and_then(|section| section.all("server server-template").next());
+    let inherited = proxy.sections.iter().flat_map(|section| section.all("default-server"));
+    let own = inherited.chain(first).flat_map(|statement| statement.words_from(1));
+    pool.connection.backend_tls_version = version(defaults.into_iter().chain(own));
+    pool.connection.backend_certificate = value("crt").map(|(statement, name)| {
+        let (chain, key) = files(sections, name);
+        context.client_certificate(&statement.origin(), &chain, &key)
+    });
     if name.is_none() && text("sni").is_some_and(is_request_host) {
         (pool.connection.backend_tls, pool.connection.backend_ca) = (true, ca);
         pool.connection.backend_sni = Some(BackendSni::Host);

@@ -2,6 +2,7 @@
 
 mod access;
 mod checks;
+mod machines;
 mod syntax;
 mod vrrp;
 
@@ -29,6 +30,9 @@ pub const KEYWORDS: &str = "virtual_server virtual_server_group real_server sorr
     hysteresis inhibit_on_failure uthreshold lthreshold TCP_CHECK HTTP_GET SSL_GET SMTP_CHECK MISC_CHECK DNS_CHECK \
     UDP_CHECK PING_CHECK url path digest status_code connect_ip connect_port connect_timeout retry nb_get_retry \
     delay_before_retry misc_path misc_timeout global_defs vrrp_instance";
+
+const STAYING_REASON: &str =
+    "connections stay with an unhealthy backend unless you set `reset-dead-after`";
 
 const TOP: &[Explanation] = &[
     (
@@ -62,6 +66,7 @@ const TOP: &[Explanation] = &[
 const GLOBAL: &[Explanation] = &[
     ("vrrp_* nftables* default_interface dynamic_interfaces bfd_*", Class::Network, vrrp::REASON),
     ("lvs_sync_daemon*", Class::NotNeeded, "directors always share their sessions"),
+    ("notification_email", Class::LeftOut, MONITORING_REASON),
     (
         "notification_email* smtp_* enable_snmp* snmp_* enable_traps enable_dbus no_checker_emails no_email_faults",
         Class::NotNeeded,
@@ -119,7 +124,7 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement]) -> Result<Model
             service.finish(context, &mut model, timeouts);
         }
     }
-    vrrp::read(context, statements, &mut model);
+    vrrp::read(context, statements, &mut model)?;
     context.explain_known(statements, TOP);
     Ok(model)
 }
@@ -328,6 +333,12 @@ fn servers(
     let vips: HashSet<&Host> = result.service.fronts.iter().map(|front| &front.host).collect();
     let mut seen = HashSet::new();
     inhibit_on_failure(context, block, has_persistence);
+    let fails_hard = |real: &Statement| {
+        real.last("inhibit_on_failure").is_none() && real.last("HTTP_GET SSL_GET TCP_CHECK UDP_CHECK DNS_CHECK SMTP_CHECK PING_CHECK MISC_CHECK").is_some()
+    };
+    if block.last("inhibit_on_failure").is_none() && block.all("real_server").any(fails_hard) {
+        context.note_default(block.place, "no `inhibit_on_failure`", STAYING_REASON);
+    }
     for real in block.all("real_server").chain(block.last("sorry_server")) {
         let Some(port) = port_after(context, real, 1) else { continue };
         let mut server = Server::new(real.origin(), Host::parse(real.take(1)), port);
@@ -372,9 +383,7 @@ fn inhibit_on_failure(context: &mut Context<'_>, block: &Statement, has_persiste
         statement.take(0);
         statement.value(1, |word| matches!(word, "true" | "on" | "yes").then_some(()));
         if matches!(statement.word(1), "false" | "off" | "no") {
-            let reason =
-                "connections stay with an unhealthy backend unless you set `reset-dead-after`";
-            context.explain(statement, Class::Approximated, reason);
+            context.explain(statement, Class::Approximated, STAYING_REASON);
         } else if has_persistence {
             let reason = "connections stay with an unhealthy backend, but its persistent clients are released";
             context.explain(statement, Class::Approximated, reason);

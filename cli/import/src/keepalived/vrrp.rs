@@ -7,11 +7,11 @@ use holdfast_schema::config::is_unicast;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
-use crate::Class;
+use super::machines;
 use crate::context::{Context, Explanation};
 use crate::model::{Host, Lan, Model};
 use crate::statement::Statement;
-use crate::values;
+use crate::{Class, Error, values};
 
 /// The reason for the note on a setting of the VRRP protocol.
 pub const REASON: &str = "LAN mode replaces VRRP, and needs no such setting (docs/how-to/lan.md)";
@@ -68,8 +68,12 @@ fn is_plain_name(name: &str) -> bool {
 }
 
 /// Reads the instances, and sets [`Model::lan`] if they have addresses. Call this after the virtual servers were read.
-pub fn read(context: &mut Context<'_>, statements: &[Statement], model: &mut Model) {
-    let (mut all, mut first_instance) = (Vec::new(), None);
+pub fn read(
+    context: &mut Context<'_>,
+    statements: &[Statement],
+    model: &mut Model,
+) -> Result<(), Error> {
+    let (mut all, mut first_instance, pools) = (Vec::new(), None, model.pools.len());
     // The addresses that move together, keyed by their sync group, or by their instance if it is in no sync group.
     let mut together: BTreeMap<(&str, &str), Vec<IpAddr>> = BTreeMap::new();
     let mut sync_groups = BTreeMap::new();
@@ -81,7 +85,7 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement], model: &mut Mod
     }
     for instance in statements.iter().filter(|s| s.keyword() == "vrrp_instance") {
         let unit = sync_groups.get(instance.word(1)).copied().unwrap_or(instance);
-        context.explain_known(&instance.children, INSTANCE);
+        let before = all.len();
         for block in instance.all("virtual_ipaddress virtual_ipaddress_excluded") {
             for statement in &block.children {
                 let Some(address) = floating(instance, statement) else {
@@ -93,8 +97,24 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement], model: &mut Mod
                 first_instance.get_or_insert(instance);
             }
         }
+        machines::serve(
+            context,
+            instance,
+            all[before..].iter().map(|f| (f.statement, f.address)),
+            model,
+        )?;
+        context.explain_known(&instance.children, INSTANCE);
+        if instance.last("nopreempt preempt_delay").is_none() && all.len() > before {
+            let reason =
+                "an address returns to a recovered director only if that is its `preferred-holder`";
+            context.note_default(instance.place, "preempt", reason);
+        }
     }
-    let Some(instance) = first_instance else { return };
+    if model.pools.len() == pools && !context.options.ports.is_empty() {
+        let message = "the file has no floating address without a virtual server";
+        return Err(context.error(Default::default(), message, "omit `--ports` and `--udp-ports`"));
+    }
+    let Some(instance) = first_instance else { return Ok(()) };
     let (lan, interfaces) = assign_roles(context, &all, model);
     let mut reason =
         "LAN mode replaces VRRP; on the first director, run `holdfast setup --lan".to_owned();
@@ -104,6 +124,7 @@ pub fn read(context: &mut Context<'_>, statements: &[Statement], model: &mut Mod
     context.explain(instance, Class::Network, reason + "` (docs/how-to/from-keepalived.md)");
     note_services(context, &all, &lan, model);
     model.lan = Some(Lan { together: together.into_values().collect(), ..lan });
+    Ok(())
 }
 
 fn address_of(host: &Host) -> Option<IpAddr> {
@@ -139,7 +160,7 @@ fn assign_roles<'s>(
             let has_gateway =
                 lan.gateways.iter().any(|gateway| gateway.is_ipv4() == address.is_ipv4());
             if has_gateway || !is_gateway(floating) {
-                let reason = "no virtual server has this address, and directors answer only for VIPs and LIPs";
+                let reason = "no virtual server has this address; if the machines serve it themselves, name their ports with `--ports`";
                 context.note(&origin, Class::LeftOut, reason);
                 continue;
             }

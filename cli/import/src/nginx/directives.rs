@@ -54,6 +54,10 @@ impl<'s> Levels<'s> {
         self.last(keyword).is_some_and(|switch| switch.take(1) == "on")
     }
 
+    pub fn has_default_port(&self) -> bool {
+        self.port == Some(if self.tls { 443 } else { 80 })
+    }
+
     fn scheme(&self) -> &'static str {
         if self.tls { "https" } else { "http" }
     }
@@ -87,7 +91,7 @@ impl<'s> Levels<'s> {
         }
         // `$http_host` equals `{host}` only on the scheme's default port, because clients include any other port in
         // `Host`.
-        if self.port == Some(if self.tls { 443 } else { 80 }) {
+        if self.has_default_port() {
             known.push(("http_host", "{host}"));
         }
         known.extend(further);
@@ -119,9 +123,15 @@ pub struct Script<'s> {
     /// translation.
     answer: Option<RuleSpec>,
     pub rewrite: Option<Rewrite<'s>>,
+    /// Whether the statement refuses exactly the clients without a certificate.
+    tests_certificate: bool,
 }
 
-impl Script<'_> {
+impl<'s> Script<'s> {
+    fn new(statement: &'s Statement, test: Test, answer: Option<RuleSpec>) -> Script<'s> {
+        Script { statement, test, answer, rewrite: None, tests_certificate: false }
+    }
+
     pub fn may_apply(&self, cell: &Cell<'_>) -> bool {
         self.test.at(cell) != Truth::No
     }
@@ -147,7 +157,7 @@ pub fn scripts<'s>(
         }
         let test = !Field::Methods(methods).test();
         cells.add(&test);
-        scripts.push(Script { statement, test, answer: Some(routing::status(403)), rewrite: None });
+        scripts.push(Script::new(statement, test, Some(routing::status(403))));
     }
     // Translate a `rewrite` only if it is certain to take effect. A `break` directive can skip the rewrite, and a
     // `proxy_pass` with variables may ignore the rewritten path.
@@ -163,7 +173,17 @@ pub fn scripts<'s>(
             outer.take_all();
             cells.add(&test);
             rewrite.add_cells(cells);
-            scripts.push(Script { statement: outer, test, answer: None, rewrite: Some(rewrite) });
+            scripts.push(Script { rewrite: Some(rewrite), ..Script::new(outer, test, None) });
+            continue;
+        }
+        if tests_certificate(levels, outer) {
+            context.explain(
+                outer,
+                Class::Approximated,
+                "became `require-certificate`, which answers with status 403",
+            );
+            scripts
+                .push(Script { tests_certificate: true, ..Script::new(outer, true.into(), None) });
             continue;
         }
         let (condition, statements) = match outer.keyword() {
@@ -176,12 +196,7 @@ pub fn scripts<'s>(
                 outer.all("proxy_pass grpc_pass allow deny if").chain(restrictions).next()
             {
                 cells.add(&condition);
-                scripts.push(Script {
-                    statement,
-                    test: condition.clone(),
-                    answer: None,
-                    rewrite: None,
-                });
+                scripts.push(Script::new(statement, condition.clone(), None));
             }
         }
         for statement in statements {
@@ -206,10 +221,18 @@ pub fn scripts<'s>(
                 context.note(&outer.origin(), Class::Approximated, reason);
             }
             cells.add(&test);
-            scripts.push(Script { statement, test, answer, rewrite: None });
+            scripts.push(Script::new(statement, test, answer));
         }
     }
     scripts
+}
+
+/// Whether a statement is `if ($ssl_client_verify != SUCCESS) { return 4xx; }` in a server that verifies clients.
+fn tests_certificate(levels: &Levels<'_>, statement: &Statement) -> bool {
+    String::from_iter(statement.words_from(0)) == "if($ssl_client_verify!=SUCCESS)"
+        && matches!(&statement.children[..], [only] if only.keyword() == "return" && only.word(1).starts_with('4'))
+        && levels.tls
+        && super::tls::verification(levels).is_some()
 }
 
 /// Evaluates `scripts` for the class of requests that `cell` describes. Returns true if one of the scripts responds to
@@ -218,6 +241,7 @@ pub fn run<'s>(scripts: &[Script<'s>], cell: &Cell<'_>, outcome: &mut Outcome<'s
     for script in scripts {
         match (script.test.at(cell), &script.answer) {
             (Truth::No, _) => {}
+            _ if script.tests_certificate => outcome.certificate_test = Some(script.statement),
             (Truth::Yes, None) if script.rewrite.is_some() => {
                 outcome.rewrite.clone_from(&script.rewrite);
                 return false;

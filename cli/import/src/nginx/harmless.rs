@@ -8,7 +8,7 @@ use crate::Class;
 use crate::context::{Context, Explanation};
 use crate::model::{
     CIPHERS_REASON, CONNECT_REASON, ERROR_PAGE_REASON, GZIP_REASON, HTTP_REASON, KEEP_ALIVE_REASON,
-    MONITORING_REASON, PROCESS_REASON, TLS_REASON,
+    MONITORING_REASON, PROCESS_REASON, STATIC_REASON, TICKET_REASON, TLS_REASON,
 };
 use crate::statement::{Statement, is_one_of};
 
@@ -41,7 +41,7 @@ const COMMON: &[Explanation] = &[
         MONITORING_REASON,
     ),
     ("types default_type", Class::NotNeeded, "applies only to files that nginx serves itself"),
-    ("proxy_connect_timeout proxy_next_upstream_timeout", Class::NotNeeded, CONNECT_REASON),
+    ("proxy_connect_timeout proxy_next_upstream_timeout", Class::Approximated, CONNECT_REASON),
     ("resolver*", Class::Network, RESOLVER_REASON),
     (
         "proxy_bind",
@@ -68,7 +68,7 @@ const COMMON: &[Explanation] = &[
 /// The TLS settings that do not restrict access. `ssl_verify_client` also matches this list, but is handled separately.
 const TLS: &str = "ssl_certificate ssl_certificate_key ssl_certificate_cache ssl_protocols ssl_ciphers ssl_prefer_* \
     ssl_ecdh_curve ssl_dhparam ssl_session_* ssl_stapling* ssl_buffer_size ssl_early_data ssl_conf_command ssl_alpn \
-    ssl_handshake_timeout ssl_password_file ssl_trusted_certificate ssl_client_certificate ssl_verify_* proxy_ssl_*";
+    ssl_handshake_timeout ssl_password_file ssl_trusted_certificate ssl_client_certificate ssl_crl ssl_verify_* proxy_ssl_*";
 
 const STREAM_TRANSLATED: &str = "server upstream listen proxy_pass allow deny limit_conn* proxy_timeout \
     proxy_protocol proxy_ssl proxy_next_upstream*";
@@ -98,6 +98,7 @@ const HTTP_TRANSLATED: &str = "server upstream listen server_name ssl location i
     allow deny limit_conn*";
 
 const HTTP: &[Explanation] = &[
+    ("gzip_static", Class::LeftOut, STATIC_REASON),
     ("gzip*", Class::NotNeeded, GZIP_REASON),
     ("keepalive_* proxy_http_version", Class::Approximated, KEEP_ALIVE_REASON),
     ("http2*", Class::NotNeeded, HTTP2_REASON),
@@ -113,7 +114,7 @@ const HTTP: &[Explanation] = &[
          client_body_buffer_size client_body_temp_path client_body_in_* output_buffers postpone_output \
          fastcgi_temp_path uwsgi_temp_path scgi_temp_path",
         Class::NotNeeded,
-        "proxies stream bodies and do not buffer them",
+        "proxies size and place their buffers themselves",
     ),
     (
         "aio* directio* read_ahead open_file_cache* lingering_* reset_timedout_connection proxy_headers_hash_* \
@@ -139,25 +140,26 @@ const HTTP: &[Explanation] = &[
         "no imported location inherits it",
     ),
     ("server_tokens", Class::NotNeeded, "proxies send no version"),
+    ("error_page recursive_error_pages", Class::LeftOut, ERROR_PAGE_REASON),
     (
-        "error_page recursive_error_pages proxy_intercept_errors grpc_intercept_errors",
-        Class::LeftOut,
-        ERROR_PAGE_REASON,
+        "proxy_intercept_errors grpc_intercept_errors",
+        Class::Approximated,
+        "a server's error response reaches the client unchanged",
     ),
     (TLS, Class::LeftOut, HTTP_REASON),
     // Directives that serve files, or that reach servers by protocols other than HTTP.
     (
         "root alias index try_files autoindex* etag if_modified_since max_ranges disable_symlinks fastcgi_* uwsgi_* scgi_* \
-         memcached_* http3* quic_* dav_* create_full_put_path min_delete_depth mp4_* fancyindex*",
+         memcached_* dav_* create_full_put_path min_delete_depth mp4_* fancyindex* proxy_cache* proxy_no_cache proxy_store*",
         Class::LeftOut,
-        HTTP_REASON,
+        STATIC_REASON,
     ),
     // Directives that change or store responses.
     (
         "expires charset* source_charset override_charset add_trailer more_set_headers more_clear_headers sub_filter* \
          brotli* zstd* gunzip* chunked_transfer_encoding msie_* absolute_redirect port_in_redirect \
          server_name_in_redirect proxy_redirect proxy_cookie_* proxy_pass_header grpc_pass_header proxy_ignore_* \
-         proxy_force_ranges proxy_cache* proxy_no_cache proxy_store* slice userid* mirror* ssi* \
+         proxy_force_ranges http3* quic_* slice userid* mirror* ssi* \
          add_before_body add_after_body addition_types subs_filter* pagespeed header_filter_by_lua* body_filter_by_lua*",
         Class::LeftOut,
         HTTP_REASON,
@@ -192,9 +194,8 @@ const UPSTREAM: &[Explanation] = &[
 ];
 
 /// Directives that count as restrictions although they match a wildcard in the lists of harmless directives. They pass
-/// requests elsewhere or reject some servers.
-const EXCEPTIONS: &str =
-    "fastcgi_pass uwsgi_pass scgi_pass memcached_pass proxy_ssl_crl grpc_ssl_crl";
+/// requests elsewhere.
+const EXCEPTIONS: &str = "fastcgi_pass uwsgi_pass scgi_pass memcached_pass";
 
 /// The restrictions that accept the argument `off`, which disables them in a block and in its nested blocks.
 const SWITCHES: &str =
@@ -247,6 +248,9 @@ impl Module {
             ("set", name) if is_one_of(name, "$args $arg_* $http_* $cookie_*") => false,
             _ if denies_methods(statement) => self == Module::Http,
             ("proxy_pass_request_headers" | "proxy_pass_request_body", value) => value == "on",
+            ("ssl_verify_client", value) => is_one_of(value, "on off optional optional_no_ca"),
+            ("proxy_ssl_verify" | "grpc_ssl_verify", value) => is_one_of(value, "on off"),
+            ("proxy_ssl_crl", _) => self == Module::Http,
             _ if is_one_of(keyword, EXCEPTIONS) => false,
             _ => self.lists(keyword),
         }
@@ -274,6 +278,15 @@ impl Module {
                 && !self.is_harmless(statement)
             {
                 context.explain(statement, Class::LeftOut, RESTRICTION_REASON);
+            }
+            match (statement.keyword(), statement.word(1)) {
+                ("ssl_session_tickets", "off") => {
+                    context.explain(statement, Class::Approximated, TICKET_REASON)
+                }
+                ("proxy_cache" | "proxy_store" | "gzip_static" | "autoindex", "off") => {
+                    context.explain(statement, Class::NotNeeded, "proxies do not do this either")
+                }
+                _ => {}
             }
         }
         self.tables().iter().for_each(|table| context.explain_known(statements, table));

@@ -5,9 +5,7 @@ use holdfast_schema::config::{HttpOptions, RequestOptions, Template, Variable, s
 use super::directives::Levels;
 use crate::Class;
 use crate::context::Context;
-use crate::model::{
-    COOKIE_REASON, CREDENTIAL_REASON, FORGEABLE_REASON, FORWARDED_REASON, HEADER_REASON, Host,
-};
+use crate::model::{COOKIE_REASON, CREDENTIAL_REASON, FORGEABLE_REASON, HEADER_REASON, Host};
 use crate::routing::{Edit, Outcome};
 use crate::statement::Statement;
 use crate::values::split_port;
@@ -61,7 +59,7 @@ pub fn proxy_headers<'s>(
         Vec::from_iter(Edit::new(false, "Host", Some(authority)).filter(|_| !sets_host));
     let mut identities =
         Vec::from_iter(login.basic_auth.as_ref().map(|_| ("remote_user", "{user}")));
-    if levels.last("ssl_verify_client").is_some_and(|statement| statement.word(1) == "on") {
+    if super::tls::verification(levels).is_some() {
         identities.push(("ssl_client_s_dn", "{certificate-subject}"));
     }
     for statement in statements {
@@ -71,6 +69,8 @@ pub fn proxy_headers<'s>(
             continue;
         }
         let not_needed = match (name.to_ascii_lowercase().as_str(), value) {
+            // `$host` lacks the port, which clients send unless it is the scheme's default.
+            ("host", "$host") if !levels.has_default_port() => None,
             ("host", _) if matches!(split_port(value).0, "$host" | "$http_host") => {
                 Some("proxies keep the client's Host")
             }
@@ -79,7 +79,9 @@ pub fn proxy_headers<'s>(
             }
             ("x-forwarded-for", "$proxy_add_x_forwarded_for" | "$remote_addr")
             | ("x-forwarded-proto", "$scheme")
-            | ("x-forwarded-host", "$host" | "$http_host") => Some(FORWARDED_REASON),
+            | ("x-forwarded-host", "$host" | "$http_host") => {
+                Some("proxies always set this header")
+            }
             (name, _) if repeats_client(name, value) => Some("proxies pass on the client's header"),
             _ => None,
         };

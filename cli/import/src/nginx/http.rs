@@ -10,7 +10,7 @@ use super::harmless::Module;
 use super::locations::{Kind, Location, Reader};
 use super::selection::{self, Names, Server};
 use super::sockets::{self, Listen};
-use super::{Scope, access, limits};
+use super::{Scope, access, defaults, limits, tls};
 use crate::context::Context;
 use crate::model::{Front, GZIP_REASON, MONITORING_REASON, Model, Rule, Service, UNKNOWN_CAUSE};
 use crate::routing::{self, Cells, Edit, Test};
@@ -71,7 +71,7 @@ pub fn read<'s>(
     for block in blocks() {
         let is_status = |location: &Statement| location.last("stub_status").is_some();
         if block.last("location").is_some() && block.all("location").all(is_status) {
-            context.explain(block, Class::NotNeeded, MONITORING_REASON);
+            context.explain(block, Class::LeftOut, MONITORING_REASON);
         } else if block.is_handled() {
             for named in block.all("location").filter(|location| !location.is_handled()) {
                 context.explain(named, Class::LeftOut, "proxies have no internal redirects");
@@ -123,18 +123,23 @@ fn service<'s>(
     service.protocol =
         Some(if front.tls { ListenerProtocol::Https } else { ListenerProtocol::Http });
     if front.tls {
-        terminate_tls(context, &mut servers, *default, &mut service);
+        tls::terminate(context, &mut servers, *default, &mut service.options.http);
     }
     move_access_rules(context, &mut servers, &mut service);
     closed_by.iter().for_each(|listen| service.close(context, &listen.origin(), UNKNOWN_CAUSE));
     settings(context, &reader, &main, &servers, &mut service);
     scope.limit(main.last("limit_conn"), &mut service);
-    let has_client_ca = service.options.http.client_ca.is_some();
+    let http = &service.options.http;
+    let (has_client_ca, is_optional) = (http.client_ca.is_some(), http.client_certificate_optional);
     routing::apply(context, &mut service, &cells, |cell| {
         let mut outcome = selection::decide(&servers, *default, cell);
         if !has_client_ca {
             super::headers::remove_subjects(&mut outcome);
+            outcome
+                .closed_by
+                .extend(outcome.certificate_test.filter(|_| outcome.rule.redirect.is_none()));
         }
+        outcome.rule.require_certificate = is_optional && outcome.certificate_test.is_some();
         outcome
     })?;
     Ok(Some(service))
@@ -178,44 +183,7 @@ fn server<'s>(
     context.spend(block.place, size)?;
     reader.cells.edits = reader.cells.edits.max(size);
     let max_body = limits::max_body(&levels);
-    Ok(Server { block, levels, names, scripts, edits, max_body, locations, closed_by: None })
-}
-
-fn terminate_tls(
-    context: &mut Context<'_>,
-    servers: &mut [Server<'_>],
-    default: usize,
-    service: &mut Service,
-) {
-    let http = &mut service.options.http;
-    // List the default server's certificates first, because a listener presents its first certificate to clients that
-    // send no known server name.
-    for Server { levels, .. } in [&servers[default]].into_iter().chain(servers.iter()) {
-        for (chain, key) in
-            levels.all("ssl_certificate").into_iter().zip(levels.all("ssl_certificate_key"))
-        {
-            let name = context.certificate(&chain.origin(), chain.take(1), key.take(1));
-            if !http.certificates.contains(&name) {
-                http.certificates.push(name);
-            }
-        }
-    }
-    fn required<'s>(server: &Server<'s>) -> Option<&'s Statement> {
-        server.levels.last("ssl_verify_client").filter(|statement| statement.word(1) == "on")
-    }
-    fn ca<'s>(server: &Server<'s>) -> Option<&'s Statement> {
-        required(server).and(server.levels.last("ssl_client_certificate"))
-    }
-    let file = |server: &Server<'_>| ca(server).map(|statement| statement.word(1).to_owned());
-    let shared = ca(&servers[0]).filter(|_| servers.iter().all(|s| file(s) == file(&servers[0])));
-    http.client_ca =
-        shared.map(|statement| context.authority(&statement.origin(), statement.word(1)));
-    for server in servers {
-        let Some(statement) = required(server) else { continue };
-        statement.take(1);
-        server.closed_by = shared.is_none().then_some(statement);
-        ca(server).filter(|_| shared.is_some()).inspect(|statement| _ = statement.take(1));
-    }
+    Ok(Server { block, levels, names, scripts, edits, max_body, locations, certificate_test: None })
 }
 
 /// Turns the access rules into the listener's lists, if all locations have the same rules.
@@ -250,10 +218,28 @@ fn settings(
     service.tcp_idle_ms = Some(limits::keep_alive_ms(main));
     let http = &mut service.options.http;
     http.header_timeout_ms = main.last("client_header_timeout").and_then(|s| s.value(1, seconds));
-    for (levels, ..) in &reader.forwarding {
+    // nginx drops request headers whose names have other characters than letters, digits and hyphens.
+    let switches = |server: &Server<'_>| {
+        let mut found =
+            [("underscores_in_headers", "on"), ("ignore_invalid_headers", "off")].into_iter();
+        found
+            .any(|(keyword, value)| server.levels.last(keyword).is_some_and(|s| s.word(1) == value))
+    };
+    let forwards = !reader.forwarding.is_empty();
+    (http.keep_header_case, http.strict_header_names) =
+        (forwards, forwards && !servers.iter().all(switches));
+    for server in servers.iter().filter(|server| switches(server) != http.strict_header_names) {
+        server.levels.is_on("underscores_in_headers");
+        server.levels.is_on("ignore_invalid_headers");
+    }
+    for (levels, pass, _) in &reader.forwarding {
+        defaults::note(context, levels, pass, http);
         if let Some(statement) = levels.last("gzip").filter(|switch| switch.take(1) == "on") {
             http.gzip = true;
             context.explain(statement, Class::Approximated, GZIP_REASON);
+            levels
+                .last("gzip_types")
+                .inspect(|types| context.explain(types, Class::Approximated, GZIP_REASON));
         }
     }
     let logs = servers.iter().flat_map(|server| server.levels.all("access_log"));

@@ -1,7 +1,8 @@
 //! Translates a location's timeouts, limits, retries and error pages.
 
-use holdfast_schema::config::{HttpOptions, NumberSet, RuleSpec, parse_size};
+use holdfast_schema::config::{HttpOptions, NumberSet, RequestBody, RuleSpec, parse_size};
 
+use super::defaults::BUFFERING_REASON;
 use super::directives::Levels;
 use crate::Class;
 use crate::context::Context;
@@ -45,12 +46,30 @@ pub fn read(
 ) -> (RuleSpec, Option<Zone>) {
     let setting = |name: &str| levels.last(&format!("{module}_{name}"));
     let duration = |name: &str| setting(name)?.value(1, seconds);
-    let mut limits = levels.all("limit_req").into_iter();
-    let (rule, zone) = limits.find_map(|limit| rate(context, levels, limit)).unzip();
+    let (rule, zone) = strictest_rate(context, levels).unzip();
     let mut rule = rule.unwrap_or_default();
+    let streams = module == "grpc"
+        || setting("request_buffering").is_some_and(|switch| switch.take(1) == "off");
+    rule.request.request_body =
+        Some(if streams { RequestBody::Streamed } else { RequestBody::Buffered });
+    if let Some(statement) =
+        setting("request_buffering").filter(|_| streams && setting("http_version").is_none())
+    {
+        let reason = "chunked uploads are streamed too, whereas nginx buffers them for HTTP/1.0";
+        context.explain(statement, Class::Approximated, reason);
+    }
+    if let Some(statement) = setting("buffering").filter(|switch| switch.take(1) == "on") {
+        context.explain(statement, Class::Approximated, BUFFERING_REASON);
+    }
     let read = duration("read_timeout").unwrap_or(READ_TIMEOUT_MS);
     rule.response_timeout_ms = Some(read);
     rule.idle_timeout_ms = Some(read.max(keep_alive_ms(levels)));
+    if let Some(statement) =
+        levels.last("keepalive_timeout").filter(|_| keep_alive_ms(levels) < read)
+    {
+        let reason = "an idle connection may stay open for the longer `proxy_read_timeout`, because `idle-timeout` covers both";
+        context.note(&statement.origin(), Class::Approximated, reason);
+    }
     rule.connect_timeout_ms = duration("connect_timeout");
     rule.request.max_body = Some(max_body(levels).to_owned());
     let tries_once = setting("next_upstream_tries").is_some_and(|tries| tries.word(1) == "1");
@@ -71,12 +90,8 @@ fn parameter<'s>(statement: &'s Statement, name: &str) -> Option<&'s str> {
     statement.words_from(1).find_map(|word| word.strip_prefix(name))
 }
 
-/// Translates `limit_req zone=NAME [burst=NUMBER]`.
-fn rate(
-    context: &mut Context<'_>,
-    levels: &Levels<'_>,
-    limit: &Statement,
-) -> Option<(RuleSpec, Zone)> {
+/// Translates `limit_req zone=NAME [burst=NUMBER]`. Returns the rule and the zone's statement.
+fn rate<'s>(levels: &Levels<'s>, limit: &Statement) -> Option<(RuleSpec, &'s Statement)> {
     let name = parameter(limit, "zone=").filter(|_| !levels.is_on("limit_req_dry_run"))?;
     let zone = levels.all("limit_req_zone").into_iter().find(|zone| {
         parameter(zone, "zone=").and_then(|value| value.split(':').next()) == Some(name)
@@ -93,7 +108,33 @@ fn rate(
     }
     // Add 1, because nginx's `burst` excludes the first request, whereas `request-burst` includes it.
     request.request_burst = parameter(limit, "burst=").map_or(Some(0), number)?.checked_add(1);
-    is_valid(&rule).then(|| {
+    is_valid(&rule).then_some((rule, zone))
+}
+
+/// Translates the `limit_req` with the lowest rate, because a rule has one rate. A limit on addresses takes precedence,
+/// because a client can evade one on a header.
+fn strictest_rate(context: &mut Context<'_>, levels: &Levels<'_>) -> Option<(RuleSpec, Zone)> {
+    let mut limits = Vec::from_iter(
+        levels.all("limit_req").into_iter().filter_map(|limit| Some((limit, rate(levels, limit)?))),
+    );
+    limits.sort_by_key(|(_, (RuleSpec { request, .. }, _))| {
+        let per_minute = request
+            .requests_per_second
+            .map(|count| count.saturating_mul(60))
+            .or(request.requests_per_minute);
+        (request.rate_header.is_some(), per_minute, request.request_burst)
+    });
+    let mut limits = limits.into_iter();
+    limits.next().map(|(limit, (mut rule, zone))| {
+        for (other, (RuleSpec { request, .. }, _)) in limits {
+            let reason = if request.rate_header == rule.request.rate_header {
+                rule.request.request_burst = rule.request.request_burst.min(request.request_burst);
+                "a rule has one limit, so it gets the strictest rate and the smallest burst of its location"
+            } else {
+                "a rule has one limit, and its location has another with a different key"
+            };
+            context.explain(other, Class::LeftOut, reason);
+        }
         zone.take_all();
         for statement in levels.last("limit_req_status").into_iter().chain([limit]) {
             context.explain(statement, Class::Approximated, RATE_REASON);

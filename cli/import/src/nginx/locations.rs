@@ -6,9 +6,8 @@ use super::directives::{self, Levels, Script};
 use super::harmless::Module;
 use super::{Scope, access, corrections, headers, limits, logins, variables};
 use crate::build::access::{admitted, dual_lists};
-use crate::certificates::SYSTEM_CA;
 use crate::context::Context;
-use crate::model::{MONITORING_REASON, Model, Pool, REWRITE_REASON, Rule};
+use crate::model::{MONITORING_REASON, Model, Pool, REWRITE_REASON, Rule, STATIC_REASON};
 use crate::routing::{Cell, Cells, Edit, Field, Outcome, Rewrite, Test, Truth, refuses, status};
 use crate::statement::Statement;
 use crate::{Class, Error};
@@ -267,7 +266,7 @@ impl<'s> Reader<'_, 's> {
             block.last("proxy_pass grpc_pass").filter(|_| block.last("internal").is_none())
         else {
             if let Some(statement) = block.last("stub_status") {
-                context.explain(statement, Class::NotNeeded, MONITORING_REASON);
+                context.explain(statement, Class::LeftOut, MONITORING_REASON);
             } else if block.last("internal").is_some()
                 && logins::is_requested(levels.blocks[1], location.path)
             {
@@ -282,8 +281,10 @@ impl<'s> Reader<'_, 's> {
                 }
             } else if location.scripts.is_empty() && access::verdict(&location.rules) != Some(false)
             {
-                let reason = "proxies serve no files and use only HTTP with servers, so its requests get 404";
-                context.note(&block.origin(), Class::LeftOut, reason);
+                context.note_refusal(
+                    &block.origin(),
+                    format!("its requests get 404, or find no listener, because {STATIC_REASON}"),
+                );
             }
             return Ok(());
         };
@@ -367,19 +368,12 @@ impl<'s> Reader<'_, 's> {
             wanted.connection.backend_protocol = BackendProtocol::Http2;
         }
         if tls {
-            let setting = |name: &str| levels.last(&format!("{module}_ssl_{name}"));
-            let ca = levels.is_on(&format!("{module}_ssl_verify")).then(|| {
-                match setting("trusted_certificate") {
-                    Some(statement) => context.authority(&statement.origin(), statement.take(1)),
-                    None => context.authority(&pass.origin(), SYSTEM_CA),
-                }
-            });
-            let sends_name = levels.is_on(&format!("{module}_ssl_server_name"));
             let host = authority.split(':').next().unwrap_or_default();
-            let name = setting("name").map_or(host, |statement| statement.take(1));
-            let name = Some(name).filter(|_| sends_name || ca.is_some());
-            wanted.use_tls(context, ca, name);
+            super::tls::originate(context, levels, module, host, &mut wanted);
         }
+        let (timeout, length) = upstream.queue.unzip();
+        (wanted.connection.queue_timeout_ms, wanted.connection.max_queued) =
+            (timeout, length.flatten());
         location.pool =
             Some(self.scope.variant(context, upstream.pool, wanted.connection, self.model)?);
         location.edits = headers::proxy_headers(

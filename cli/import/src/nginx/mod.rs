@@ -3,6 +3,7 @@
 mod access;
 mod conditions;
 mod corrections;
+mod defaults;
 mod directives;
 mod harmless;
 mod headers;
@@ -14,6 +15,7 @@ mod selection;
 mod sockets;
 mod stream;
 mod syntax;
+mod tls;
 mod upstream;
 mod variables;
 
@@ -73,7 +75,8 @@ impl Scope<'_> {
         }
         let servers = vec![upstream::server(context, statement, name, default_port)?];
         model.pools.push(Pool { origin: statement.origin(), servers, ..Default::default() });
-        let upstream = Upstream { pool: model.pools.len() - 1, scheduler: Scheduler::RoundRobin };
+        let upstream =
+            Upstream { pool: model.pools.len() - 1, scheduler: Scheduler::RoundRobin, queue: None };
         // A stream's group is named after its only listener.
         if default_port != 0 {
             model.pools[upstream.pool].name = name.to_owned();

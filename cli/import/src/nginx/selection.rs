@@ -22,8 +22,8 @@ pub struct Server<'s> {
     pub edits: Vec<Edit>,
     pub max_body: &'s str,
     pub locations: Vec<Location<'s>>,
-    /// The statement that requires client certificates, if the listener cannot require the same.
-    pub closed_by: Option<&'s Statement>,
+    /// The server's `ssl_verify_client`, if the listener does not refuse the same clients by itself.
+    pub certificate_test: Option<&'s Statement>,
 }
 
 /// The names of a server.
@@ -92,8 +92,7 @@ pub fn decide<'s>(servers: &[Server<'s>], default: usize, cell: &Cell<'_>) -> Ou
         names.filter(|(name, _)| name.at(cell).holds()).max_by_key(|(name, _)| name.specificity());
     let (name, server) =
         (matched.map(|(name, _)| name), matched.map_or(&servers[default], |(_, server)| server));
-    let mut outcome = Outcome::default();
-    outcome.closed_by.extend(server.closed_by);
+    let mut outcome = Outcome { certificate_test: server.certificate_test, ..Default::default() };
     let (mut selected, mut rivals) = (None, Vec::new());
     if !directives::run(&server.scripts, cell, &mut outcome) {
         match select(&server.locations, cell, &mut rivals).0 {
@@ -125,7 +124,7 @@ pub fn decide<'s>(servers: &[Server<'s>], default: usize, cell: &Cell<'_>) -> Ou
     {
         let mut locations = Vec::new();
         let choice = select(&rival.locations, cell, &mut locations).0;
-        if rival.closed_by.is_some()
+        if rival.certificate_test.is_some()
             || rival.scripts.iter().any(|script| script.may_apply(cell))
             || !matches!(choice, Choice::Location(location) if is_alike(location))
             || !locations.into_iter().all(is_alike)

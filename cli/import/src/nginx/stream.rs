@@ -56,7 +56,10 @@ impl<'s> Settings<'s> {
                 }
                 "limit_conn" => self.limit = Some(statement),
                 "ssl_preread" => self.preread = if_on,
-                "ssl_verify_client" => self.verify_client = if_on,
+                "ssl_verify_client" => {
+                    self.verify_client =
+                        Some(statement).filter(|s| matches!(s.word(1), "on" | "optional"))
+                }
                 _ => {}
             }
         }
@@ -144,7 +147,7 @@ fn server<'s>(
         }
         (None, _) => target(context, scope, pass, pass.word(1), model),
     };
-    let Some(Upstream { pool, scheduler }) = upstream else { return Ok(None) };
+    let Some(Upstream { pool, scheduler, .. }) = upstream else { return Ok(None) };
     block.take(0);
     let servers = &model.pools[pool];
     if service.protocol.is_none() {
@@ -167,8 +170,10 @@ fn server<'s>(
     let timeout =
         settings.timeout.and_then(|statement| seconds(statement.word(1))).or(Some(600_000));
     let has_tcp = service.fronts.iter().any(|front| front.protocol == Protocol::Tcp);
-    if let Some(statement) = settings.timeout.filter(|_| has_tcp && service.protocol.is_none()) {
-        context.note(&statement.origin(), Class::Approximated, IDLE_REASON);
+    match settings.timeout {
+        _ if !has_tcp || service.protocol.is_some() => {}
+        Some(statement) => context.note(&statement.origin(), Class::Approximated, IDLE_REASON),
+        None => context.note_default(block.place, "proxy_timeout 10m", IDLE_REASON),
     }
     (service.tcp_idle_ms, service.udp_idle_ms) = (timeout, timeout);
     let options = &mut service.options;
@@ -197,12 +202,21 @@ fn terminate_tls(
     service.terminate_tls(context);
     let http = &mut service.options.http;
     for (chain, key) in all("ssl_certificate").zip(all("ssl_certificate_key")) {
-        http.certificates.push(context.certificate(&chain.origin(), chain.take(1), key.take(1)));
+        http.certificates.push(context.certificate(
+            &chain.origin(),
+            chain.take(1),
+            key.take(1),
+            &[],
+        ));
     }
     if let Some((switch, ca)) = verify_client.zip(all("ssl_client_certificate").last()) {
         switch.take(1);
-        http.client_ca = Some(context.authority(&ca.origin(), ca.take(1)));
+        let crl = all("ssl_crl").last().map(|crl| crl.take(1));
+        http.client_ca = Some(context.authority(&ca.origin(), ca.take(1), crl));
+        http.client_certificate_optional = switch.word(1) == "optional";
     }
+    http.tls_version =
+        all("ssl_protocols").last().and_then(|protocols| super::tls::version(context, protocols));
     for statement in all("ssl_alpn") {
         statement.take_all();
         http.alpn = statement.words_from(1).map(str::to_owned).collect();

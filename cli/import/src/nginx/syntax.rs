@@ -11,6 +11,22 @@ use crate::{Class, Error};
 const STANDARD_FILES: &str = "mime.types proxy_params fastcgi_params fastcgi.conf uwsgi_params scgi_params koi-utf \
     koi-win win-utf options-ssl-nginx.conf";
 
+/// The directives whose arguments nginx compares without regard to case, and on which an import depends.
+const CASELESS: &str = "ssl ssl_preread ssl_protocols ssl_verify_client proxy_ssl proxy_ssl_protocols proxy_ssl_verify \
+    proxy_ssl_server_name grpc_ssl_protocols grpc_ssl_verify grpc_ssl_server_name proxy_protocol proxy_buffering \
+    proxy_request_buffering proxy_next_upstream grpc_next_upstream proxy_pass_request_* underscores_in_headers \
+    ignore_invalid_headers gzip http2 limit_req_dry_run real_ip_recursive satisfy";
+
+fn normalise_case(words: &mut [String]) {
+    if let [keyword, values @ ..] = words
+        && is_one_of(keyword, CASELESS)
+    {
+        for value in values {
+            *value = value.to_ascii_lowercase().replace("tlsv", "TLSv").replace("sslv", "SSLv");
+        }
+    }
+}
+
 pub fn parse(context: &mut Context<'_>, source: &Source) -> Result<Vec<Statement>, Error> {
     let mut tree = Tree::default();
     file(context, &mut tree, source, 0)?;
@@ -50,6 +66,7 @@ fn file(
             }
             None | Some(';' | '}') => {
                 if !words.is_empty() {
+                    normalise_case(&mut words);
                     let statement = context.statement(place, std::mem::take(&mut words))?;
                     if next != Some(';') {
                         context.note(

@@ -1,6 +1,6 @@
 //! Reads an nginx `upstream` block.
 
-use holdfast_schema::config::{CheckType, HealthCheck, Scheduler};
+use holdfast_schema::config::{CheckType, HealthCheck, Scheduler, limits};
 
 use super::harmless::Module;
 use crate::Class;
@@ -15,7 +15,12 @@ pub struct Upstream {
     /// An index into the model's pools.
     pub pool: usize,
     pub scheduler: Scheduler,
+    /// The values of `queue-timeout` and `max-queued`, if HTTP requests wait for the servers.
+    pub queue: Option<(u32, Option<u32>)>,
 }
+
+/// nginx's default timeout of `queue`.
+const QUEUE_TIMEOUT_MS: u32 = 60_000;
 
 /// Parses `HOST:PORT`. The port may be missing, or be the variable for the port that the client used.
 pub fn server(
@@ -91,9 +96,25 @@ pub fn read(
     let scheduler = block
         .last("least_conn least_time hash ip_hash random")
         .map(|method| scheduler(context, method));
+    let queue = if default_port == 0 { None } else { queue(context, block, &pool) };
     Module::Upstream.explain_rest(context, &block.children);
     pools.push(pool);
-    Upstream { pool: pools.len() - 1, scheduler: scheduler.unwrap_or(Scheduler::RoundRobin) }
+    Upstream { pool: pools.len() - 1, scheduler: scheduler.unwrap_or(Scheduler::RoundRobin), queue }
+}
+
+/// Translates `queue NUMBER [timeout=TIME]`. An upstream with `max_conns` gets a queue in any case.
+fn queue(context: &mut Context<'_>, block: &Statement, pool: &Pool) -> Option<(u32, Option<u32>)> {
+    let Some(statement) = block.last("queue") else {
+        let limited = pool.servers.iter().find(|server| server.max_connections.is_some())?;
+        let reason = "at `max_conns`, requests wait for up to `queue-timeout` instead of failing";
+        context.note(&limited.origin, Class::Approximated, reason);
+        return Some((QUEUE_TIMEOUT_MS, None));
+    };
+    let timeout = statement.value(2, |word| seconds(word.strip_prefix("timeout=")?));
+    let length = statement
+        .value(1, number)
+        .map(|length| length.clamp(*limits::QUEUED.start(), *limits::QUEUED.end()));
+    Some((timeout.unwrap_or(QUEUE_TIMEOUT_MS).min(*limits::QUEUE_TIMEOUT_MS.end()), length))
 }
 
 fn scheduler(context: &mut Context<'_>, method: &Statement) -> Scheduler {

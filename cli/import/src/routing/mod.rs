@@ -181,7 +181,7 @@ pub fn apply<'s>(
         }
     }
     for statement in closers.into_values() {
-        context.note(&statement.origin(), Class::LeftOut, CLOSED_REASON);
+        context.note_refusal(&statement.origin(), CLOSED_REASON);
     }
     let (rules, counters) = list(tables);
     service.options.http.rules = rules;

@@ -21,6 +21,8 @@ pub struct Outcome<'s> {
     pub rewrite: Option<Rewrite<'s>>,
     /// The nginx zone or haproxy stick table that the rule's rate limit uses.
     pub counter: Option<Counter>,
+    /// The statement that refuses clients without a certificate, where certificates are otherwise optional.
+    pub certificate_test: Option<&'s Statement>,
 }
 
 /// Outcomes are equal if they give the same rules.

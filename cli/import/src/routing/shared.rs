@@ -11,8 +11,14 @@ use super::{Counter, header_name, refuses};
 use crate::model::Service;
 
 /// The keys for which a rule can override the listener's value.
-const OVERRIDES: [&str; 5] =
-    ["idle-timeout", "response-timeout", "connect-timeout", "max-body", "retry-status"];
+const OVERRIDES: [&str; 6] = [
+    "idle-timeout",
+    "response-timeout",
+    "connect-timeout",
+    "max-body",
+    "retry-status",
+    "request-body",
+];
 pub const RATE: [&str; 4] =
     ["requests-per-second", "requests-per-minute", "request-burst", "rate-header"];
 

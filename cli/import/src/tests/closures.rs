@@ -34,13 +34,18 @@ fn with_vip(text: &str) -> Outcome {
 fn assert_closed(input: &str, result: &Outcome) {
     let has_note =
         result.notes.iter().any(|note| note.class == LeftOut && note.reason.contains("REVIEW"));
-    assert!(result.is_closed() && has_note, "{input}\n{}{}", result.text, report(&result.notes));
+    assert!(
+        result.is_closed() && has_note,
+        "{input}\n{}{}",
+        result.text,
+        report(&result.notes, true)
+    );
 }
 
 #[track_caller]
 fn assert_open(input: &str, result: &Outcome) {
     let is_open = !result.text.contains("deny") && !result.text.contains("REVIEW");
-    assert!(is_open, "{input}\n{}{}", result.text, report(&result.notes));
+    assert!(is_open, "{input}\n{}{}", result.text, report(&result.notes, true));
 }
 
 /// Describes each backend of the first group with a letter: `p` (primary), `b` (backup) or `d` (drained). A nonzero
@@ -288,7 +293,7 @@ fn weaker_haproxy_check_closes_listener() {
     ] {
         let result = listen(&lines);
         assert_closed(&lines, &result);
-        assert!(!(report(&result.notes) + &result.text).contains("hunter2"), "{lines}");
+        assert!(!(report(&result.notes, true) + &result.text).contains("hunter2"), "{lines}");
     }
 }
 

@@ -168,7 +168,9 @@ fn client_certificates_stay_required() {
         frontend(&format!("bind 10.9.0.1:443 ssl crt /a.pem verify required {options}"))
     };
     bind("ca-file /staff.pem").has(r#"client-ca = "staff""#).routes(443, &[("h/", "a")]);
-    bind("ca-file /staff.pem crl-file /revoked.pem").routes(443, &[("h/", "review")]);
+    bind("ca-file /staff.pem crl-file /revoked.pem")
+        .notes(5, super::Class::Certificate, "--crl /revoked.pem")
+        .routes(443, &[("h/", "a")]);
     bind("").routes(443, &[("h/", "review")]).routes(80, &[("h/", "a")]);
 }
 

@@ -2,6 +2,7 @@
 
 mod closures;
 mod differences;
+mod effects;
 mod fuzz;
 mod haproxy_http;
 mod messages;
@@ -67,7 +68,7 @@ impl Outcome {
         assert!(
             found,
             "no {class:?} note with {text:?} in line {line}:\n{}",
-            super::report(&self.notes)
+            super::report(&self.notes, true)
         );
         self
     }

@@ -76,7 +76,9 @@ fn client_certificates_stay_required() {
     let verify = "server_name in.test; ssl_verify_client on; ssl_client_certificate staff.crt;";
     server(&format!("{tls} {verify}")).has(r#"client-ca = "staff""#).routes(443, &[("h/", "a")]);
     server(&format!("{tls} }} server {{ {tls} {verify} location / {{ proxy_pass http://a; }}"))
-        .routes(443, &[("in.test/", "review"), ("h/", "a")]);
+        .has("client-certificate-optional = true")
+        .has(r#"host = ["in.test"]; group = "a"; require-certificate = true"#)
+        .routes(443, &[("in.test/", "a"), ("h/", "a")]);
 }
 
 #[test]

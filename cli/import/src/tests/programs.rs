@@ -126,11 +126,11 @@ fn haproxy_proxies_keep_their_meaning() {
         .has(r#"health = { port = 5433, proxy-header = "none" }"#)
         .has(r#"weight = 10; host = "db.far.test"; port = 5432; backup = true"#)
         .has(r#"address = "10.9.1.4"; drain = true; health = { type = "none" }"#)
-        .notes(36, NotNeeded, "X-Forwarded-For")
+        .notes(36, NotNeeded, "always set")
         .notes(34, Placeholder, "--vip")
         .notes(39, Placeholder, "--loopback")
-        .notes(42, NotNeeded, "monitoring");
-    assert_eq!(result.lines_of(LeftOut), [0; 0]);
+        .notes(42, LeftOut, "monitoring");
+    assert_eq!(result.lines_of(LeftOut), [42]);
     let check = &result.spec.groups[1].health.check;
     assert_eq!((check.method.as_deref(), check.host.as_deref()), (Some("HEAD"), Some("site.test")));
     assert_eq!(check.status.as_ref().unwrap().to_string(), "200-399");

@@ -218,5 +218,5 @@ fn tcp_service_with_certificate_terminates_tls() {
         assert_eq!(protocols(&result), ["2 tls", "1 tcp"]);
         assert_eq!(result.lines_of(LeftOut), [0; 0]);
     }
-    haproxy("crl-file /revoked.pem").has(r#"deny = ["0.0.0.0/0"]"#);
+    haproxy("crl-file /revoked.pem").notes(2, super::Class::Certificate, "--crl /revoked.pem");
 }

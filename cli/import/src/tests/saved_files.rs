@@ -75,7 +75,7 @@ fn common_mistakes_get_notes() {
                 connect_timeout 9\n}\n}\nreal_server 10.9.1.1 80 {\n}\n}\n}\nvirtual_server 10.9.0.1 80 {\n}";
     let result = imported(text);
     result
-        .notes(3, Approximated, "shortened")
+        .has(r#"health = { type = "tcp", port = 80, timeout = "9s", rise = 1, fall = 2 }"#)
         .notes(4, LeftOut, "did you mean `weight`?")
         .notes(9, NotNeeded, "repeats")
         .notes(12, LeftOut, "closes no block")
@@ -89,14 +89,14 @@ fn includes_are_followed_or_reported() {
     let text = "stream {\nupstream a { include pool; }\ninclude absent;\nserver { listen 1; proxy_pass a; } }";
     let result = attempt(text.as_bytes(), &Options::default(), &files).unwrap();
     result.has(r#"address = "10.9.1.1:1""#).notes(3, LeftOut, "no such file");
-    assert!(report(&result.notes).contains("pool:2: left out: `odd`"));
+    assert!(report(&result.notes, true).contains("pool:2: left out: `odd`"));
 }
 
 #[test]
 fn notes_escape_controls_and_hide_passwords() {
     let text = "listen a\u{1b}[2J\nbind 10.9.0.1:1\nodd\\nx \u{202e}\u{9b}\nstats auth me:hunter2\nserver s 10.9.1.1:1";
     let result = imported(text);
-    let shown = report(&result.notes);
+    let shown = report(&result.notes, true);
     assert!(shown.contains(r"`odd\nx \u{202e}\u{9b}`") && !shown.contains("hunter2"), "{shown}");
     assert!(!(shown + &result.text).contains('\u{1b}'));
 }

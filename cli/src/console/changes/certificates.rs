@@ -68,7 +68,7 @@ fn source(form: &Parameters) -> Result<CertificateSource, Problem> {
             .ok_or_else(|| Problem::in_field("chain", "choose a file, or paste a certificate"))
     };
     Ok(match form.text("type") {
-        "ca" => CertificateSource::Ca { certificates: chain()? },
+        "ca" => CertificateSource::Ca { certificates: chain()?, revocation_lists: None },
         "acme" if hosts(form).is_empty() => {
             return Err(Problem::in_field("hosts", "ACME needs at least one host name"));
         }
@@ -82,11 +82,12 @@ fn source(form: &Parameters) -> Result<CertificateSource, Problem> {
             directory_ca: pem(form, "directory-ca")?,
             contact: form.parse("contact")?,
             dns: None,
+            profile: None,
             binding: Some(["eab-id", "eab-key"].map(|field| form.text(field)))
                 .filter(|pair| *pair != ["", ""])
                 .map(|[id, key]| AccountBinding { id: id.to_owned(), key: Secret(key.to_owned()) }),
         },
-        _ => CertificateSource::Uploaded { chain: chain()?, key: pem(form, "key")? },
+        _ => CertificateSource::Uploaded { chain: chain()?, key: pem(form, "key")?, client: false },
     })
 }
 

@@ -84,6 +84,7 @@ pub async fn add(visit: &Visit) -> Result<Plan, Problem> {
     let (form, name) = (&visit.parameters, visit.text("name"));
     let has_proxy = visit.cluster()?.proxies.iter().any(|proxy| proxy.state.receives_connections());
     let (mut site, mut draft) = (read(form, has_proxy)?, Draft::begin(visit, None).await?);
+    site.protect_backends(visit.cluster()?);
     if site.has_taken_name(&draft.spec) {
         return Err(Problem::in_field("name", "a listener or a group already has this name"));
     }

@@ -44,6 +44,8 @@ pub fn parse(key: &Key, input: &str) -> Result<(Value, String), String> {
     let lines = || input.lines().map(str::trim).filter(|line| !line.is_empty());
     let argument = match &key.kind {
         Kind::Text => unquote(input)?,
+        // Messages about a cluster file suggest a list in its syntax.
+        Kind::Texts if input.trim_start().starts_with("[\"") => input.trim().to_owned(),
         Kind::Texts => {
             let items: Vec<String> = lines().map(unquote).collect::<Result<_, _>>()?;
             let is_plain = |item: &String| {

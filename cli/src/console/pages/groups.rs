@@ -157,7 +157,7 @@ async fn sources(visit: &Visit, group: &GroupSpec) -> Markup {
             tr id={ "source-" (source.name) } {
                 th scope="row" { (source.name) }
                 td {
-                    (badge((match state { "ok" => Tone::Good, "failing" => Tone::Bad, _ => Tone::Idle }, state)))
+                    (badge((match state { "ok" => Tone::Good, "failing" | "empty" => Tone::Bad, _ => Tone::Idle }, state)))
                     @for reason in status.iter().flat_map(|s| s.error.iter().chain(&s.left_out_reasons)) {
                         p.reason { (reason) }
                     }

@@ -39,5 +39,26 @@ pub fn section(visit: &Visit, is_shown: impl Fn(&str, &str) -> bool) -> Markup {
     };
     html! {
         @if !items.is_empty() { (card("HTTP requests", scope, html! { (table(&headings, rows)) (pager.render("item")) })) }
+        (queues(traffic, is_shown))
+    }
+}
+
+/// Renders the groups whose requests have recently waited for a backend.
+fn queues(traffic: &HttpTraffic, is_shown: impl Fn(&str, &str) -> bool) -> Markup {
+    let shown =
+        Vec::from_iter(traffic.queues.iter().filter(|(group, _)| is_shown("backend", group)));
+    let rows = html! {
+        @for (group, counts) in &shown {
+            tr {
+                th scope="row" { a href=(child("/groups", group)) { (group) } }
+                td.number { (counts.waiting) }
+                td.number { (counts.waited) }
+                td.number { (counts.time_us / 1_000 / counts.waited.max(1)) " ms" }
+            }
+        }
+    };
+    let scope = html! { span.muted { "Last " (HttpTraffic::WINDOW_S) " s" } };
+    html! {
+        @if !shown.is_empty() { (card("Queued requests", scope, table(&["Group", ">Waiting now", ">Have waited", ">Mean wait"], rows))) }
     }
 }

@@ -87,7 +87,8 @@ impl Line<'_> {
         self.raw(",\"error\":").text(entry.error.as_bytes(), MAX_NAME_BYTES);
         self.raw(",\"error_detail\":").text(entry.error_detail, MAX_DETAIL_BYTES);
         self.raw(",\"request_id\":").text(entry.request_id.as_bytes(), MAX_NAME_BYTES);
-        self.raw(",\"user\":").text(entry.user.as_bytes(), MAX_NAME_BYTES).raw("}\n");
+        self.raw(",\"user\":").text(entry.user.as_bytes(), MAX_NAME_BYTES);
+        self.raw(",\"queue_time\":").optional(entry.queue_time, Self::seconds).raw("}\n");
     }
 
     /// Writes the fields of the combined log format, followed by the fields that only Holdfast logs.
@@ -118,7 +119,8 @@ impl Line<'_> {
         self.raw(" request_length=").number(entry.request_length);
         self.raw(" error=").escaped(entry.error.as_bytes(), MAX_NAME_BYTES);
         self.raw(" error_detail=").text(entry.error_detail, MAX_DETAIL_BYTES);
-        self.raw(" request_id=").escaped(entry.request_id.as_bytes(), MAX_NAME_BYTES).raw("\n");
+        self.raw(" request_id=").escaped(entry.request_id.as_bytes(), MAX_NAME_BYTES);
+        self.raw(" queue_time=").optional(entry.queue_time, Self::seconds).raw("\n");
     }
 
     fn raw(&mut self, text: &str) -> &mut Self {

@@ -40,6 +40,8 @@ pub struct Entry<'a> {
     pub backend: Option<SocketAddr>,
     /// The time from the request's header to the end of the response.
     pub request_time: Duration,
+    /// The time that the request has waited for a backend.
+    pub queue_time: Option<Duration>,
     /// The time until the header of the backend's response arrived.
     pub backend_time: Option<Duration>,
     /// The status sent to the client; 499 if the client disconnected first, and 0 for a relayed connection.
@@ -81,6 +83,7 @@ impl Entry<'_> {
             rule: "",
             backend: None,
             request_time: Duration::ZERO,
+            queue_time: None,
             backend_time: None,
             status: 0,
             backend_status: None,

@@ -27,6 +27,7 @@ fn entry() -> Entry<'static> {
         rule: "api",
         backend: "[2001:db8::7]:8080".parse().ok(),
         request_time: Duration::from_micros(1_002_030),
+        queue_time: Some(Duration::from_millis(250)),
         backend_time: Some(Duration::from_micros(500)),
         status: 200,
         backend_status: Some(201),
@@ -101,7 +102,7 @@ fn json_line_has_every_field() {
         "request_length": 120, "body_bytes_sent": u64::MAX, "method": "GET", "host": "example.com",
         "uri": "/a?b=c", "protocol": "HTTP/2.0", "referer": "https://example.org/",
         "user_agent": "say \"hi\"\n\\\u{ff}", "error": "backend_aborted", "error_detail": "a\nb", "request_id": "0f",
-        "user": "ann lee",
+        "user": "ann lee", "queue_time": 0.25,
     });
     assert_eq!(serde_json::from_str::<Value>(&line(LogFormat::Json, &entry())).unwrap(), expected);
     let bare: Value = serde_json::from_str(&line(LogFormat::Json, &bare_entry())).unwrap();
@@ -119,7 +120,7 @@ fn combined_line_has_every_field() {
          \"https://example.org/\" \"say \\x22hi\\x22\\x0A\\x5C\\xFF\" host=\"example.com\" listener=web rule=api \
          client_port=50000 listener_address=2001:db8::1 listener_port=443 backend=[2001:db8::7]:8080 \
          request_time=1.002030 backend_response_time=0.000500 backend_status=201 request_length=120 \
-         error=backend_aborted error_detail=\"a\\x0Ab\" request_id=0f\n"
+         error=backend_aborted error_detail=\"a\\x0Ab\" request_id=0f queue_time=0.250000\n"
     );
     assert!(
         line(LogFormat::Combined, &bare_entry()).contains("\"- - -\" - 0 \"-\" \"-\" host=\"-\"")

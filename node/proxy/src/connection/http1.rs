@@ -150,7 +150,10 @@ async fn serve_requests(socket: &mut Socket) -> End {
             Ok::<_, Infallible>(response)
         })
     });
+    let keeps_case = client.listener().is_some_and(|listener| listener.keeps_header_case);
     let mut connection = Builder::new()
+        .preserve_header_case(keeps_case)
+        .title_case_headers(keeps_case)
         .header_read_timeout(None)
         .max_header_size(HEADER_BYTES)
         .max_buf_size(CLIENT_BUFFER)

@@ -10,7 +10,7 @@ use super::socket::{Rewind, Transport};
 use super::{Client, proxy_header, relay};
 use crate::metrics::Refusal;
 use crate::pool::{self, Destination, Watched};
-use crate::request::{Exchange, Failure, Summary};
+use crate::request::{Attempts, Exchange, Failure, Summary};
 use crate::routing::{Action, Listener, Presented, Rule, Subject};
 use crate::tls;
 
@@ -96,12 +96,23 @@ async fn connect(
     let mut selection = selection.ok_or(Failure::NoBackend)?;
     let header = proxy_header::build(listener.client_address, client.address, client.front);
     let header = header.map_err(|_| Failure::BackendUnreachable)?;
-    let mut lease = selection.lease()?;
+    let mut lease = match selection.lease() {
+        Ok(lease) => lease,
+        Err(_) => Attempts::wait(&mut selection, exchange).await?,
+    };
+    let mut attempts = Attempts::default();
     loop {
         let address = listener.address_of(&lease, client.front);
         exchange.begin_attempt(address);
         let timeout = rule.connect_timeout;
-        let to = Destination { group: None, backend: &lease, address, host: None, timeout };
+        let to = Destination {
+            group: None,
+            backend: &lease,
+            address,
+            host: None,
+            timeout,
+            keeps_case: false,
+        };
         let opened =
             pool::connect_tcp(to).await.map_err(|unopened| exchange.explain(unopened.cause));
         if let Ok(mut backend) = opened
@@ -112,7 +123,11 @@ async fn connect(
             return Ok(backend);
         }
         selection.exclude(&lease);
-        lease = selection.lease().map_err(|_| Failure::BackendUnreachable)?;
+        drop(lease);
+        lease = match selection.lease() {
+            Ok(other) => other,
+            Err(_) => attempts.next(&mut selection, Failure::BackendUnreachable, exchange).await?,
+        };
         rule.report.listener.retried();
     }
 }

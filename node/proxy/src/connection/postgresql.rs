@@ -47,10 +47,16 @@ async fn cancel(request: Bytes, listener: &Listener, client: &Client) {
     let deliveries = backends.iter().take(CANCELLED_BACKENDS).map(async |backend| {
         let (address, timeout) =
             (listener.address_of(backend, client.front), listener.default.connect_timeout);
-        let mut stream =
-            pool::connect_tcp(Destination { group: None, backend, address, host: None, timeout })
-                .await
-                .ok()?;
+        let mut stream = pool::connect_tcp(Destination {
+            group: None,
+            backend,
+            address,
+            host: None,
+            timeout,
+            keeps_case: false,
+        })
+        .await
+        .ok()?;
         stream.write_all(&request).await.ok()?;
         // Wait until the backend closes its connection. Closing the client's connection signals that the cancel request
         // was processed. If that happened too early, the request could cancel the client's next query.

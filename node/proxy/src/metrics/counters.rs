@@ -66,6 +66,10 @@ impl Histogram {
         self.0.get(index)
     }
 
+    pub fn count(&self) -> u64 {
+        (0..SUM).map(|index| self.bucket(index)).sum()
+    }
+
     pub fn sum_us(&self) -> u64 {
         self.0.get(SUM)
     }

@@ -15,7 +15,7 @@ mod tests;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use counters::{Counters, Histogram, Registry};
 pub use reasons::{BackendFailure, Handshake, LogDrop, Refusal};
@@ -36,6 +36,10 @@ fn class(status: u16) -> usize {
 pub struct Metrics {
     listeners: Registry<String, ListenerMetrics>,
     backends: Registry<(String, String), BackendMetrics>,
+    groups: Registry<String, GroupMetrics>,
+    /// The bytes of request bodies on disk.
+    pub(crate) buffered_bytes: AtomicU64,
+    buffering: AtomicU64,
     refusals: Counters<{ Refusal::LABELS.len() }>,
     revision: AtomicU64,
     config_problems: AtomicU64,
@@ -64,6 +68,16 @@ impl Metrics {
     /// Returns a backend's counters. They keep their values while any handle to them exists.
     pub fn backend(&self, group: &str, backend: &str) -> Arc<BackendMetrics> {
         self.backends.handle((group.to_owned(), backend.to_owned()))
+    }
+
+    /// Returns a group's counters. They keep their values while any handle to them exists.
+    pub(crate) fn group(&self, name: &str) -> Arc<GroupMetrics> {
+        self.groups.handle(name.to_owned())
+    }
+
+    /// Counts a request whose body is being received for buffering, until the result is dropped.
+    pub(crate) fn buffering(&self) -> Pending<'_> {
+        Pending::begin(&self.buffering, None)
     }
 
     /// Counts a connection that was refused before its listener was known.
@@ -181,6 +195,38 @@ pub struct OpenConnection(Arc<ListenerMetrics>);
 impl Drop for OpenConnection {
     fn drop(&mut self) {
         self.0.events.add(ListenerMetrics::CLOSED, 1);
+    }
+}
+
+/// The counters of one group's queue.
+#[derive(Default)]
+pub(crate) struct GroupMetrics {
+    waiting: AtomicU64,
+    time: Histogram,
+}
+
+impl GroupMetrics {
+    /// Counts a request as waiting, until the result is dropped.
+    pub fn waiting(&self) -> Pending<'_> {
+        Pending::begin(&self.waiting, Some(&self.time))
+    }
+}
+
+/// Raises a gauge while it exists, and then records its duration.
+#[must_use]
+pub(crate) struct Pending<'m>(&'m AtomicU64, Option<&'m Histogram>, Instant);
+
+impl<'m> Pending<'m> {
+    fn begin(gauge: &'m AtomicU64, time: Option<&'m Histogram>) -> Pending<'m> {
+        gauge.fetch_add(1, Relaxed);
+        Pending(gauge, time, Instant::now())
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        self.1.inspect(|time| time.observe(self.2.elapsed()));
+        self.0.fetch_sub(1, Relaxed);
     }
 }
 

@@ -53,6 +53,11 @@ definitions! {
     RECEIVED = counter "holdfast_proxy_received_bytes_total" [listener, rule]
         "Bytes of the finished requests.";
     SENT = counter "holdfast_proxy_sent_bytes_total" [listener, rule] "Body bytes of the finished responses.";
+    QUEUED = gauge "holdfast_proxy_queued_requests" [group] "Requests that are waiting for a backend.";
+    QUEUE_TIME = histogram "holdfast_proxy_queue_seconds" [group]
+        "Time in the queue, of the requests that had to wait.";
+    BUFFERING = gauge "holdfast_proxy_buffering_requests" [] "Requests whose body is being received into a buffer.";
+    BUFFERED = gauge "holdfast_proxy_buffered_bytes" [] "Bytes of request bodies on disk.";
     RESPONSES = counter "holdfast_proxy_backend_responses_total" [group, backend, class]
         "Responses from a backend, by status class.";
     RESPONSE_TIME = histogram "holdfast_proxy_backend_response_seconds" [group, backend]

@@ -21,11 +21,14 @@ labels! {
         ClientHello "client_hello" "The client of a `tls` listener did not begin with a valid ClientHello.";
         RequestLimit "request_limit" "The proxy had reached its limit of requests in flight.";
         Stalled "stalled" "A request or a response made no progress for `idle-timeout`.";
-        Denied "denied" "An `allow` or `deny` list refused the client.";
+        Denied "denied" "An `allow` or `deny` list, or `require-certificate`, refused the client.";
         RateLimited "rate_limited" "The client exceeded its rate of requests.";
-        BodyTooLarge "body_too_large" "The request's body exceeded `max-body`.";
+        BodyTooLarge "body_too_large" "The request's body exceeded `max-body` or `--buffer-limit`.";
         Unauthenticated "unauthenticated" "The password was missing or wrong, or the authentication server refused the request.";
         AuthUnavailable "auth_unavailable" "The password file or the authentication server could not be used.";
+        QueueFull "queue_full" "The group had `max-queued` waiting requests.";
+        QueueTimeout "queue_timeout" "The request waited for `queue-timeout`.";
+        BufferFull "buffer_full" "The request's body could not be buffered, because `--buffer-limit` was reached or the disk was full.";
     }
 }
 

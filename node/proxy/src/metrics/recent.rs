@@ -4,9 +4,10 @@
 use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use holdfast_schema::proxy::{HttpCounts, HttpTraffic};
+use holdfast_schema::proxy::{HttpCounts, HttpTraffic, QueueCounts};
 
 use super::counters::{Counters, Histogram};
 use super::{Metrics, NO_RULE};
@@ -19,11 +20,16 @@ const INTERVAL: Duration = Duration::from_millis(900);
 /// The maximum number of items in a report. Even with the longest names, they fit into one message to a director.
 const MAX_ITEMS: usize = 1_000;
 
+/// The maximum number of further items for the groups that have waiting requests.
+const MAX_QUEUES: usize = 50;
+
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Kind {
     Listener,
     Rule,
     Backend,
+    /// The first class counts the requests that have waited.
+    Queue,
 }
 
 /// The counters of the rules and backends that have ever had a request.
@@ -53,8 +59,16 @@ impl Metrics {
                 readings.pop_front();
             }
             let ((since, old), (_, new)) = (&readings[0], &readings[readings.len() - 1]);
-            *traffic =
-                Arc::new(between(old, new, WINDOW.div_duration_f64(WINDOW.max(now - *since))));
+            let mut recent = between(old, new, WINDOW.div_duration_f64(WINDOW.max(now - *since)));
+            let groups = self
+                .groups
+                .live()
+                .into_iter()
+                .map(|(name, group)| (name, group.waiting.load(Relaxed)));
+            for (name, waiting) in groups.filter(|(_, waiting)| *waiting > 0).take(MAX_QUEUES) {
+                recent.queues.entry(name).or_default().waiting = waiting;
+            }
+            *traffic = Arc::new(recent);
         }
         traffic.clone()
     }
@@ -69,7 +83,16 @@ impl Metrics {
         let backends = self.backends.live().into_iter();
         let backends = backends
             .map(|((group, name), b)| ((Kind::Backend, group, name), counts(&b.counts, &b.time)));
-        rules.chain(backends).filter(|(_, counts)| counts.total() > 0).collect()
+        let queues = self.groups.live().into_iter().map(|(name, group)| {
+            (
+                (Kind::Queue, name, String::new()),
+                HttpCounts {
+                    classes: [group.time.count(), 0, 0, 0, 0],
+                    time_us: group.time.sum_us(),
+                },
+            )
+        });
+        rules.chain(backends).chain(queues).filter(|(_, counts)| counts.total() > 0).collect()
     }
 }
 
@@ -100,6 +123,12 @@ fn between(old: &Reading, new: &Reading, scale: f64) -> HttpTraffic {
     });
     let mut traffic = HttpTraffic { truncated: items.len() > MAX_ITEMS, ..HttpTraffic::default() };
     for ((kind, name), counts) in items.into_iter().take(MAX_ITEMS) {
+        if kind == Kind::Queue {
+            let counts =
+                QueueCounts { waiting: 0, waited: counts.total(), time_us: counts.time_us };
+            traffic.queues.insert(name.trim_end_matches('/').to_owned(), counts);
+            continue;
+        }
         [&mut traffic.listeners, &mut traffic.rules, &mut traffic.backends][kind as usize]
             .insert(name, counts);
     }

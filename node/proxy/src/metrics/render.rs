@@ -28,6 +28,12 @@ pub(super) fn text(metrics: &Metrics) -> String {
     for (name, listener) in metrics.listeners.live() {
         scrape.listener(&name, &listener);
     }
+    scrape.put(names::BUFFERING, &[], metrics.buffering.load(Relaxed));
+    scrape.put(names::BUFFERED, &[], metrics.buffered_bytes.load(Relaxed));
+    for (name, group) in metrics.groups.live() {
+        scrape.put(names::QUEUED, &[&name], group.waiting.load(Relaxed));
+        scrape.histogram(names::QUEUE_TIME, &[&name], &group.time);
+    }
     for ((group, name), backend) in metrics.backends.live() {
         scrape.backend(&group, &name, &backend);
     }

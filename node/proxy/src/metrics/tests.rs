@@ -102,7 +102,8 @@ fn series_end_with_their_last_handle() {
 fn every_defined_metric_is_rendered_once() {
     let metrics = Metrics::new();
     let listeners = [metrics.listener("a"), metrics.listener("b")];
-    let _handles = (listeners[0].rule(NO_RULE), metrics.backend("app", "one"));
+    let _handles =
+        (listeners[0].rule(NO_RULE), metrics.backend("app", "one"), metrics.group("app"));
     let text = metrics.render();
     for metric in names::ALL {
         assert_eq!(text.matches(&format!("# TYPE {} ", metric.name)).count(), 1, "{}", metric.name);

@@ -27,6 +27,8 @@ pub(crate) struct Destination<'a> {
     /// The request's host, if the group uses it as the server name.
     pub host: Option<&'a str>,
     pub timeout: Duration,
+    /// The listener's `keep-header-case`.
+    pub keeps_case: bool,
 }
 
 /// The reason why a connection could not be opened.
@@ -93,6 +95,7 @@ pub(super) async fn stream(to: Destination<'_>) -> Result<Box<dyn Stream>, Unope
 pub(super) async fn http1(to: Destination<'_>) -> Result<Http1, Unopened> {
     let mut builder = http1::Builder::new();
     builder.max_buf_size(BACKEND_BUFFER).max_header_size(HEADER_BYTES);
+    builder.preserve_header_case(to.keeps_case).title_case_headers(to.keeps_case);
     let handshake = builder.handshake(TokioIo::new(stream(to).await?));
     let (sender, connection) = handshake.await.map_err(Unopened::because)?;
     let task = tokio::task::spawn_local(connection.with_upgrades()).abort_handle();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::{Either, ready};
+use holdfast_common::tls::backend_failure;
 use http::{Request, Response};
 use hyper::client::conn::TrySendError;
 
@@ -53,6 +54,10 @@ pub(crate) enum Loss {
 }
 
 impl Link {
+    pub fn keeps_case(&self) -> bool {
+        self.key.2
+    }
+
     /// Records that the request carried connection-based credentials, such as NTLM.
     pub fn set_had_credentials(&mut self) {
         if let Kind::Http1(connection) = &mut self.kind {
@@ -102,7 +107,12 @@ impl Broken {
             _ if error.is_parse() => Loss::Malformed,
             cause => Loss::of_transport(cause),
         };
-        Broken { loss, cause: format!("{:#}", anyhow::Error::from(error)), was_reset: false }
+        // With TLS 1.3, a backend rejects the proxy's certificate only after the handshake.
+        let cause = match error.source().and_then(|cause| backend_failure(cause.downcast_ref()?)) {
+            Some(cause) => cause.to_owned(),
+            None => format!("{:#}", anyhow::Error::from(error)),
+        };
+        Broken { loss, cause, was_reset: false }
     }
 
     fn of_http2(error: h2::Error) -> Broken {

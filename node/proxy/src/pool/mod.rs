@@ -33,8 +33,8 @@ const PRIVATE_POOL_TIME: Duration = Duration::from_secs(24 * 3600);
 /// timeout.
 const CLOSING_MARGIN: Duration = Duration::from_secs(1);
 
-/// The group's pool number and the backend's address.
-type Key = (u64, SocketAddr);
+/// The group's pool number, the backend's address, and whether header names keep their case.
+type Key = (u64, SocketAddr, bool);
 
 #[derive(Default)]
 pub(crate) struct Pool {
@@ -131,7 +131,7 @@ impl Pool {
         to: Destination<'_>,
         reuse: Reuse,
     ) -> Result<Link, Unopened> {
-        let key = (group.pool, to.address);
+        let key = (group.pool, to.address, to.keeps_case);
         let (kind, reused) = match group.protocol {
             BackendProtocol::Http1 => match self.take_idle(key, to.host, reuse) {
                 Some(connection) => (Kind::Http1(connection), true),

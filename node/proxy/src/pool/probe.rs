@@ -1,5 +1,6 @@
 //! Probes a backend after a failed request, until a probe or a request succeeds.
 
+use holdfast_common::tls::backend_failure;
 use holdfast_schema::config::BackendProtocol;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -31,6 +32,7 @@ impl Destination<'_> {
                     address,
                     host: host.as_deref(),
                     timeout,
+                    keeps_case: false,
                 };
                 match within_timeout(to, probe(to)).await {
                     Ok(()) => usability.succeeded(),
@@ -61,7 +63,10 @@ async fn probe(to: Destination<'_>) -> Result<(), Unopened> {
             match exchange.await {
                 Ok(_) if start == *b"HTTP/1." => Ok(()),
                 Ok(_) => Err(Unopened::because(format!("the response is not HTTP/1; {hint}"))),
-                Err(error) => Err(Unopened::because(format!("no response: {error}; {hint}"))),
+                Err(error) => Err(backend_failure(&error).map_or_else(
+                    || Unopened::because(format!("no response: {error}; {hint}")),
+                    Unopened::because,
+                )),
             }
         }
     }

@@ -77,6 +77,12 @@ pub struct RunOptions {
     /// The directory with password files and error pages.
     #[arg(long, value_name = "DIR", default_value = "/etc/holdfast-proxy")]
     pub files_dir: PathBuf,
+    /// The directory on whose disk long request bodies are buffered [default: the state directory]
+    #[arg(long, value_name = "DIR")]
+    pub buffer_dir: Option<PathBuf>,
+    /// The limit on the total size of those bodies.
+    #[arg(long, value_name = "SIZE", default_value = "10G", value_parser = size)]
+    pub buffer_limit: u64,
     /// How long connections may remain open after a stop or an upgrade.
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
     pub drain_timeout: Duration,

@@ -15,11 +15,17 @@ use super::sockets::Sockets;
 use super::supervisor::{Parts, Signals, Supervisor};
 use super::upgrade::Predecessor;
 
-fn server_options(options: &RunOptions) -> Result<Options> {
+fn server_options(options: &RunOptions, state_dir: &Path) -> Result<Options> {
+    if let Some(directory) = &options.buffer_dir {
+        tempfile::tempfile_in(directory)
+            .with_context(|| format!("cannot write to --buffer-dir {}", directory.display()))?;
+    }
     let mut server = Options {
         log_dir: options.log_dir.clone(),
         log_limit: options.log_limit,
         files_dir: options.files_dir.clone(),
+        buffer_dir: options.buffer_dir.clone().unwrap_or_else(|| state_dir.to_owned()),
+        buffer_limit: options.buffer_limit,
         ..Options::default()
     };
     server.threads = options.threads.map_or(server.threads, usize::from);
@@ -51,7 +57,7 @@ pub fn run(options: &RunOptions, state_dir: &Path) -> Result<()> {
         let identity = Identity::read(state_dir)?;
         let credentials = Credentials::new(&identity.key)?;
         let file = StateFile::new(state_dir, &identity);
-        let server_options = server_options(options)?;
+        let server_options = server_options(options, state_dir)?;
         let (predecessor, sockets, state) = match Predecessor::receive()? {
             Some((predecessor, sockets, state)) => {
                 let state = file.decrypt(&state);

@@ -1,4 +1,4 @@
-//! Applies a rule's restrictions to a request: address lists, the rate, the body's size and the password.
+//! Applies a rule's restrictions to a request: address lists, the certificate, the rate, the body's size and the password.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,6 +18,9 @@ pub(super) fn check_limits(
     let (client, shared) = (exchange.origin.client.ip(), &exchange.client.worker.shared);
     if !restrictions.admits(client) {
         return Err(Failure::Denied);
+    }
+    if restrictions.needs_certificate && exchange.origin.certificate.is_none() {
+        return Err(Failure::NoClientCertificate);
     }
     if let Some(rate) = &restrictions.rate
         && let Err(wait) = shared.rates.admit(

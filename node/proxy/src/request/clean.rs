@@ -47,6 +47,7 @@ impl CleanRequest {
         let trust = listener.and_then(|listener| listener.trust.as_ref());
         let is_trusted = trust.is_some_and(|trust| trust.resolve(origin, fields));
         let address_header = trust.and_then(|trust| trust.address_header());
+        let is_strict = listener.is_some_and(|listener| listener.has_strict_header_names);
         let (mut has_connection, mut has_local_fields) = (false, false);
         headers::remove_where(fields, |field| {
             if *field == CONNECTION {
@@ -63,6 +64,7 @@ impl CleanRequest {
                 && (name == field.as_str() || address_header == Some(field));
             has_local_fields |= is_relayed || ends_here(field);
             is_forwarding && !is_relayed
+                || is_strict && name != field.as_str() && !is_relayed
                 || listener.is_some_and(|listener| listener.owned_headers.contains(&*name))
         });
         if has_connection {

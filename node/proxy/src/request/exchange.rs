@@ -44,6 +44,8 @@ pub(crate) struct Exchange {
     /// The backend that was tried last, and the start of that attempt.
     attempt: Cell<Option<(SocketAddr, Instant)>>,
     backend_response: Cell<Option<(u16, Duration)>>,
+    /// The time that the request has waited for a backend.
+    queue_time: Cell<Option<Duration>>,
     lease: RefCell<Option<Lease>>,
     tunnel: Cell<Option<Upgraded>>,
     /// Whether the tunnel carries WebSocket frames.
@@ -122,6 +124,7 @@ impl Exchange {
             sent: Cell::new(0),
             attempt: Cell::new(None),
             backend_response: Cell::new(None),
+            queue_time: Cell::new(None),
             lease: RefCell::new(None),
             tunnel: Cell::new(None),
             is_websocket: Cell::new(false),
@@ -164,6 +167,11 @@ impl Exchange {
 
     pub fn check_limit(&self) -> Result<(), Failure> {
         if self.within_limit { Ok(()) } else { Err(Failure::TooManyRequests) }
+    }
+
+    /// Counts the time until the result is dropped as time in the queue.
+    pub(super) fn begin_wait(&self) -> Wait<'_> {
+        Wait(self, Instant::now())
     }
 
     pub fn begin_attempt(&self, backend: SocketAddr) {
@@ -294,6 +302,18 @@ impl Exchange {
     }
 }
 
+pub(super) struct Wait<'e>(&'e Exchange, Instant);
+
+impl Drop for Wait<'_> {
+    fn drop(&mut self) {
+        let Wait(exchange, since) = self;
+        exchange
+            .queue_time
+            .set(Some(exchange.queue_time.get().unwrap_or_default() + since.elapsed()));
+        exchange.touch();
+    }
+}
+
 impl Drop for Exchange {
     fn drop(&mut self) {
         let now = Instant::now();
@@ -314,6 +334,7 @@ impl Drop for Exchange {
                 rule: &self.report.rule,
                 backend: self.attempt.get().map(|(address, _)| address),
                 request_time: time,
+                queue_time: self.queue_time.get(),
                 backend_time: self.backend_response.get().map(|(_, time)| time),
                 status,
                 backend_status: self.backend_response.get().map(|(status, _)| status),

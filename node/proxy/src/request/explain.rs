@@ -158,6 +158,7 @@ fn describe(restrictions: &Restrictions) -> Vec<String> {
     });
     let all = [
         restrictions.has_lists().then(|| "a client that `allow` and `deny` admit".to_owned()),
+        restrictions.needs_certificate.then(|| "a client certificate".to_owned()),
         rate,
         restrictions.max_body.map(|bytes| format!("a body of at most {bytes} bytes")),
         restrictions

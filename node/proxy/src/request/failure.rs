@@ -62,6 +62,7 @@ failures! {
     AmbiguousPath = "ambiguous_path": BAD_REQUEST, Some(BadRequest), false, "The path is ambiguous. Send it in normalized form.";
     Unauthenticated = "unauthenticated": UNAUTHORIZED, Some(Unauthenticated), false, "The request needs a valid user and password.";
     Denied = "denied": FORBIDDEN, Some(Denied), false, "The client's address is not allowed.";
+    NoClientCertificate = "no_client_certificate": FORBIDDEN, Some(Denied), false, "The request needs a client certificate.";
     BadDestination = "bad_destination": FORBIDDEN, Some(Denied), false, "The URL in Destination or If is outside this part of the site.";
     BodyTooLarge = "body_too_large": PAYLOAD_TOO_LARGE, Some(BodyTooLarge), false, "The request body is too large.";
     RateLimited = "rate_limited": TOO_MANY_REQUESTS, Some(RateLimited), false, "The client has sent too many requests.";
@@ -82,6 +83,9 @@ failures! {
     BackendFailed = "backend_failed": BAD_GATEWAY, None, false, "The backend did not send a valid response.";
     NoBackend = "no_backend": SERVICE_UNAVAILABLE, Some(NoBackend), false, "No backend is available.";
     BackendsBusy = "backends_busy": SERVICE_UNAVAILABLE, Some(BackendsBusy), false, "All backends have reached their limit of requests.";
+    QueueFull = "queue_full": SERVICE_UNAVAILABLE, Some(QueueFull), false, "Too many requests are waiting for a backend.";
+    QueueTimeout = "queue_timeout": SERVICE_UNAVAILABLE, Some(QueueTimeout), false, "No backend became free in time.";
+    BufferFull = "buffer_full": SERVICE_UNAVAILABLE, Some(BufferFull), false, "The proxy has no space for the request body.";
     TooManyConnections = "too_many_connections": SERVICE_UNAVAILABLE, Some(ConnectionLimit), true, "The proxy has too many connections.";
     TooManyRequests = "too_many_requests": SERVICE_UNAVAILABLE, Some(RequestLimit), false, "The proxy has too many requests in flight.";
     TooManyResets = "too_many_resets": SERVICE_UNAVAILABLE, None, true, "The client has cancelled too many requests.";
@@ -120,6 +124,8 @@ impl From<Unavailable> for Failure {
         match reason {
             Unavailable::NoBackend => Failure::NoBackend,
             Unavailable::Busy => Failure::BackendsBusy,
+            Unavailable::QueueFull => Failure::QueueFull,
+            Unavailable::QueueTimeout => Failure::QueueTimeout,
         }
     }
 }

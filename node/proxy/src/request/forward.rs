@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use holdfast_schema::config::BackendProtocol;
-use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TE, TRANSFER_ENCODING};
+use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TE, TRAILER, TRANSFER_ENCODING};
 use http::request::Parts;
 use http::uri::{PathAndQuery, Scheme};
 use http::{HeaderValue, Method, Response, StatusCode, Uri, Version};
@@ -13,7 +13,7 @@ use hyper::upgrade::OnUpgrade;
 use tokio::time::timeout;
 
 use super::validate::{self, Valid};
-use super::{CleanRequest, Download, Exchange, Failure, gzip, headers, retry, upgrade};
+use super::{CleanRequest, Download, Exchange, Failure, buffer, gzip, headers, retry, upgrade};
 use crate::inbound::Inbound;
 use crate::metrics::BackendFailure;
 use crate::pool::Link;
@@ -34,8 +34,20 @@ pub(super) async fn forward(
     let (request, valid) = request.pass_on(&exchange.origin, exchange.forwarded_for());
     let variables = valid.variables(&exchange.origin);
     let cookie = edit(listener, rule, request, variables)?;
-    for (name, value) in exchange.request_fields.take() {
+    let approved = exchange.request_fields.take();
+    approved.iter().for_each(|(name, _)| drop(request.headers.remove(name)));
+    for (name, value) in approved {
         request.headers.append(name, value);
+    }
+    // Calls and upgrades exchange data in both directions before the body ends.
+    if rule.buffers_body
+        && !exchange.has_whole_request()
+        && valid.upgrade.is_none()
+        && !headers::is_grpc(&request.headers)
+    {
+        let length = Box::pin(buffer::receive(exchange)).await?;
+        request.headers.remove(TRAILER);
+        request.headers.insert(CONTENT_LENGTH, length.into());
     }
     let has_credentials = headers::authenticates_connection(&request.headers);
     if has_credentials {
@@ -59,6 +71,7 @@ pub(super) async fn forward(
         rule.response_timeout,
     )
     .await?;
+    exchange.source.borrow_mut().release();
     let Reply { mut head, body, mut link, lease, reusable, protocol } =
         Reply::accept(sent, request, valid, exchange)?;
     if has_credentials {

@@ -1,6 +1,7 @@
 //! Handles one request, whatever its HTTP version: cleans it, finds its rule, and produces the response.
 
 mod admit;
+mod buffer;
 mod clean;
 mod download;
 mod exchange;
@@ -15,6 +16,7 @@ mod retry;
 mod upgrade;
 mod upload;
 mod validate;
+mod wait;
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -29,6 +31,7 @@ pub(crate) use self::explain::explain;
 pub(crate) use self::failure::{Abort, Failure};
 pub(crate) use self::headers::{address, has_token, is_grpc};
 pub(crate) use self::upload::Upload;
+pub(crate) use self::wait::Attempts;
 use crate::connection::{Client, Head};
 use crate::inbound::Inbound;
 use crate::routing::{Action, Listener, Origin, Rule, RuleIndex};

@@ -1,7 +1,7 @@
 //! Sends a request to a backend, and retries it if that is safe.
 
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Poll, ready};
@@ -13,10 +13,10 @@ use http::request::Parts;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version};
 use hyper::body::Body;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::validate::{self, Valid};
-use super::{Exchange, Failure, Upload, headers};
+use super::{Attempts, Exchange, Failure, Upload, headers};
 use crate::inbound::Inbound;
 use crate::limits::GOAWAYS_RETRIED;
 use crate::metrics::BackendFailure;
@@ -56,13 +56,19 @@ pub(super) async fn send(
     let usual =
         if idempotent && exchange.source.borrow().fits_replay() { Reuse::Any } else { Reuse::Safe };
     let host = group.sends_host.then(|| host_name(request)).flatten();
-    let mut lease = selection.lease()?;
+    let mut lease = match selection.lease() {
+        Ok(lease) => lease,
+        // Boxed, so that the rare case does not enlarge the future of every request.
+        Err(_) => Box::pin(Attempts::wait(selection, exchange)).await?,
+    };
+    let (mut attempts, keeps_case) = (Attempts::default(), listener.keeps_header_case);
     let (mut reuse, mut lost_before, mut goaways) = (usual, false, 0);
     loop {
         let address = listener.address_of(&lease, exchange.client.front);
         exchange.begin_attempt(address);
         let timeout = rule.connect_timeout;
-        let to = Destination { group: Some(group), backend: &lease, address, host, timeout };
+        let to =
+            Destination { group: Some(group), backend: &lease, address, host, timeout, keeps_case };
         // Whether a new connection to the same backend is worth trying if the group has no other backend.
         let mut may_reconnect = false;
         let failure = match pool.link(group, to, reuse).await {
@@ -71,9 +77,24 @@ pub(super) async fn send(
                 Failure::BackendUnreachable
             }
             Ok(mut link) => {
-                let broken = match attempt(&mut link, request, valid, exchange, response_timeout)
-                    .await
-                {
+                let keeps_slot =
+                    group.queue_timeout.is_some() && lease.spec.max_requests.is_some() && !is_http2;
+                let result = if keeps_slot {
+                    let attempt = attempt_keeping_slot(
+                        link,
+                        &lease,
+                        request,
+                        valid,
+                        exchange,
+                        response_timeout,
+                    );
+                    let result;
+                    (link, result) = Box::pin(attempt).await;
+                    result
+                } else {
+                    attempt(&mut link, request, valid, exchange, response_timeout).await
+                };
+                let broken = match result {
                     Ok(response) => {
                         let status = response.status().as_u16();
                         if rule.retry_status.as_ref().is_some_and(|listed| listed.contains(status))
@@ -135,7 +156,10 @@ pub(super) async fn send(
             Ok(other) => (other, usual),
             // Reconnect to the same backend, because a firewall may have dropped only the old connection's state.
             Err(_) if may_reconnect => (lease, Reuse::Never),
-            Err(_) => return Err(failure),
+            Err(_) => {
+                drop(lease);
+                (Box::pin(attempts.next(selection, failure, exchange)).await?, usual)
+            }
         };
         rule.report.listener.retried();
     }
@@ -156,10 +180,59 @@ async fn attempt(
     exchange: &Rc<Exchange>,
     response_timeout: Duration,
 ) -> Result<Response<Inbound>, Setback> {
-    let mut response = pin!(link.send(copy(request, valid, exchange)));
+    let keeps_case = link.keeps_case();
+    let response = pin!(link.send(copy(request, valid, exchange, keeps_case)));
+    wait_for(response, request, exchange, response_timeout).await
+}
+
+/// A request that an HTTP/1 backend has not answered yet. Such a backend keeps working after its client has left, so
+/// the request then keeps counting against the backend's limit.
+struct Unanswered<'l, F: Future + 'static> {
+    parts: Option<(Link, Pin<Box<F>>)>,
+    lease: &'l Lease,
+    deadline: Instant,
+}
+
+impl<F: Future> Drop for Unanswered<'_, F> {
+    fn drop(&mut self) {
+        let Some((link, response)) = self.parts.take() else { return };
+        let (lease, deadline) = (Lease::beyond_limit(self.lease), self.deadline);
+        tokio::task::spawn_local(async move {
+            let _ = timeout_at(deadline, response).await;
+            drop((link, lease));
+        });
+    }
+}
+
+/// Like [`attempt`], but the request stays [`Unanswered`] if this future is dropped.
+async fn attempt_keeping_slot(
+    mut link: Link,
+    lease: &Lease,
+    request: &Parts,
+    valid: &Valid,
+    exchange: &Rc<Exchange>,
+    response_timeout: Duration,
+) -> (Link, Result<Response<Inbound>, Setback>) {
+    let keeps_case = link.keeps_case();
+    let response = Box::pin(link.send(copy(request, valid, exchange, keeps_case)));
+    let mut unanswered =
+        Unanswered { parts: None, lease, deadline: Instant::now() + response_timeout };
+    let (_, response) = unanswered.parts.insert((link, response));
+    let result = wait_for(response.as_mut(), request, exchange, response_timeout).await;
+    (unanswered.parts.take().expect("the parts were inserted above").0, result)
+}
+
+/// Waits for the header of the response.
+#[inline]
+fn wait_for(
+    mut response: Pin<&mut impl Future<Output = Result<Response<Inbound>, Broken>>>,
+    request: &Parts,
+    exchange: &Exchange,
+    response_timeout: Duration,
+) -> impl Future<Output = Result<Response<Inbound>, Setback>> {
     let mut timer = Timer::default();
     exchange.touch();
-    poll_fn(|cx| {
+    poll_fn(move |cx| {
         let result = response.as_mut().poll(cx);
         let source = exchange.source.borrow();
         match result {
@@ -186,11 +259,15 @@ async fn attempt(
             false => Setback::Timeout,
         }))
     })
-    .await
 }
 
 /// Builds the request for one attempt.
-fn copy(original: &Parts, valid: &Valid, exchange: &Rc<Exchange>) -> Request<Upload> {
+fn copy(
+    original: &Parts,
+    valid: &Valid,
+    exchange: &Rc<Exchange>,
+    keeps_case: bool,
+) -> Request<Upload> {
     let mut request = Request::new(Upload::new(exchange));
     *request.method_mut() = original.method.clone();
     *request.uri_mut() = original.uri.clone();
@@ -198,6 +275,10 @@ fn copy(original: &Parts, valid: &Valid, exchange: &Rc<Exchange>) -> Request<Upl
     *request.headers_mut() = original.headers.clone();
     if original.version == Version::HTTP_2 {
         return request;
+    }
+    if keeps_case {
+        // hyper keeps the spellings in a private type among the extensions.
+        *request.extensions_mut() = original.extensions.clone();
     }
     if request.body().is_end_stream() {
         // Add `Content-Length: 0`, because some servers answer these methods with status 411 if the request has no
@@ -213,7 +294,7 @@ fn copy(original: &Parts, valid: &Valid, exchange: &Rc<Exchange>) -> Request<Upl
     }
     // hyper sends status 100 to the client when the body is first read, so delay that read until the backend has sent
     // status 100 or `CONTINUE_TIME` has passed.
-    if valid.awaits_continue {
+    if valid.awaits_continue && !exchange.has_whole_request() {
         request.headers_mut().insert(EXPECT, HeaderValue::from_static("100-continue"));
         let agreed = Arc::new(Notify::new());
         let notifier = agreed.clone();

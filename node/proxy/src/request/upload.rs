@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use super::{Exchange, Failure, headers};
 use crate::inbound::{BoxError, Inbound};
 use crate::limits::REPLAY_BYTES;
 use crate::routing::Edits;
+use crate::spool::{Reader, Spooled};
 
 /// The number of fragments that are kept for a retry. Even a small fragment keeps a whole read buffer alive.
 const REPLAY_FRAGMENTS: usize = 32;
@@ -25,6 +27,8 @@ pub(super) struct Source {
     replay: Vec<Bytes>,
     replay_room: usize,
     is_replayable: bool,
+    /// The whole body, if it was buffered in a file.
+    file: Option<Arc<Spooled>>,
     /// The number of the current attempt, which is the only attempt that may read.
     attempt: u32,
     /// The waker of the attempt that is waiting for data from the client.
@@ -47,8 +51,12 @@ impl Source {
 
     /// Limits the body's size. Fails if its announced length is already too large.
     pub fn limit_to(&mut self, bytes: u64) -> Result<(), Failure> {
-        self.limit = Some(bytes);
+        self.limit = Some(self.limit.map_or(bytes, |limit| limit.min(bytes)));
         if self.length > self.limit { Err(Failure::BodyTooLarge) } else { Ok(()) }
+    }
+
+    pub fn allows(&self, bytes: u64) -> bool {
+        self.limit.is_none_or(|limit| bytes <= limit)
     }
 
     pub fn exceeds_limit(&self) -> bool {
@@ -70,6 +78,19 @@ impl Source {
         }
     }
 
+    /// Makes every attempt send a buffered body, which is in `file` or else in `memory`. Returns its length.
+    pub fn replace_with(&mut self, memory: Bytes, file: Option<Spooled>) -> u64 {
+        self.replay = Vec::from_iter(Some(memory).filter(|memory| !memory.is_empty()));
+        (self.file, self.length, self.is_replayable) =
+            (file.map(Arc::new), Some(self.received), true);
+        self.received
+    }
+
+    /// Frees a buffered body once the attempt that is sending it has ended. No further attempt may follow.
+    pub fn release(&mut self) {
+        self.file = None;
+    }
+
     /// Keeps the beginning of the body for a retry.
     pub fn enable_replay(&mut self) {
         self.replay_room = REPLAY_BYTES;
@@ -82,7 +103,7 @@ impl Source {
 
     /// Whether the whole body is known to fit into the replay buffer.
     pub fn fits_replay(&self) -> bool {
-        self.length.is_some_and(|length| length <= REPLAY_BYTES as u64)
+        self.length.is_some_and(|length| length <= REPLAY_BYTES as u64) || self.file.is_some()
     }
 
     pub fn is_complete(&self) -> bool {
@@ -93,7 +114,7 @@ impl Source {
         self.waiting.is_some()
     }
 
-    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ()>>> {
+    pub fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ()>>> {
         let Some(body) = &mut self.body else {
             return Poll::Ready(self.has_failed.then_some(Err(())));
         };
@@ -163,6 +184,7 @@ pub(crate) struct Upload {
     position: usize,
     remaining: Option<u64>,
     done: bool,
+    file: Option<Box<Reader>>,
     /// Holds the body back until the backend has agreed to receive it.
     gate: Option<Pin<Box<dyn Future<Output = ()>>>>,
 }
@@ -177,7 +199,8 @@ impl Upload {
             attempt: source.attempt,
             position: 0,
             remaining: source.length,
-            done: source.is_complete() && source.replay.is_empty(),
+            done: source.is_complete() && source.replay.is_empty() && source.file.is_none(),
+            file: source.file.clone().map(|file| Box::new(Reader::new(file))),
             gate: None,
         }
     }
@@ -207,6 +230,13 @@ impl Body for Upload {
         let mut source = exchange.source.borrow_mut();
         if source.attempt != self.attempt {
             return cancelled();
+        }
+        if let Some(file) = &mut self.file {
+            let data = ready!(file.poll_next(cx))?;
+            exchange.touch();
+            self.remaining = self.remaining.map(|remaining| remaining - data.len() as u64);
+            self.done = self.remaining == Some(0);
+            return Poll::Ready(Some(Ok(Frame::data(data))));
         }
         let frame = match source.replay.get(self.position) {
             Some(data) => Frame::data(data.clone()),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::config::{ErrorPage, ListenerProtocol, ListenerSpec, RuleSpec};
+use holdfast_schema::config::{ErrorPage, ListenerProtocol, ListenerSpec, RequestBody, RuleSpec};
 use holdfast_schema::proxy::{MAX_UNUSABLE_BACKENDS, ProxyConfig, ProxyGroup};
 use http::{HeaderValue, StatusCode};
 use ring::hmac;
@@ -18,6 +18,7 @@ use super::edits::Edits;
 use super::group::{Backend, BackendState, Group};
 use super::matcher::Matcher;
 use super::prefixes::AccessList;
+use super::queue::Queue;
 use super::redirect::Redirect;
 use super::restrictions::{Inherited, Restrictions};
 use super::rewrite::Rewrite;
@@ -26,6 +27,7 @@ use super::usability::Usability;
 use super::{Action, Listener, Report, Routing, Rule, Target, Timeouts, derive, leading};
 use crate::access_log::AccessLogs;
 use crate::files::Files;
+use crate::limits::QUEUED;
 use crate::metrics::{Metrics, NO_RULE};
 use crate::tls::TlsConfigs;
 
@@ -177,6 +179,10 @@ impl Compiler {
             self.last_pool += 1;
             self.last_pool
         });
+        let queue = match self.groups.get(name) {
+            Some(old) => old.queue.clone(),
+            None => Arc::new(Queue::new(self.metrics.group(name))),
+        };
         let backends = spec.backends.iter().map(|backend| {
             let known = self.backends.entry(backend.id).or_default();
             let state = known.upgrade().unwrap_or_default();
@@ -191,6 +197,7 @@ impl Compiler {
                 group: name.to_owned(),
                 tag: leading(&derive(&common.secret, "backend tag", &subject)),
                 state,
+                queue: queue.clone(),
                 usability: same.map_or_else(
                     || Arc::new(Usability::new(self.probe_interval)),
                     |old| old.usability.clone(),
@@ -198,7 +205,7 @@ impl Compiler {
                 metrics: self.metrics.backend(name, &backend.name),
             })
         });
-        let group = Group {
+        let group = Arc::new(Group {
             tag: leading(&derive(&common.secret, "group tag", &[name.as_bytes()])),
             protocol: spec.protocol,
             tls,
@@ -206,12 +213,16 @@ impl Compiler {
             keep_alive,
             pool,
             backends: backends.collect(),
+            queue: queue.clone(),
+            queue_timeout: spec.queue_timeout_ms.map(millis),
+            max_queued: spec.max_queued.map_or(QUEUED, |count| count as usize),
             turn: Default::default(),
-        };
+        });
         if let Some(previous) = self.groups.get(name) {
             group.rescale_credits(previous);
         }
-        Arc::new(group)
+        queue.follow(&group);
+        group
     }
 
     fn listener(
@@ -276,6 +287,8 @@ impl Compiler {
                     rule.connect_timeout_ms.unwrap_or(http.connect_timeout_ms()),
                 ),
                 restrictions,
+                buffers_body: rule.request.request_body.or(http.request.request_body)
+                    == Some(RequestBody::Buffered),
                 rewrite: rule
                     .rewrite
                     .as_ref()
@@ -323,6 +336,8 @@ impl Compiler {
             },
             cookie: http.cookie.map(|mode| Cookie::new(mode, spec, &common.secret)).transpose()?,
             gzip: http.gzip,
+            keeps_header_case: http.keep_header_case,
+            has_strict_header_names: http.strict_header_names,
             tls: self.tls.listener(&spec.name),
             challenges: common.challenges.clone(),
         })

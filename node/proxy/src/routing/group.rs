@@ -1,7 +1,7 @@
 //! Schedules requests to the backends of a group, and counts the requests in flight.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicI64, AtomicU32};
 use std::time::{Duration, Instant};
 
@@ -10,6 +10,7 @@ use holdfast_schema::config::{BackendProtocol, Scheduler};
 use holdfast_schema::proxy::ProxyBackend;
 use parking_lot::Mutex;
 
+use super::queue::Queue;
 use super::usability::Usability;
 use crate::limits::BACKENDS_TRIED;
 use crate::metrics::{BackendFailure, BackendMetrics};
@@ -29,6 +30,9 @@ pub(crate) struct Group {
     /// Identifies the group's pooled connections. It changes with the protocol and the TLS settings.
     pub pool: u64,
     pub(super) backends: Vec<Arc<Backend>>,
+    pub(super) queue: Arc<Queue>,
+    pub queue_timeout: Option<Duration>,
+    pub(super) max_queued: usize,
     /// Serializes the changes of the backends' credits.
     pub(super) turn: Mutex<()>,
 }
@@ -39,6 +43,7 @@ pub(crate) struct Backend {
     /// Identifies the backend in cookies and in hashes. It is pseudorandom and the same on every proxy.
     pub(super) tag: [u8; 8],
     pub(super) state: Arc<BackendState>,
+    pub(super) queue: Arc<Queue>,
     pub usability: Arc<Usability>,
     pub metrics: Arc<BackendMetrics>,
 }
@@ -61,12 +66,14 @@ pub(crate) enum Unavailable {
     NoBackend,
     /// All backends have reached their limit of requests.
     Busy,
+    QueueFull,
+    QueueTimeout,
 }
 
 impl Lease {
     /// Counts a request to the backend even if that exceeds its request limit. This is for clients that are bound to
-    /// the backend, because persistence overrides limits, as it does at layer 4.
-    pub(super) fn beyond_limit(backend: &Arc<Backend>) -> Lease {
+    /// the backend: without a queue, persistence overrides limits, as it does at layer 4.
+    pub fn beyond_limit(backend: &Arc<Backend>) -> Lease {
         backend.state.requests.fetch_add(1, Relaxed);
         Lease(backend.clone())
     }
@@ -75,7 +82,7 @@ impl Lease {
     fn acquire(backend: &Arc<Backend>) -> Option<Lease> {
         let limit = backend.spec.max_requests.unwrap_or(u32::MAX);
         let add = |count| (count < limit).then(|| count + 1);
-        backend.state.requests.fetch_update(Relaxed, Relaxed, add).ok()?;
+        backend.state.requests.fetch_update(SeqCst, SeqCst, add).ok()?;
         Some(Lease(backend.clone()))
     }
 }
@@ -90,7 +97,10 @@ impl std::ops::Deref for Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.0.state.requests.fetch_sub(1, Relaxed);
+        self.0.state.requests.fetch_sub(1, SeqCst);
+        if !self.0.queue.is_empty() {
+            self.0.queue.dispatch();
+        }
     }
 }
 
@@ -122,7 +132,7 @@ impl Backend {
     }
 
     fn requests(&self) -> u32 {
-        self.state.requests.load(Relaxed)
+        self.state.requests.load(SeqCst)
     }
 
     fn has_room(&self) -> bool {
@@ -150,6 +160,39 @@ impl Group {
         untried.map(|b| b.rank()).filter(|rank| attempts(*rank) < BACKENDS_TRIED).min()
     }
 
+    /// The backends among which the scheduler chooses next.
+    fn usable<'g>(
+        &'g self,
+        tried: &'g [BackendId],
+    ) -> impl Iterator<Item = &'g Arc<Backend>> + Clone {
+        let rank = self.next_rank(tried);
+        self.backends.iter().filter(move |b| {
+            Some(b.rank()) == rank && b.weight() > 0 && !tried.contains(&b.spec.id)
+        })
+    }
+
+    /// The backend to which `hash` belongs, whether or not it has room.
+    pub(super) fn owner_of(&self, hash: u64, tried: &[BackendId]) -> Option<BackendId> {
+        by_hash(self.usable(tried), hash).map(|backend| backend.spec.id)
+    }
+
+    /// Like [`Group::schedule`], but insists on the backend `named` for as long as that keeps its clients.
+    pub(super) fn take(
+        &self,
+        named: Option<BackendId>,
+        tried: &[BackendId],
+        scheduler: Scheduler,
+        hash: u64,
+    ) -> Result<Lease, Unavailable> {
+        let find = |id| {
+            self.backends.iter().find(|backend| backend.spec.id == id && backend.spec.keeps_clients)
+        };
+        match named.and_then(find) {
+            Some(backend) => Lease::acquire(backend).ok_or(Unavailable::Busy),
+            None => self.schedule(scheduler, hash, tried),
+        }
+    }
+
     /// Selects a backend that is not in `tried`. The hashing schedulers use `hash`.
     pub(super) fn schedule(
         &self,
@@ -157,9 +200,7 @@ impl Group {
         hash: u64,
         tried: &[BackendId],
     ) -> Result<Lease, Unavailable> {
-        let rank = self.next_rank(tried).ok_or(Unavailable::NoBackend)?;
-        let mut usable = (self.backends.iter())
-            .filter(|b| b.rank() == rank && b.weight() > 0 && !tried.contains(&b.spec.id));
+        let mut usable = self.usable(tried);
         // The loop repeats only if another thread has just filled the chosen backend to its limit.
         loop {
             let mut candidates = usable.clone().filter(|backend| backend.has_room());

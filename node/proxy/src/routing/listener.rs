@@ -37,6 +37,8 @@ pub(crate) struct Listener {
     pub timeouts: Timeouts,
     pub cookie: Option<Cookie>,
     pub gzip: bool,
+    pub keeps_header_case: bool,
+    pub has_strict_header_names: bool,
     pub serves_postgresql: bool,
     pub terminates_tls: bool,
     /// The TLS configuration. It is `None` if the listener does not terminate TLS, or has no usable certificate.
@@ -53,6 +55,7 @@ pub(crate) struct Timeouts {
 pub(crate) struct Rule {
     pub restrictions: Option<Box<Restrictions>>,
     pub rewrite: Option<Rewrite>,
+    pub buffers_body: bool,
     /// The statuses, the media type and the file of each page.
     pub(super) error_pages: Vec<(NumberSet, &'static str, Arc<File>)>,
     pub retry_status: Option<NumberSet>,

@@ -10,6 +10,7 @@ mod listener;
 mod matcher;
 mod path;
 mod prefixes;
+mod queue;
 mod redirect;
 mod restrictions;
 mod rewrite;

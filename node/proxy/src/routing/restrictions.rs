@@ -18,6 +18,7 @@ use crate::files::{File, Files};
 /// The checks that a request must pass before its rule's action.
 pub(crate) struct Restrictions {
     lists: Vec<Arc<AccessList>>,
+    pub needs_certificate: bool,
     pub rate: Option<Rate>,
     pub max_body: Option<u64>,
     pub basic: Option<BasicAuth>,
@@ -87,15 +88,23 @@ impl Restrictions {
         let forward = logins().find_map(|options| Some((options.forward_auth.as_ref()?, options)));
         let forward = forward.map(|(group, options)| {
             let login = options.forward_auth_login.as_deref();
+            // The rule's edits apply after the approval.
+            let edits = Edits::default().then(
+                &rule.remove_request_headers,
+                &rule.set_request_headers,
+                false,
+            )?;
+            let mut copied = options
+                .forward_auth_headers
+                .iter()
+                .map(|name| name.parse())
+                .collect::<Result<Vec<_>, _>>()?;
+            copied.retain(|name| !edits.covers(name));
             anyhow::Ok(ForwardAuth {
                 group: group.clone(),
                 target: (listener.target)(group),
                 path: options.forward_auth_path.as_deref().unwrap_or("/").parse()?,
-                copied: options
-                    .forward_auth_headers
-                    .iter()
-                    .map(|name| name.parse())
-                    .collect::<Result<_, _>>()?,
+                copied,
                 edits: owned.clone(),
                 login: login
                     .map(|target| Redirect::new(target, Some(StatusCode::FOUND), 443))
@@ -125,6 +134,7 @@ impl Restrictions {
         let lists: Vec<_> = listener.list.iter().cloned().chain(own_list).collect();
         let max_body = size.transpose()?.filter(|bytes| *bytes < u64::MAX);
         if lists.is_empty()
+            && !rule.require_certificate
             && rate.is_none()
             && max_body.is_none()
             && basic.is_none()
@@ -134,6 +144,7 @@ impl Restrictions {
         }
         Ok(Some(Restrictions {
             lists,
+            needs_certificate: rule.require_certificate,
             rate: rate.transpose()?,
             max_body,
             basic: basic.transpose()?,
@@ -153,7 +164,7 @@ impl Restrictions {
 
 impl PartialEq for Restrictions {
     fn eq(&self, other: &Restrictions) -> bool {
-        self.source == other.source
+        self.source == other.source && self.needs_certificate == other.needs_certificate
     }
 }
 

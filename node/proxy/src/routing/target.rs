@@ -9,7 +9,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::Scheduler;
 use siphasher::sip::SipHasher13;
+use tokio::time::Instant;
 
+use super::queue::Class;
 use super::{Backend, Group, Lease, Listener, Presented, Unavailable};
 
 /// 2^64 divided by the golden ratio. Its consecutive multiples are spread evenly over the 64-bit range, even in short
@@ -30,6 +32,8 @@ pub(crate) struct Selection<'a> {
     scheduler: Scheduler,
     hash: u64,
     tried: Vec<BackendId>,
+    /// When the request first had to wait. It keeps its place in the queue after a failed attempt.
+    waits_since: Option<Instant>,
 }
 
 impl Target {
@@ -78,7 +82,7 @@ impl Target {
             self.bound_to(bound).or_else(|| self.named_by(cookie)).or_else(|| {
                 Some((self.by_weight((scheduler == Scheduler::SourceHash).then_some(hash))?, None))
             })?;
-        Some(Selection { group, named, scheduler, hash, tried: Vec::new() })
+        Some(Selection { group, named, scheduler, hash, tried: Vec::new(), waits_since: None })
     }
 
     pub fn backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
@@ -157,10 +161,37 @@ impl Target {
 impl Selection<'_> {
     /// Selects the next backend to try, and increments that backend's count of requests in flight.
     pub fn lease(&self) -> Result<Lease, Unavailable> {
-        match self.named {
-            Some(backend) => Ok(Lease::beyond_limit(backend)),
-            None => self.group.schedule(self.scheduler, self.hash, &self.tried),
+        match (self.group.queue_timeout, self.named) {
+            (None, Some(backend)) => Ok(Lease::beyond_limit(backend)),
+            (None, None) => self.group.schedule(self.scheduler, self.hash, &self.tried),
+            // A new request must not overtake those that wait.
+            _ if !self.group.queue.is_empty() => Err(Unavailable::Busy),
+            _ => self.group.take(self.insists_on(), &self.tried, self.scheduler, self.hash),
         }
+    }
+
+    /// The backend for which the request waits even if others have room.
+    fn insists_on(&self) -> Option<BackendId> {
+        let by_source = || self.group.owner_of(self.hash, &self.tried);
+        self.named
+            .map(|backend| backend.spec.id)
+            .or_else(|| (self.scheduler == Scheduler::SourceHash).then(by_source)?)
+    }
+
+    /// Like [`Selection::lease`], but waits in the group's queue, if it has one.
+    pub async fn wait(&mut self) -> Result<Lease, Unavailable> {
+        let Some(time) = self.group.queue_timeout else { return self.lease() };
+        let since = *self.waits_since.get_or_insert_with(Instant::now);
+        let class = Class { named: self.insists_on(), tried: self.tried.clone() };
+        self.group
+            .queue
+            .wait(self.group, (class, self.scheduler, self.hash), (since, since + time))
+            .await
+    }
+
+    /// Lets the request try the backends again that have failed.
+    pub fn forget_failures(&mut self) {
+        self.tried.clear();
     }
 
     /// Excludes a backend that has failed.

@@ -55,6 +55,9 @@ impl<'a> Variables<'a> {
             Variable::Client => origin.client.ip().to_string().into(),
             Variable::ClientPort => origin.client.port().to_string().into(),
             Variable::Scheme => if origin.is_secure { "https" } else { "http" }.into(),
+            Variable::Host if self.host.iter().any(u8::is_ascii_uppercase) => {
+                String::from_utf8_lossy(self.host).to_ascii_lowercase().into()
+            }
             Variable::Host => String::from_utf8_lossy(self.host),
             Variable::Port => origin.port.to_string().into(),
             // The target `*` of OPTIONS would become part of the host name.

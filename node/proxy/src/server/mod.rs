@@ -27,6 +27,7 @@ use crate::files::Files;
 use crate::limits::Limits;
 use crate::metrics::Metrics;
 use crate::routing::Compiler;
+use crate::spool::Spool;
 
 /// The settings of a server that do not come from the cluster.
 #[derive(Clone, Debug)]
@@ -41,6 +42,10 @@ pub struct Options {
     pub log_limit: u64,
     /// The directory with password files and error pages.
     pub files_dir: PathBuf,
+    /// The directory on whose disk long request bodies are buffered.
+    pub buffer_dir: PathBuf,
+    /// The maximum total size of those bodies, in bytes.
+    pub buffer_limit: u64,
 }
 
 impl Default for Options {
@@ -51,6 +56,8 @@ impl Default for Options {
             log_dir: "/var/log/holdfast-proxy".into(),
             log_limit: u64::MAX,
             files_dir: "/etc/holdfast-proxy".into(),
+            buffer_dir: std::env::temp_dir(),
+            buffer_limit: 10 << 30,
         }
     }
 }
@@ -85,8 +92,9 @@ impl Server {
         let threads = options.threads.max(1);
         let metrics = Metrics::new();
         let logs = AccessLogs::start(options.log_dir, options.log_limit)?;
+        let spool = Spool::new(options.buffer_dir, options.buffer_limit, metrics.clone());
         let mut server = Server {
-            shared: Arc::new(Shared::new(threads, options.limits, metrics.clone())),
+            shared: Arc::new(Shared::new(threads, options.limits, metrics.clone(), spool)),
             compiler: Mutex::new(Compiler::new(
                 metrics,
                 logs,

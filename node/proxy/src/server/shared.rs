@@ -14,6 +14,7 @@ use crate::limits::{EXCESS_CONNECTIONS, Limits};
 use crate::metrics::Metrics;
 use crate::rates::Rates;
 use crate::routing::Routing;
+use crate::spool::Spool;
 
 /// The longest drain. Longer times are clamped, so that the deadline cannot overflow.
 const LONGEST_DRAIN: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -25,6 +26,7 @@ pub(crate) struct Shared {
     pub accepted: AtomicU64,
     pub requests: AtomicUsize,
     pub rates: Rates,
+    pub spool: Arc<Spool>,
     /// The times in `rates` are measured from this instant.
     pub started: Instant,
     /// Limits the threads that compute password hashes.
@@ -58,7 +60,7 @@ impl Drain {
 }
 
 impl Shared {
-    pub fn new(workers: usize, limits: Limits, metrics: Arc<Metrics>) -> Shared {
+    pub fn new(workers: usize, limits: Limits, metrics: Arc<Metrics>, spool: Spool) -> Shared {
         Shared {
             routing: ArcSwap::default(),
             limits,
@@ -66,6 +68,7 @@ impl Shared {
             accepted: AtomicU64::new(0),
             requests: AtomicUsize::new(0),
             rates: Rates::default(),
+            spool: Arc::new(spool),
             started: Instant::now(),
             password_checks: Arc::new(Semaphore::new((workers / 2).max(1))),
             connections: (0..workers).map(|_| AtomicUsize::new(0)).collect(),

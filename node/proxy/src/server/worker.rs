@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 
 use super::{Shared, Slot, accept};
 use crate::connection;
+use crate::limits::BLOCKING_THREADS;
 use crate::pool::Pool;
 
 /// The queue of a worker's commands. The limit on connections bounds its length.
@@ -67,7 +68,11 @@ pub(super) fn start(index: usize, shared: Arc<Shared>) -> io::Result<(Mailbox, J
     let (mailbox, commands) = mpsc::unbounded_channel();
     let (report, started) = std::sync::mpsc::channel();
     let thread = std::thread::Builder::new().name(format!("worker-{index}")).spawn(move || {
-        match Builder::new_current_thread().enable_all().build_local(LocalOptions::default()) {
+        match Builder::new_current_thread()
+            .max_blocking_threads(BLOCKING_THREADS)
+            .enable_all()
+            .build_local(LocalOptions::default())
+        {
             Ok(runtime) => {
                 let _ = report.send(Ok(()));
                 runtime.block_on(run(index, shared, commands));

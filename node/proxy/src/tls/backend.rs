@@ -5,20 +5,21 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use holdfast_common::tls::any_server;
-use holdfast_schema::config::BackendProtocol;
+use holdfast_common::tls::{any_server, backend_failure};
+use holdfast_schema::config::{BackendProtocol, TlsVersion};
 use holdfast_schema::proxy::ProxyGroup;
 use parking_lot::Mutex;
-use rustls::client::Resumption;
-use rustls::pki_types::ServerName;
+use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::sign::SingleCertAndKey;
 use rustls::{CertificateError, ClientConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use super::PROVIDER;
-use super::certificates::Authority;
+use super::certificates::{Authority, Certificate};
 use super::refusals::is_version_1;
+use super::{PROVIDER, versions};
 
 /// The size of a backend's session cache. rustls divides it by 8 to get a number of servers, which must exceed 1.
 const SESSIONS: usize = 32;
@@ -29,6 +30,9 @@ struct Settings {
     ca: Option<String>,
     fingerprint: Option<[u8; 32]>,
     server_name: Option<String>,
+    /// The name of `backend-certificate`, and its chain if it is available.
+    certificate: Option<(String, Option<Vec<CertificateDer<'static>>>)>,
+    version: Option<TlsVersion>,
 }
 
 /// The TLS configuration for the backends of one group.
@@ -46,19 +50,25 @@ impl BackendTls {
         previous: Option<&Arc<BackendTls>>,
         group: &ProxyGroup,
         authority: Option<Arc<Authority>>,
+        certificate: Option<Arc<Certificate>>,
     ) -> Arc<BackendTls> {
         let settings = Settings {
             protocol: group.protocol,
             ca: group.ca.clone(),
             fingerprint: authority.as_ref().map(|authority| authority.fingerprint),
             server_name: group.server_name.clone(),
+            certificate: group
+                .certificate
+                .clone()
+                .map(|name| (name, certificate.as_ref().map(|own| own.key.cert.clone()))),
+            version: group.tls_version,
         };
         if let Some(previous) = previous.filter(|previous| previous.settings == settings) {
             let current: HashSet<IpAddr> = group.backends.iter().map(|b| b.address.ip()).collect();
             previous.configs.lock().retain(|address, _| current.contains(address));
             return previous.clone();
         }
-        let template = template(&settings, authority);
+        let template = template(&settings, authority, certificate);
         Arc::new(BackendTls { settings, template, configs: Mutex::default() })
     }
 
@@ -99,27 +109,58 @@ fn shorten(error: io::Error) -> io::Error {
         Some(rustls::Error::InvalidCertificate(cause)) if is_version_1(cause) => io::Error::other(
             "the certificate is not X.509 version 3; issue one with a subjectAltName",
         ),
-        _ => error,
+        Some(rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        )) => io::Error::other(
+            "no CA in `backend-ca` has signed the certificate, or the backend omits an intermediate",
+        ),
+        Some(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
+            io::Error::other("the certificate has expired")
+        }
+        Some(rustls::Error::InvalidCertificate(CertificateError::Revoked)) => {
+            io::Error::other("the certificate is revoked")
+        }
+        _ if error.kind() == io::ErrorKind::UnexpectedEof => io::Error::other(
+            "the backend closed the connection; it may not speak TLS, or may need another server name",
+        ),
+        _ => backend_failure(&error).map_or(error, io::Error::other),
     }
 }
 
 fn template(
     settings: &Settings,
     authority: Option<Arc<Authority>>,
+    certificate: Option<Arc<Certificate>>,
 ) -> Result<(ClientConfig, Option<ServerName<'static>>), String> {
     let name = settings.server_name.as_ref().map(|name| {
         ServerName::try_from(name.clone())
             .map_err(|_| format!("`backend-server-name` {name:?} is not a host name"))
     });
     let builder = ClientConfig::builder_with_provider(PROVIDER.clone())
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(&versions(settings.version))
         .map_err(|error| error.to_string())?;
     let builder = match (&settings.ca, authority) {
-        (_, Some(authority)) => builder.with_root_certificates(authority.roots.clone()),
+        (_, Some(ca)) => {
+            let verifier =
+                WebPkiServerVerifier::builder_with_provider(ca.roots.clone(), PROVIDER.clone())
+                    .with_crls(ca.revocation_lists.clone());
+            builder.with_webpki_verifier(
+                verifier
+                    .enforce_revocation_expiration()
+                    .build()
+                    .map_err(|error| error.to_string())?,
+            )
+        }
         (Some(ca), None) => return Err(format!("its CA {ca} is not available")),
         (None, None) => builder.dangerous().with_custom_certificate_verifier(any_server()),
     };
-    let mut config = builder.with_no_client_auth();
+    let mut config = match (&settings.certificate, certificate) {
+        (_, Some(own)) => {
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.key.clone())))
+        }
+        (Some((name, _)), None) => return Err(format!("its certificate {name} is not available")),
+        (None, None) => builder.with_no_client_auth(),
+    };
     config.alpn_protocols = vec![match settings.protocol {
         BackendProtocol::Http1 => b"http/1.1".to_vec(),
         BackendProtocol::Http2 => b"h2".to_vec(),

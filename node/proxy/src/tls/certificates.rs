@@ -8,7 +8,7 @@ use std::sync::Arc;
 use holdfast_schema::proxy::ProxyCertificate;
 use ring::digest;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, SignatureAlgorithm};
 use x509_parser::extensions::GeneralName;
@@ -122,7 +122,8 @@ fn names(der: &[u8]) -> Option<Vec<String>> {
 /// The CA certificates that are stored under one name.
 pub(super) struct Authority {
     pub roots: Arc<RootCertStore>,
-    /// The SHA-256 hash of the certificates.
+    pub revocation_lists: Vec<CertificateRevocationListDer<'static>>,
+    /// The SHA-256 hash of the certificates and the revocation lists.
     pub fingerprint: [u8; 32],
 }
 
@@ -133,9 +134,13 @@ impl Authority {
             hash.update(&certificate);
             roots.add(certificate).map_err(|_| "it is not a valid X.509 certificate")?;
         }
+        let lists = CertificateRevocationListDer::pem_slice_iter(without_bom(pem))
+            .collect::<Result<Vec<_>, _>>();
+        let revocation_lists = lists.map_err(|_| "a revocation list is damaged")?;
+        revocation_lists.iter().for_each(|list| hash.update(list));
         let mut fingerprint = [0; 32];
         fingerprint.copy_from_slice(hash.finish().as_ref());
-        Ok(Authority { roots: Arc::new(roots), fingerprint })
+        Ok(Authority { roots: Arc::new(roots), revocation_lists, fingerprint })
     }
 }
 

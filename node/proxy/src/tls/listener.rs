@@ -4,7 +4,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
+use holdfast_schema::config::{ListenerProtocol, ListenerSpec, TlsVersion};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::time_provider::DefaultTimeProvider;
 use rustls::{HandshakeKind, ServerConfig};
@@ -12,14 +12,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use super::PROVIDER;
 use super::certificates::{Authority, Certificate};
 use super::refusals::RefusalLog;
 use super::selection::Selection;
 use super::tickets::Tickets;
+use super::{PROVIDER, versions};
 use crate::metrics::{Handshake, ListenerMetrics};
 
-/// Identifies the CA against which a listener verifies its clients, if any.
+/// Identifies the CA and the revocation lists against which a listener verifies its clients, if any.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClientPolicy(Option<[u8; 32]>);
 
@@ -28,6 +28,7 @@ pub struct ListenerTls {
     config: Arc<ServerConfig>,
     selection: Arc<Selection>,
     policy: ClientPolicy,
+    version: Option<TlsVersion>,
     certificates: Vec<Arc<Certificate>>,
     secret: String,
     refusals: RefusalLog,
@@ -42,7 +43,13 @@ impl ListenerTls {
         authority: Option<Arc<Authority>>,
         secret: &str,
     ) -> Result<Arc<ListenerTls>, String> {
-        let policy = ClientPolicy(authority.as_ref().map(|authority| authority.fingerprint));
+        let (is_optional, version) =
+            (spec.options.http.client_certificate_optional, spec.options.http.tls_version);
+        // A session without a certificate must not continue once certificates are required.
+        let mask = if is_optional { 0xff } else { 0 };
+        let policy = ClientPolicy(
+            authority.as_ref().map(|authority| authority.fingerprint.map(|byte| byte ^ mask)),
+        );
         let protocols: Vec<Vec<u8>> = match spec.protocol {
             ListenerProtocol::Tls => {
                 spec.options.http.alpn.iter().map(|name| name.as_str().into()).collect()
@@ -51,7 +58,7 @@ impl ListenerTls {
         };
         if let Some(previous) = previous
             && previous.config.alpn_protocols == protocols
-            && previous.policy == policy
+            && (previous.policy, previous.version) == (policy, version)
             && previous.secret == secret
             && previous
                 .certificates
@@ -63,15 +70,18 @@ impl ListenerTls {
         }
         let verifier = match authority {
             Some(ca) => {
-                WebPkiClientVerifier::builder_with_provider(ca.roots.clone(), PROVIDER.clone())
-                    .build()
-                    .map_err(|error| error.to_string())?
+                let builder =
+                    WebPkiClientVerifier::builder_with_provider(ca.roots.clone(), PROVIDER.clone())
+                        .with_crls(ca.revocation_lists.clone())
+                        .enforce_revocation_expiration();
+                let builder = if is_optional { builder.allow_unauthenticated() } else { builder };
+                builder.build().map_err(|error| error.to_string())?
             }
             None => WebPkiClientVerifier::no_client_auth(),
         };
         let selection = Arc::new(Selection::new(&certificates, Arc::new(DefaultTimeProvider)));
         let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
-            .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
+            .with_protocol_versions(&versions(version))
             .map_err(|error| error.to_string())?
             .with_client_cert_verifier(verifier)
             .with_cert_resolver(selection.clone());
@@ -82,7 +92,15 @@ impl ListenerTls {
         config.ticketer = Arc::new(Tickets::new(secret, &spec.name, policy.0));
         let (config, secret) = (Arc::new(config), secret.to_owned());
         let refusals = RefusalLog::new(&spec.name);
-        Ok(Arc::new(ListenerTls { config, selection, policy, certificates, secret, refusals }))
+        Ok(Arc::new(ListenerTls {
+            config,
+            selection,
+            policy,
+            version,
+            certificates,
+            secret,
+            refusals,
+        }))
     }
 
     /// Performs the handshake with a client, and counts its result. The caller applies the timeout.

@@ -14,10 +14,11 @@ mod tickets;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
-use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
+use holdfast_schema::config::{ListenerProtocol, ListenerSpec, TlsVersion};
 use holdfast_schema::proxy::{ProxyCertificate, ProxyConfig};
-use rustls::CipherSuite;
 use rustls::crypto::CryptoProvider;
+use rustls::version::{TLS12, TLS13};
+use rustls::{CipherSuite, SupportedProtocolVersion};
 
 pub use backend::BackendTls;
 use certificates::{Authority, Cache, Certificate};
@@ -38,6 +39,14 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     });
     Arc::new(provider)
 });
+
+/// The versions that `tls-version` or `backend-tls-version` permits.
+fn versions(only: Option<TlsVersion>) -> Vec<&'static SupportedProtocolVersion> {
+    let all = [(TlsVersion::V13, &TLS13), (TlsVersion::V12, &TLS12)].into_iter();
+    all.filter(|(name, _)| only.is_none_or(|only| only == *name))
+        .map(|(_, version)| version)
+        .collect()
+}
 
 /// Whether the proxy decrypts the listener's connections.
 pub(crate) fn terminates(listener: &ListenerSpec) -> bool {
@@ -79,7 +88,9 @@ impl TlsConfigs {
         let mut backends = BTreeMap::new();
         for (name, group) in config.groups.iter().filter(|(_, group)| group.tls) {
             let authority = group.ca.as_deref().and_then(|ca| self.authorities.get(ca));
-            let tls = BackendTls::update(self.backends.get(name), group, authority);
+            let certificate =
+                group.certificate.as_deref().and_then(|name| self.certificates.get(name));
+            let tls = BackendTls::update(self.backends.get(name), group, authority, certificate);
             if let Some(cause) = tls.problem() {
                 problems.push(format!("group {name} cannot connect to its backends: {cause}"));
             }

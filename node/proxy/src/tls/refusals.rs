@@ -56,7 +56,7 @@ fn explain(error: &Error) -> Option<(&'static str, &'static str)> {
         ),
         Error::PeerIncompatible(_) => (
             "the client supports none of the listener's TLS versions or algorithms",
-            "enable TLS 1.2 with ECDHE and AES-GCM in the client, or add an RSA certificate",
+            "enable TLS 1.2 with ECDHE and AES-GCM in the client, check `tls-version`, or add an RSA certificate",
         ),
         Error::AlertReceived(
             BadCertificate
@@ -99,6 +99,13 @@ fn explain_certificate(error: &CertificateError) -> (&'static str, &'static str)
         UnknownIssuer | BadSignature => (
             "no CA in `client-ca` has validly signed the client's certificate",
             "add its CA, send the intermediate certificates, and use RSA keys of at least 2048 bits",
+        ),
+        Revoked => {
+            ("the client's certificate is revoked", "issue a new one if the client may connect")
+        }
+        UnknownRevocationStatus | ExpiredRevocationList | ExpiredRevocationListContext { .. } => (
+            "`client-ca` has no current revocation list for an issuer of the client's certificate",
+            "run `holdfast certificate replace` with a --crl for each CA",
         ),
         InvalidPurpose | InvalidPurposeContext { .. } => (
             "the client's certificate is not for client authentication",

@@ -147,3 +147,47 @@ async fn ipv6_proxy_header_may_arrive_in_fragments() {
     }
     assert_eq!(client.get("/", &[]).await.echoed().field("x-forwarded-for"), Some("2001:db8::7"));
 }
+
+#[tokio::test]
+async fn header_names_keep_their_case_on_request() {
+    for (keys, to_backend, to_client) in [
+        ("keep-header-case = true", ["SOAPAction: a", "X-Forwarded-For: "], "X-aPI-key: b"),
+        ("", ["soapaction: a", "x-forwarded-for: "], "x-api-key: b"),
+    ] {
+        let backend = Scripted::start().await;
+        let proxy = Proxy::start(site([backend.spec()], keys));
+        let mut client = proxy.connect().await;
+        client.send_get("/", &["SOAPAction: a", "Connection: close"]).await;
+        let mut server = backend.accept().await;
+        let mut request = Vec::new();
+        while !request.ends_with(b"\r\n\r\n") {
+            request.extend(server.bytes(1).await);
+        }
+        let request = String::from_utf8(request).unwrap();
+        assert!(to_backend.iter().all(|field| request.contains(field)), "{request}");
+        server.respond(&["X-aPI-key: b"], "").await;
+        assert!(client.rest().await.contains(to_client), "{keys}");
+    }
+}
+
+#[tokio::test]
+async fn strict_header_names_drop_other_spellings() {
+    for (keys, passed) in [("strict-header-names = true", None), ("", Some("1"))] {
+        let proxy = Proxy::start(site([Echo::start("a").await.spec()], keys));
+        let request = proxy.get("/", &["X_Role: 1", "X.Role: 1", "X-Role2: 1"]).await.echoed();
+        assert_eq!(
+            ["x_role", "x.role", "x-role2"].map(|name| request.field(name)),
+            [passed, passed, Some("1")]
+        );
+    }
+}
+
+#[tokio::test]
+async fn host_variable_is_in_lower_case() {
+    let proxy =
+        Proxy::start(site([Echo::start("a").await.spec()], "rule = [{ rewrite = '/{host}' }]"));
+    assert_eq!(
+        proxy.get("/a", &["Host: Shop.Test"]).await.echoed().line,
+        "GET /shop.test/a HTTP/1.1"
+    );
+}

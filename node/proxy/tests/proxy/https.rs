@@ -170,3 +170,33 @@ async fn plain_http_on_an_https_port_gets_400() {
     let response = Wire::new(proxy.stream(443).await).get("/", &[]).await;
     assert!(response.status() == 400 && response.text().contains("HTTPS"), "{response:?}");
 }
+
+#[tokio::test]
+async fn rule_can_require_an_optional_certificate() {
+    use rustls::pki_types::pem::PemObject;
+    let ca = Ca::generate("ca");
+    let keys = "protocol = 'https'\ncertificates = 'own'\nclient-ca = 'ca'\nclient-certificate-optional = true
+        rule = [{ path-prefix = '/admin', require-certificate = true }]";
+    let mut config = crate::support::site([Echo::start("a").await.spec()], keys);
+    config.certificates.insert("own".into(), ca.issue(&["example.com"]));
+    config.authorities.insert("ca".into(), ca.pem());
+    let (proxy, user) = (Proxy::start(config), ca.issue(&["user"]));
+    let chain =
+        vec![rustls::pki_types::CertificateDer::from_pem_slice(user.chain.as_bytes()).unwrap()];
+    let key = rustls::pki_types::PrivateKeyDer::from_pem_slice(user.key.0.as_bytes()).unwrap();
+    for (client, expected) in [
+        (ca.trusted().with_no_client_auth(), [200, 403, 400]),
+        (ca.trusted().with_client_auth_cert(chain, key).unwrap(), [200, 200, 400]),
+    ] {
+        let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::new(client));
+        let mut client = Wire::new(
+            connector
+                .connect("example.com".try_into().unwrap(), proxy.stream(80).await)
+                .await
+                .unwrap(),
+        );
+        for (path, status) in ["/", "/admin", "/x/../admin"].into_iter().zip(expected) {
+            assert_eq!(client.get(path, &[]).await.status(), status, "{path}");
+        }
+    }
+}

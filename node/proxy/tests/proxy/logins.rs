@@ -145,3 +145,31 @@ async fn path_with_host_or_dot_segment_is_not_submitted() {
         assert_eq!(proxy.get(path, &[]).await.status(), 200, "{path}");
     }
 }
+
+#[tokio::test]
+async fn rule_edits_apply_after_the_approval() {
+    let rules = "set-request-headers = ['Remote-User: nobody']
+        rule = [{ path = '/vendor', remove-request-headers = ['Remote-User'] }, { path = '/fixed', set-request-headers = ['Remote-User: fixed'] }]";
+    let (proxy, _) = guarded(Echo::start("auth").await.spec(), rules).await;
+    for (path, expected) in [("/", Some("alice")), ("/vendor", None), ("/fixed", Some("fixed"))] {
+        assert_eq!(
+            proxy.get(path, &["Reply-Remote-User: alice"]).await.echoed().field("remote-user"),
+            expected
+        );
+    }
+}
+
+#[tokio::test]
+async fn salt_may_have_any_printable_character() {
+    let proxy = Proxy::start(site([Echo::start("a").await.spec()], "basic-auth = 'staff'"));
+    for hash in [
+        "$5$my_salt$J4BVsppQT20n0CKeNO9ReMqPX.VLaYV35pcP5SHolz7",
+        "$6$a-b+c$ELRCoZYeNI/SKni4jVUi/12vcDYFl8j8dnkEqWHMVbJCCzs/Dp33jIFDgkELf2NHYL8G0k0bVYq.Sw26nR9Xy0",
+    ] {
+        proxy.write("staff", format!("u:{hash}"));
+        assert_eq!(
+            [log_in(&proxy, "u:example").await.status(), log_in(&proxy, "u:other").await.status()],
+            [200, 401]
+        );
+    }
+}

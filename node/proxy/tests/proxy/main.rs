@@ -3,6 +3,7 @@
 mod access_logs;
 mod authentication;
 mod backend_connections;
+mod buffering;
 mod comparison;
 mod conditions;
 mod cookies;
@@ -18,6 +19,7 @@ mod logins;
 mod metrics;
 mod owned_headers;
 mod program;
+mod queue;
 mod restrictions;
 mod retries;
 mod rewrites;

@@ -53,7 +53,7 @@ pub enum CertificateContent {
 /// One or more X.509 certificates, with the facts that operators need.
 #[derive(Clone, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct Chain {
-    /// The certificates in PEM form.
+    /// The certificates in PEM form. A CA's certificates are followed by their revocation lists.
     pub pem: String,
     /// The subject alternative names of a server certificate, or the subjects of CA certificates.
     pub names: Vec<String>,
@@ -63,7 +63,7 @@ pub struct Chain {
     pub key_type: String,
     /// The SHA-256 hash of the first certificate, in hexadecimal.
     pub fingerprint: String,
-    /// The earliest expiry of the certificates, in seconds since the Unix epoch.
+    /// The earliest expiry of the certificates and revocation lists, in seconds since the Unix epoch.
     pub expires_s: i64,
     /// The length of the validity period of the certificate that expires first, in seconds.
     pub lifetime_s: i64,
@@ -120,6 +120,9 @@ pub struct AcmeSettings {
     /// The external account binding, which needs format 10.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub binding: Option<AccountBinding<Sealed>>,
+    /// The CA's profile for the certificate, which needs format 11.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub profile: Option<String>,
 }
 
 /// The lowest `KEY_LEVEL` (the version of the set of configuration keys) that supports [`DnsSettings`].
@@ -155,6 +158,7 @@ impl Encode for AcmeSettings {
         layout::write_marker(self.layout(), to)?;
         (&self.hosts, &self.directory, &self.directory_ca, &self.contact).encode(to)?;
         match &self.binding {
+            _ if self.profile.is_some() => (&self.dns, &self.binding, &self.profile).encode(to),
             Some(binding) => (&self.dns, binding).encode(to),
             None => self.dns.as_ref().map_or(Ok(()), |dns| dns.encode(to)),
         }
@@ -163,15 +167,16 @@ impl Encode for AcmeSettings {
 
 impl<Context> Decode<Context> for AcmeSettings {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, count) = layout::read_marker(Format::TENTH, "an ACME certificate", from)?;
+        let (layout, count) = layout::read_marker(Format::ELEVENTH, "an ACME certificate", from)?;
         let hosts = (0..count).map(|_| String::decode(from)).collect::<Result<_, _>>()?;
         let (directory, directory_ca, contact) = Decode::decode(from)?;
-        let (dns, binding) = match layout {
-            Format::TENTH => (Decode::decode(from)?, Some(Decode::decode(from)?)),
-            Format::SEVENTH => (Some(Decode::decode(from)?), None),
-            _ => (None, None),
+        let (dns, binding, profile) = match layout {
+            Format::ELEVENTH => Decode::decode(from)?,
+            Format::TENTH => (Decode::decode(from)?, Some(Decode::decode(from)?), None),
+            Format::SEVENTH => (Some(Decode::decode(from)?), None, None),
+            _ => (None, None, None),
         };
-        Ok(AcmeSettings { hosts, directory, directory_ca, contact, dns, binding })
+        Ok(AcmeSettings { hosts, directory, directory_ca, contact, dns, binding, profile })
     }
 }
 
@@ -180,6 +185,7 @@ bincode::impl_borrow_decode!(AcmeSettings);
 impl AcmeSettings {
     fn layout(&self) -> Format {
         match (&self.binding, &self.dns) {
+            _ if self.profile.is_some() => Format::ELEVENTH,
             (Some(_), _) => Format::TENTH,
             (None, Some(_)) => Format::SEVENTH,
             (None, None) => Format::FIRST,
@@ -362,7 +368,10 @@ impl Certificates {
         let contents = || self.items.values().map(|item| &item.content);
         let chains = contents().filter_map(|content| Some(&content.keyed_chain()?.key));
         let orders = contents().filter_map(|content| Some(&content.acme()?.order.as_ref()?.key));
-        let secrets = chains.chain(orders).chain(self.accounts.values()).chain(&self.proxy_secret);
+        // An unused account is created again if its key is lost.
+        let accounts =
+            contents().filter_map(|content| self.accounts.get(&content.acme()?.settings.account()));
+        let secrets = chains.chain(orders).chain(accounts).chain(&self.proxy_secret);
         let secrets = secrets.chain(contents().filter_map(CertificateContent::dns_key));
         let secrets = secrets.chain(
             contents().filter_map(|content| Some(&content.acme()?.settings.binding.as_ref()?.key)),
@@ -398,8 +407,8 @@ impl fmt::Display for CertificateUse<'_> {
 /// Lists the places where a configuration names a stored certificate.
 pub fn certificate_uses(spec: &ClusterSpec) -> Vec<CertificateUse<'_>> {
     let mut uses = Vec::new();
-    let mut add = |certificate, section, user, key| {
-        let authority = key != "certificates";
+    let mut add = |certificate, section, user, key: &'static str| {
+        let authority = !key.contains("certificate");
         uses.push(CertificateUse { certificate, section, user, key, authority });
     };
     for listener in &spec.listeners {
@@ -414,9 +423,15 @@ pub fn certificate_uses(spec: &ClusterSpec) -> Vec<CertificateUse<'_>> {
         if let Some(name) = &group.backend_ca {
             add(name, "group", &group.name, "backend-ca");
         }
-        let overrides = group.backends.iter().filter_map(|b| b.health.get("ca")?.as_text());
-        for name in BTreeSet::from_iter(overrides.chain(group.health.check.ca.as_deref())) {
-            add(name, "group", &group.name, "ca");
+        if let Some(name) = &group.backend_certificate {
+            add(name, "group", &group.name, "backend-certificate");
+        }
+        let check = &group.health.check;
+        for (key, inherited) in [("ca", &check.ca), ("certificate", &check.certificate)] {
+            let overrides = group.backends.iter().filter_map(|b| b.health.get(key)?.as_text());
+            for name in BTreeSet::from_iter(overrides.chain(inherited.as_deref())) {
+                add(name, "group", &group.name, key);
+            }
         }
     }
     uses

@@ -179,6 +179,11 @@ impl ControlCommand {
             | ControlCommand::TakeSeat { .. }
             | ControlCommand::ReplaceAuthority { .. } => Format::SECOND,
             ControlCommand::Configure { spec, .. } => spec.layout(),
+            ControlCommand::Discover { updates, .. }
+                if updates.iter().any(|update| update.state.has_unlisted()) =>
+            {
+                Format::ELEVENTH
+            }
             ControlCommand::Discover { .. } => Format::FOURTH,
             ControlCommand::Proxy(_) => Format::FIFTH,
             ControlCommand::Certificates(change) => change.layout(),

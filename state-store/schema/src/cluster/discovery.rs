@@ -4,6 +4,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use bincode::de::Decoder;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -42,8 +45,15 @@ pub struct SourceState {
     pub left_out_reasons: Vec<String>,
 }
 
+impl SourceState {
+    /// Whether the state has a backend that only format 11 can encode.
+    pub fn has_unlisted(&self) -> bool {
+        self.backends.values().any(|backend| backend.unlisted)
+    }
+}
+
 /// The properties that a source reports for one address.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct DiscoveredBackend {
     /// The weight, if the source reports one.
     pub weight: Option<u16>,
@@ -51,7 +61,37 @@ pub struct DiscoveredBackend {
     pub backup: bool,
     /// Whether the source no longer lists the address. The backend drains until it has no sessions.
     pub vanished: bool,
+    /// Whether the source lists nothing, and the backend therefore serves only if no other backend can. It excludes
+    /// `vanished`. (Since format 11.)
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unlisted: bool,
 }
+
+/// The value of the byte for `vanished` that stands for `unlisted`.
+const UNLISTED: u8 = 2;
+
+impl Encode for DiscoveredBackend {
+    fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
+        let presence = if self.unlisted { UNLISTED } else { self.vanished.into() };
+        (self.weight, self.backup, presence).encode(to)
+    }
+}
+
+impl<Context> Decode<Context> for DiscoveredBackend {
+    fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
+        match Decode::decode(from)? {
+            (weight, backup, presence @ 0..=UNLISTED) => Ok(DiscoveredBackend {
+                weight,
+                backup,
+                vanished: presence == 1,
+                unlisted: presence == UNLISTED,
+            }),
+            (.., other) => Err(DecodeError::InvalidBooleanValue(other)),
+        }
+    }
+}
+
+bincode::impl_borrow_decode!(DiscoveredBackend);
 
 impl DiscoveredBackend {
     /// Combines these properties with the source's settings.
@@ -61,8 +101,8 @@ impl DiscoveredBackend {
             weight: self.weight.unwrap_or(source.weight),
             draining: self.vanished || source.draining || drain.is_some(),
             drain_deadline_ms: drain.flatten(),
-            priority: source.priority,
-            backup: self.backup || source.backup,
+            priority: if self.unlisted { u16::MAX } else { source.priority },
+            backup: self.backup || source.backup || self.unlisted,
             max_connections: source.max_connections,
             ..BackendSpec::new(discovered_name(&source.name, address), address)
         }

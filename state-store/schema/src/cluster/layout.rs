@@ -8,14 +8,18 @@ use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 
-use super::ClusterState;
+use super::{ClusterState, SourceState};
 use crate::format::Format;
 use crate::layout;
 
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
-        if self.extensions.needs_format_11() {
+        let mut sources = self.discovery.groups.values().flat_map(|sources| sources.values());
+        if self.extensions.needs_format_11()
+            || self.certificates.layout() == Format::ELEVENTH
+            || sources.any(SourceState::has_unlisted)
+        {
             return Format::ELEVENTH;
         }
         if !self.extensions.is_empty() || self.certificates.layout() == Format::TENTH {

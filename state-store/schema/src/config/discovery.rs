@@ -76,6 +76,11 @@ settings! {
         /// address, as in `"10.0.0.5:80 30s"`.
         "drained" drained: Vec<String> => Kind::Texts, absent("`drain` applies");
     }
+    since 8 {
+        /// How long the backends of a source that lists nothing stay in reserve. It needs format 11.
+        "remove-after" remove_after_ms: Option<u32> => Kind::Millis(limits::REMOVE_AFTER_MS),
+            absent("until they become unhealthy");
+    }
     other {
         /// See [`Settings::unknown`].
         #[serde(skip)]

@@ -358,7 +358,7 @@ impl Validator<'_> {
             health.timeout_ms,
             &limits::HEALTH_TIMEOUT_MS,
         );
-        if health.timeout_ms > health.interval_ms {
+        if health.timeout_ms > health.interval_ms && self.format < Format::ELEVENTH {
             let (timeout, interval) = (health.timeout_ms, health.interval_ms);
             let message = format!(
                 "{} ({}) is longer than its `interval` ({})",

@@ -2,13 +2,13 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::keys::{BACKEND, DISCOVERY, HEALTH, Kind, Section};
+use super::keys::{BACKEND, DISCOVERY, HEALTH, Kind, Only, Section};
 use super::settings::{section, settings};
 use super::value::keywords;
 use super::values::{ValueError, problem};
 use super::{
     BackendProtocol, BackendSni, BackendSpec, DiscoverySpec, Fields, HealthSpec, Settings,
-    http_syntax, limits,
+    TlsVersion, http_syntax, limits,
 };
 use crate::shared::Shared;
 
@@ -70,6 +70,20 @@ settings! {
         "backend-keep-alive" backend_keep_alive_ms: Option<u32> => Kind::Millis(limits::KEEP_ALIVE_MS),
             absent("30 s for requests that can be retried, and 1 s for others");
     }
+    since 8 {
+        /// How long a request waits in a proxy while its backends are at their `max-connections`. That limit then also
+        /// holds for clients with a cookie. See docs/reference/http.md.
+        "queue-timeout" queue_timeout_ms: Option<u32> => Kind::Millis(limits::QUEUE_TIMEOUT_MS),
+            absent("requests do not wait");
+        /// The number of requests that may wait in each proxy.
+        "max-queued" max_queued: Option<u32> => Kind::Integer(limits::QUEUED), only(&[Only::With("queue-timeout")]),
+            absent("10000");
+        /// The name of the stored certificate that proxies and health checks present to the backends. Only with
+        /// `backend-tls`.
+        "backend-certificate" backend_certificate: Option<String> => Kind::Name, absent("no certificate is presented");
+        /// The only version of TLS that proxies use with the backends. Only with `backend-tls`.
+        "backend-tls-version" backend_tls_version: Option<TlsVersion> => Kind::OneOf(TlsVersion::WORDS), absent("both");
+    }
     other {
         /// See [`Settings::unknown`].
         #[serde(skip)]
@@ -91,8 +105,14 @@ impl Settings for GroupSpec {
                 "omit one of the two",
             ));
         }
-        if matches!(key, "backend-ca" | "backend-server-name" | "backend-sni") && !self.backend_tls
-        {
+        let tls_keys = [
+            "backend-ca",
+            "backend-server-name",
+            "backend-sni",
+            "backend-certificate",
+            "backend-tls-version",
+        ];
+        if tls_keys.contains(&key) && !self.backend_tls {
             let hint = "omit it, or set backend-tls = true";
             return Some(problem("has no effect without `backend-tls`", hint));
         }

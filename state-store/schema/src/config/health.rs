@@ -37,9 +37,9 @@ const DATABASES: Only = Only::Is("type", &["redis", "mysql", "postgresql"]);
 settings! {
     /// How often backends are checked, and how many results change their health.
     pub struct HealthSpec {
-        /// The time between two checks of a backend.
+        /// The time from the end of a backend's check to the start of its next check.
         "interval" interval_ms: u32 = 2_000 => Kind::Millis(limits::HEALTH_INTERVAL_MS);
-        /// The time after which a check counts as failed. It must not exceed `interval`.
+        /// The time after which a check counts as failed. A value above `interval` needs format 11.
         "timeout" timeout_ms: u32 = 1_000
             => Kind::Millis(limits::HEALTH_TIMEOUT_MS), absent("`\"1s\"`, or `interval` if that is shorter");
         /// Successes in a row that make a backend healthy.
@@ -159,6 +159,11 @@ settings! {
         /// The name for which the backend's certificate must be valid, or `"*"` for any name.
         "server-name" server_name: Option<String> => Kind::Text, only(&[Only::With("ca")]),
             absent("`host`, or the backend's address");
+    }
+    since 8 {
+        /// The name of the stored certificate that the check presents if it uses TLS.
+        "certificate" certificate: Option<String> => Kind::Name, absent("the group's `backend-certificate`"),
+            only(&[Only::Is("type", &["tcp", "https", "grpc", "redis", "mysql", "postgresql", "smtp"])]);
     }
 }
 

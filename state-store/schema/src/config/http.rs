@@ -109,6 +109,18 @@ settings! {
         "alpn" alpn: Vec<String> => Kind::Texts, or_single(),
             only(&[Only::Is("protocol", &["tls"]), Only::With("certificates")]), absent("none is negotiated");
     }
+    since 8 {
+        /// Whether clients may omit their certificate. A certificate that a client presents must still be valid.
+        "client-certificate-optional" client_certificate_optional: bool => Kind::Bool, only(&[Only::With("client-ca")]);
+        /// The only version of TLS that clients may use.
+        "tls-version" tls_version: Option<TlsVersion> => Kind::OneOf(TlsVersion::WORDS), only(&[Only::With("certificates")]),
+            absent("both");
+        /// Whether HTTP/1 header names keep their case. Names without a known case are then written as `Content-Type`.
+        "keep-header-case" keep_header_case: bool => Kind::Bool, only(&[HTTP]);
+        /// Whether request headers are dropped if their names have characters other than letters, digits and `-`. CGI and
+        /// WSGI applications read `X_User` as `X-User`.
+        "strict-header-names" strict_header_names: bool => Kind::Bool, only(&[HTTP]);
+    }
     nested {
         /// The keys that rules can override.
         #[serde(flatten)]
@@ -245,6 +257,10 @@ settings! {
         /// request's header. `[]` corrects nothing.
         "rewrite-corrects" rewrite_corrects: Option<Corrections> => Kind::Texts, or_single(),
             only(&[Only::With("rewrite")]), absent("all of them");
+    }
+    since 8 {
+        /// Whether clients without a certificate receive status 403. It needs `client-certificate-optional` on the listener.
+        "require-certificate" require_certificate: bool => Kind::Bool;
     }
     nested {
         /// The keys that override those of the listener.
@@ -412,6 +428,18 @@ pub enum BackendSni {
     None,
 }
 
+/// The versions of TLS.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum TlsVersion {
+    /// TLS 1.2.
+    #[serde(rename = "1.2")]
+    V12,
+    /// TLS 1.3.
+    #[serde(rename = "1.3")]
+    V13,
+}
+
+keywords!(TlsVersion { V12 = "1.2", V13 = "1.3", });
 keywords!(BackendSni { Host = "host", None = "none", });
 keywords!(SameSite { Strict = "strict", Lax = "lax", None = "none", });
 keywords!(CookieMode { Insert = "insert", Application = "application", });

@@ -62,6 +62,18 @@ impl Validator<'_> {
                 );
             }
         }
+        let needless =
+            |rule: &RuleSpec| rule.require_certificate && !http.client_certificate_optional;
+        if let Some(position) = http.rules.iter().position(needless) {
+            self.add(
+                Location::Rule(index, position, "require-certificate"),
+                format!(
+                    "`require-certificate` of {} needs optional certificates",
+                    rule_text(listener, position)
+                ),
+                "set `client-ca` and client-certificate-optional = true on the listener",
+            );
+        }
         let is_exempt = |rule: &RuleSpec| rule.public || rule.request.forward_auth.is_some();
         if http.request.forward_auth_login.as_ref().is_some_and(|target| target.starts_with('/'))
             && !http.rules.iter().any(is_exempt)

@@ -2,9 +2,12 @@
 
 use std::ops::RangeInclusive;
 
+use serde::{Deserialize, Serialize};
+
 use super::NumberSet;
 use super::keys::{Kind, Only};
 use super::settings::settings;
+use super::value::keywords;
 
 const RATE: RangeInclusive<u32> = 0..=1_000_000;
 const BURST: RangeInclusive<u32> = 1..=1_000_000;
@@ -53,7 +56,25 @@ settings! {
         "retry-status" retry_status: Option<NumberSet> => Kind::Numbers(ERROR_STATUS),
             absent("none; for a rule, the listener's value");
     }
+    since 8 {
+        /// How an HTTP request's body reaches the backend. `buffered`: the proxy first receives all of it, and then sends
+        /// it with its length. `streamed`: the proxy passes it on as it arrives.
+        "request-body" request_body: Option<RequestBody> => Kind::OneOf(RequestBody::WORDS),
+            absent("`\"streamed\"`; for a rule, the listener's value");
+    }
 }
+
+/// The ways in which a request's body reaches the backend.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum RequestBody {
+    /// The backend receives the body as it arrives.
+    Streamed,
+    /// The backend receives the request when its body is complete.
+    Buffered,
+}
+
+keywords!(RequestBody { Streamed = "streamed", Buffered = "buffered", });
 
 impl RequestOptions {
     /// The rate limit, as a number of requests and a period in seconds.

@@ -131,6 +131,12 @@ pub const SLOW_START_MS: RangeInclusive<u32> = 0..=3_600_000;
 pub const HTTP_TIMEOUT_MS: RangeInclusive<u32> = 100..=86_400_000;
 /// The range of `backend-keep-alive` (ms).
 pub const KEEP_ALIVE_MS: RangeInclusive<u32> = 0..=3_600_000;
+/// The range of `queue-timeout` (ms).
+pub const QUEUE_TIMEOUT_MS: RangeInclusive<u32> = 0..=3_600_000;
+/// The range of `max-queued`.
+pub const QUEUED: RangeInclusive<u32> = 1..=1_000_000;
+/// The range of a discovery source's `remove-after` (ms).
+pub const REMOVE_AFTER_MS: RangeInclusive<u32> = 0..=604_800_000;
 /// The range of the status of a fixed response.
 pub const RESPONSE_STATUS: RangeInclusive<u32> = 200..=599;
 /// The range of `access-log-days`.

@@ -54,11 +54,11 @@ pub use health::{
 };
 pub use http::{
     AccessLog, BackendProtocol, BackendSni, CookieMode, Corrections, HttpOptions, LogFormat,
-    PROXIED_IDLE_TIMEOUT_MS, RuleSpec, SameSite, SplitSpec,
+    PROXIED_IDLE_TIMEOUT_MS, RuleSpec, SameSite, SplitSpec, TlsVersion,
 };
 pub use http_bypass::bypassed_rules;
 pub use http_condition::{FieldCondition, FieldTest};
-pub use http_request::{ErrorPage, RequestOptions, parse_size};
+pub use http_request::{ErrorPage, RequestBody, RequestOptions, parse_size};
 pub use http_syntax::split_header;
 pub use http_template::{Template, Variable};
 pub use http_warnings::shadowed_rules;

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::keys::KEY_LEVEL;
-use super::{GroupSpec, ListenerSpec, OwnerSpec, SessionCopies, Settings};
+use super::{GroupSpec, HealthSpec, ListenerSpec, OwnerSpec, SessionCopies, Settings};
 use crate::format::Format;
 use crate::prefix::Prefix;
 use crate::session::ForwardingMode;
@@ -112,6 +112,18 @@ impl ClusterSpec {
 
     /// The oldest format whose members support every feature that this configuration uses.
     pub fn required_format(&self) -> Format {
+        let is_slow = |health: &HealthSpec| health.timeout_ms > health.interval_ms;
+        let needs_format_11 = |group: &GroupSpec| {
+            is_slow(&group.health)
+                || group
+                    .backends
+                    .iter()
+                    .any(|b| !b.health.is_empty() && is_slow(&group.health_of(b)))
+                || group.discovery.iter().any(|source| source.remove_after_ms.is_some())
+        };
+        if self.groups.iter().any(needs_format_11) {
+            return Format::ELEVENTH;
+        }
         if self.has_proxied_listeners() {
             return self.layout().max(Format::FIFTH);
         }

@@ -20,10 +20,10 @@ pub use feed::{
 pub use header_key::{HeaderKey, MAC_TLV_LEN};
 use serde::{Deserialize, Serialize};
 pub use token::{ProxyToken, ProxyTokenError};
-pub use traffic::{HttpCounts, HttpTraffic};
+pub use traffic::{HttpCounts, HttpTraffic, QueueCounts};
 
 use crate::cluster::BackendId;
-use crate::config::{BackendProtocol, ListenerSpec};
+use crate::config::{BackendProtocol, ListenerSpec, TlsVersion};
 use crate::prefix::Prefix;
 
 /// Everything that a proxy needs in order to serve.
@@ -41,7 +41,7 @@ pub struct ProxyConfig {
     pub groups: BTreeMap<String, ProxyGroup>,
     /// The certificates that these listeners use, by name. A certificate that ACME has not issued yet is absent.
     pub certificates: BTreeMap<String, ProxyCertificate>,
-    /// The CA certificates that these listeners and groups use, in PEM form, by name.
+    /// The CA certificates that these listeners and groups use, with their revocation lists, in PEM form, by name.
     pub authorities: BTreeMap<String, String>,
     /// The key authorizations of the pending HTTP-01 challenges (RFC 8555 section 8.3), by token.
     pub challenges: BTreeMap<String, String>,
@@ -69,6 +69,18 @@ pub struct ProxyGroup {
     pub sends_host: bool,
     /// The group's `backend-keep-alive`.
     pub keep_alive_ms: Option<u32>,
+    /// The group's `queue-timeout`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queue_timeout_ms: Option<u32>,
+    /// The group's `max-queued`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_queued: Option<u32>,
+    /// The group's `backend-certificate`, a key of [`ProxyConfig::certificates`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<String>,
+    /// The group's `backend-tls-version`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls_version: Option<TlsVersion>,
     /// The declared and the discovered backends.
     pub backends: Vec<ProxyBackend>,
 }

@@ -16,6 +16,21 @@ pub struct HttpTraffic {
     pub backends: BTreeMap<String, HttpCounts>,
     /// Whether a proxy has also omitted items that had requests, because it reports at most 1,000.
     pub truncated: bool,
+    /// The requests that have waited for a backend, by group.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub queues: BTreeMap<String, QueueCounts>,
+}
+
+/// The requests in the queue of one group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
+pub struct QueueCounts {
+    /// The number of requests that are waiting now.
+    pub waiting: u64,
+    /// The number of requests that have left the queue.
+    pub waited: u64,
+    /// The total time that those requests have waited, in microseconds.
+    pub time_us: u64,
 }
 
 /// The requests of one item.
@@ -67,6 +82,12 @@ impl HttpTraffic {
                 let sum = sums.entry(name.clone()).or_default();
                 *sum = sum.combine(*counts, u64::saturating_add);
             }
+        }
+        for (group, counts) in &other.queues {
+            let sum = self.queues.entry(group.clone()).or_default();
+            sum.waiting = sum.waiting.saturating_add(counts.waiting);
+            sum.waited = sum.waited.saturating_add(counts.waited);
+            sum.time_us = sum.time_us.saturating_add(counts.time_us);
         }
         self.truncated |= other.truncated;
     }

@@ -143,8 +143,13 @@ fn step_of_a_superseded_attempt_is_refused() {
 }
 
 #[test]
-fn account_is_removed_with_its_last_certificate() {
+fn account_outlives_its_last_certificate_only_from_format_11() {
+    assert_eq!([Format::TENTH, Format::ELEVENTH].map(keeps_unused_account), [false, true]);
+}
+
+fn keeps_unused_account(format: Format) -> bool {
     let mut cluster = Cluster::new();
+    cluster.record.cluster.format = format;
     for name in ["a", "b"] {
         add(&mut cluster, name, requested()).unwrap();
     }
@@ -152,7 +157,7 @@ fn account_is_removed_with_its_last_certificate() {
     remove(&mut cluster, "a").unwrap();
     assert_eq!(cluster.record.cluster.certificates.storage_keys(), [StorageKeyId(1)]);
     remove(&mut cluster, "b").unwrap();
-    assert!(cluster.record.cluster.certificates.accounts.is_empty());
+    !cluster.record.cluster.certificates.accounts.is_empty()
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn configured() -> Cluster {
 }
 
 const LISTED: DiscoveredBackend =
-    DiscoveredBackend { weight: None, backup: false, vanished: false };
+    DiscoveredBackend { weight: None, backup: false, vanished: false, unlisted: false };
 
 fn discover(cluster: &Cluster, found: &[(u16, DiscoveredBackend)]) -> ControlCommand {
     let address = |n: u16| SocketAddr::from(([10, 8, (n >> 8) as u8, n as u8], 80));

@@ -207,9 +207,10 @@ pub(super) fn source_update(rng: &mut SplitMix64) -> SourceUpdate {
     for _ in 0..rng.below(5) {
         let (weight, backup, vanished) =
             (rng.pick(&[None, Some(7)]), rng.once_in(3), rng.once_in(3));
-        state
-            .backends
-            .insert(address(rng.below(6) as u8), DiscoveredBackend { weight, backup, vanished });
+        state.backends.insert(
+            address(rng.below(6) as u8),
+            DiscoveredBackend { weight, backup, vanished, unlisted: false },
+        );
     }
     SourceUpdate { group: rng.pick(&["web", "web", "db"]).into(), source: "app".into(), state }
 }

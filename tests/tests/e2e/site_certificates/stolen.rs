@@ -33,7 +33,13 @@ fn no_secret_of_a_stolen_disk_stays_in_use() -> Result<()> {
         .to_string();
     ensure_contains(
         &to_do,
-        &["certificate replace site", "token robot", "node add d9", "proxy add p9", "BGP passwords"],
+        &[
+            "certificate replace site",
+            "token robot",
+            "node add d9",
+            "proxy add p9",
+            "BGP passwords",
+        ],
     )?;
     wait_until_presented(&lab, vip, &site.chain)?;
 

@@ -8,7 +8,7 @@ use holdfast_admin::{
     CertificateSource, ErrorCode,
 };
 use holdfast_node_cluster::Node;
-use holdfast_node_http::site_certificates::inspect::{self, Problem};
+use holdfast_node_http::site_certificates::inspect::{self, Problem, issuers, revocation};
 use holdfast_node_http::site_certificates::report::{self, Circumstances, timestamp};
 use holdfast_node_http::site_certificates::{
     EAB_KEY, PRIVATE_KEY, acme, applied, commit, coverage, keys, now_s,
@@ -24,8 +24,11 @@ use holdfast_state_store::control::objection;
 use super::caller::Caller;
 use super::cluster::body;
 use super::error::ApiError;
-use super::quorum;
+use super::{key_support, quorum};
 use crate::features::Api;
+
+/// The lowest key level of the proxies that apply revocation lists.
+const REVOCATION_LEVEL: u16 = 8;
 
 type Changed = Result<Json<CertificateChanged>, ApiError>;
 
@@ -112,6 +115,20 @@ async fn require_changeable(node: &Node, name: &str) -> Result<(), ApiError> {
 /// Switches the cluster's format, if the certificate needs a newer one.
 async fn switch_format_for(api: &Api, source: &CertificateSource) -> Result<(), ApiError> {
     let (needed, feature) = match source {
+        CertificateSource::Ca { revocation_lists: Some(_), .. } => {
+            let cluster = applied(&api.node)?;
+            key_support::require_level_of_proxies(
+                &api.proxies.reports,
+                &cluster,
+                REVOCATION_LEVEL,
+                "a revocation list",
+            )?;
+            (Format::ELEVENTH, "a revocation list")
+        }
+        CertificateSource::Uploaded { client: true, .. } => {
+            (Format::ELEVENTH, "a certificate for backends")
+        }
+        CertificateSource::Acme { profile: Some(_), .. } => (Format::ELEVENTH, "an ACME profile"),
         CertificateSource::Acme { binding: Some(_), .. } => {
             (Format::TENTH, "external account binding")
         }
@@ -129,16 +146,28 @@ async fn prepare(
 ) -> Result<(CertificateContent, String), ApiError> {
     require_changeable(node, name).await?;
     match source {
-        CertificateSource::Uploaded { chain, key } => {
+        CertificateSource::Uploaded { chain, key, client } => {
             let key = key.as_ref().map(|key| key.0.as_slice());
-            let (chain, key) = inspect::server(&chain.0, key, now_s())?;
-            let summary =
-                format!("{}, valid until {}", abridged(&chain.names), timestamp(chain.expires_s));
+            let read = if client { inspect::client } else { inspect::server };
+            let ((mut chain, key), cluster) = (read(&chain.0, key, now_s())?, applied(node)?);
+            let added = issuers::complete(&mut chain, &cluster.certificates, now_s());
+            let names = if client { "for clients".to_owned() } else { abridged(&chain.names) };
+            let mut summary = format!("{names}, valid until {}", timestamp(chain.expires_s));
+            if !added.is_empty() {
+                summary +=
+                    &format!("; the chain was completed with the stored {}", added.join(", "));
+            } else if !client && issuers::gap(&chain, &cluster.certificates).is_some() {
+                summary += &format!("; warning: {}", issuers::warning(name, &chain));
+            }
             let key = keys::for_sealing(node).await?.seal(PRIVATE_KEY, &key.0);
             Ok((CertificateContent::Uploaded(KeyedChain { chain, key }), summary))
         }
-        CertificateSource::Ca { certificates } => {
-            let (chain, left_out) = inspect::authority(&certificates.0, "the CA file", now_s())?;
+        CertificateSource::Ca { certificates, revocation_lists } => {
+            let (mut chain, left_out) =
+                inspect::authority(&certificates.0, "the CA file", now_s())?;
+            let lists = revocation_lists
+                .map(|lists| revocation::add(&mut chain, &lists.0, now_s()))
+                .transpose()?;
             let mut summary = format!(
                 "CA {}, valid until {}",
                 abridged(&chain.names),
@@ -146,6 +175,15 @@ async fn prepare(
             );
             if left_out > 0 {
                 summary += &format!("; left out as expired or not valid yet: {left_out}");
+            }
+            if let Some((revoked, unlisted)) = lists {
+                summary += &format!("; revoked certificates: {revoked}");
+                if !unlisted.is_empty() {
+                    summary += &format!(
+                        "; warning: all certificates from {} are refused, because it has no revocation list",
+                        abridged(&unlisted)
+                    );
+                }
             }
             Ok((CertificateContent::Authority(chain), summary))
         }
@@ -157,6 +195,7 @@ async fn prepare(
             contact,
             dns,
             binding,
+            profile,
         } => {
             let binding = match binding {
                 Some(AccountBinding { id, key }) => {
@@ -176,7 +215,8 @@ async fn prepare(
             let roots = directory_ca
                 .map(|file| inspect::authority(&file.0, "the directory's CA file", now_s()));
             let directory_ca = roots.transpose()?.map(|(chain, _)| chain.pem);
-            let settings = AcmeSettings { hosts, directory, directory_ca, contact, dns, binding };
+            let settings =
+                AcmeSettings { hosts, directory, directory_ca, contact, dns, binding, profile };
             let settings = acme::request::validate(settings, agree_terms)?;
             let mut summary = format!(
                 "{} will be ordered from {}",

@@ -11,6 +11,7 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::extract::rejection::{BytesRejection, JsonRejection};
+use holdfast_admin::Role;
 use holdfast_admin::{
     ChangeNote, CompareRequest, Comparison, ConfigChange, ConfigDocument, EditResponse, ErrorCode,
     SessionCount,
@@ -82,6 +83,7 @@ pub async fn change(
     let submitted = SubmittedChange::read(request)?;
     let cluster = latest(&api).await?;
     let change = submitted.complete(&cluster)?;
+    let cluster = switch_format_for(&api, &caller, cluster, &change.spec).await?;
     // Skip this check if the change expects another revision, so that `replace` reports the revision conflict instead.
     if change.expected_revision == cluster.revision {
         control::revisions::require_none_pending(&cluster)?;
@@ -114,6 +116,30 @@ pub(super) fn response(
 pub(super) async fn latest(api: &Api) -> Result<Arc<ClusterState>, ApiError> {
     api.node.store.catch_up(CATCH_UP_TIMEOUT).await;
     Ok(api.node.cluster().ok_or(StoreError::NotMember)?)
+}
+
+/// Switches the format if an admin's valid configuration needs format 11, and returns the resulting state. A dry run only
+/// assumes the switch.
+pub(super) async fn switch_format_for(
+    api: &Api,
+    caller: &Caller,
+    cluster: Arc<ClusterState>,
+    spec: &ClusterSpec,
+) -> Result<Arc<ClusterState>, ApiError> {
+    let format = Format::ELEVENTH;
+    let is_needed =
+        cluster.format < format && spec.required_format() == format && validate(spec).is_empty();
+    if !is_needed
+        || caller.identity.role < Role::Admin
+        || !format::status(&api.node, &api.format_hold, &cluster).waits_for.is_empty()
+    {
+        return Ok(cluster);
+    }
+    if caller.dry_run {
+        return Ok(Arc::new(ClusterState { format, ..ClusterState::clone(&cluster) }));
+    }
+    format::require(&api.node, &api.format_hold, format, "this configuration").await?;
+    latest(api).await
 }
 
 /// Describes each tunnel from this director to a backend whose MTU is too small.
@@ -256,6 +282,7 @@ pub(super) fn format_too_old_error(
         "this configuration needs format {required}, and the cluster is at format {current}"
     );
     let hint = match waits_for {
+        [] if required >= Format::ELEVENTH => "an admin can switch with `holdfast cluster switch-format`".to_owned(),
         [] => "all directors support that format: the cluster will switch to it within a minute or two".to_owned(),
         some => format!("upgrade the directors that block the switch: {}", some.join("; ")),
     };

@@ -54,6 +54,24 @@ pub(super) fn require_of_proxies(
     Err(ApiError::new(ErrorCode::Precondition, message, hint))
 }
 
+/// Fails if a proxy has reported a key level below `level`, which `feature` needs.
+pub(super) fn require_level_of_proxies(
+    reports: &Registry,
+    cluster: &ClusterState,
+    level: u16,
+    feature: &str,
+) -> Result<(), ApiError> {
+    let is_older =
+        |name: &&String| reports.get(name).latest().is_some_and(|report| report.key_level < level);
+    let Some(name) = cluster.proxies.enrolled.keys().find(is_older) else { return Ok(()) };
+    let hint = "upgrade or remove that proxy; nothing was changed";
+    Err(ApiError::new(
+        ErrorCode::Precondition,
+        format!("{feature} is not supported by proxy {name}"),
+        hint,
+    ))
+}
+
 /// Describes a key that some proxies do not support. `levels` holds each proxy's name and key level.
 fn unsupported_by_proxies(spec: &ClusterSpec, levels: &[(String, u16)]) -> Option<String> {
     let lowest = levels.iter().map(|(_, level)| *level).min().filter(|level| *level < KEY_LEVEL)?;

@@ -36,7 +36,7 @@ impl Family {
     }
 }
 
-/// The result of one query. An answer without entries changes no backend.
+/// The result of one query.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Answer {
     /// The addresses.
@@ -48,9 +48,21 @@ pub struct Answer {
     pub failed_lookups: Vec<(Family, u16)>,
     /// The reason why the query failed completely or in part.
     pub error: Option<String>,
+    /// The form in which a name server has denied that the name has records.
+    pub denial: Option<String>,
 }
 
 impl Answer {
+    /// Whether a failure may have kept this address out of the answer.
+    pub fn may_lack(&self, address: SocketAddr) -> bool {
+        let family = Family::of(address.ip());
+        let covers = |(failed, port): &(Family, u16)| {
+            *failed == family && (*port == address.port() || self.entries.is_empty())
+        };
+        self.failed_lookups.iter().any(covers)
+            || self.error.is_some() && self.failed_lookups.is_empty()
+    }
+
     /// The answer of a query that failed completely.
     pub fn failed(error: String) -> Answer {
         Answer { error: Some(error), ..Answer::default() }

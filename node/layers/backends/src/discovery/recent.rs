@@ -66,8 +66,9 @@ impl Recent {
     /// Adds recently seen addresses that the DNS server may have omitted at random. Returns whether the query should be
     /// repeated soon, to confirm that an address is gone.
     pub fn complete(&mut self, answer: &mut Answer) -> bool {
-        // Ignore an empty answer, because it does not change any backend.
+        // An empty answer is no subset, so the addresses that it lacks must not return with a later answer.
         if answer.entries.is_empty() {
+            self.known.retain(|address, _| answer.may_lack(*address));
             return false;
         }
         let present: HashSet<SocketAddr> = answer.entries.iter().map(|e| e.address).collect();
@@ -186,9 +187,13 @@ mod tests {
                 failed_lookups,
                 ..Answer::default()
             }));
-            assert_eq!(complete(&mut recent, []), (0, false));
+            assert!(!recent.complete(&mut Answer::failed("timeout".into())));
         }
         assert_eq!(complete(&mut recent, [2, 3]), (4, true));
+        assert_eq!(
+            [complete(&mut recent, []), complete(&mut recent, [2])],
+            [(0, false), (1, false)]
+        );
     }
 
     #[test]

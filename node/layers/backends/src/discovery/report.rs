@@ -7,6 +7,8 @@ use holdfast_admin::SourceStatus;
 use holdfast_schema::cluster::{ClusterState, SourceState};
 use holdfast_schema::config::ClusterSpec;
 
+use super::plan::EMPTY;
+
 /// The status of every source.
 pub fn sources(cluster: &ClusterState) -> Vec<SourceStatus> {
     let (mut all, pending) = (Vec::new(), SourceState::default());
@@ -14,6 +16,11 @@ pub fn sources(cluster: &ClusterState) -> Vec<SourceStatus> {
         for source in &group.spec.discovery {
             let (word, state) = match cluster.discovery.source(name, &source.name) {
                 None => ("pending", &pending),
+                Some(state)
+                    if state.error.as_ref().is_some_and(|error| error.starts_with(EMPTY)) =>
+                {
+                    ("empty", state)
+                }
                 Some(state) if state.error.is_some() => ("failing", state),
                 Some(state) => ("ok", state),
             };
@@ -40,9 +47,12 @@ pub fn warnings(cluster: &ClusterState) -> Vec<String> {
     let mut warnings = Vec::new();
     for SourceStatus { group, name, error, left_out, left_out_reasons, .. } in sources(cluster) {
         if let Some(error) = error {
-            warnings.push(format!(
-                "discovery source {group}/{name} is failing and keeps its backends: {error}"
-            ));
+            let state = if error.starts_with(EMPTY) {
+                "is empty"
+            } else {
+                "is failing and keeps its backends"
+            };
+            warnings.push(format!("discovery source {group}/{name} {state}: {error}"));
         }
         if let Some(first) = left_out_reasons.first() {
             warnings.push(format!(

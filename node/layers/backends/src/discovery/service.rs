@@ -1,13 +1,13 @@
 //! Runs discovery while this director leads the control group. While there is no leader, each director runs its own
 //! discovery.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_node_cluster::Node;
 use holdfast_schema::cluster::{
-    BackendId, ClusterState, ControlCommand, ControlOutcome, SourceUpdate,
+    BackendId, ClusterState, ControlCommand, ControlOutcome, SourceUpdate, discovered_name,
 };
 use tokio::time::Instant;
 
@@ -38,6 +38,8 @@ struct Leader {
     /// The vanished backends that had no sessions in the last scan.
     idle_before: BTreeSet<BackendId>,
     next_scan: Instant,
+    /// The time at which each unlisted backend was first seen as such, and its source's `remove-after`.
+    unlisted: BTreeMap<BackendId, (Instant, Duration)>,
 }
 
 /// Queries the sources and applies the resulting changes, unless another director is the leader.
@@ -70,9 +72,11 @@ pub async fn run(discovery: Arc<Discovery>) {
         leader.step(&discovery, cluster).await;
         tokio::time::sleep(STEP_INTERVAL).await;
         if leader.planned.is_some() {
-            let until_scan = leader.next_scan.saturating_duration_since(Instant::now());
+            let expiries = leader.unlisted.values().map(|(since, time)| *since + *time);
+            let due =
+                expiries.chain((!leader.vanished.is_empty()).then_some(leader.next_scan)).min();
             tokio::select! {
-                () = changes.wait((!leader.vanished.is_empty()).then_some(until_scan)) => {}
+                () = changes.wait(due.map(|at| at.saturating_duration_since(Instant::now()))) => {}
                 () = leader.pollers.changed() => {}
             }
         }
@@ -89,6 +93,29 @@ impl Leader {
             vanished,
             idle_before,
             next_scan: Instant::now(),
+            unlisted: BTreeMap::new(),
+        }
+    }
+
+    /// Starts and ends the timers of `remove-after`. A new leader starts them again.
+    fn time_unlisted(&mut self, cluster: &ClusterState) {
+        let before = std::mem::take(&mut self.unlisted);
+        for (name, group) in &cluster.groups {
+            for source in &group.spec.discovery {
+                let Some((ms, state)) =
+                    source.remove_after_ms.zip(cluster.discovery.source(name, &source.name))
+                else {
+                    continue;
+                };
+                let addresses = state.backends.iter().filter(|(_, backend)| backend.unlisted);
+                for backend in addresses.filter_map(|(address, _)| {
+                    group.backends.get(&discovered_name(&source.name, *address))
+                }) {
+                    let since =
+                        before.get(&backend.id).map_or_else(Instant::now, |(since, _)| *since);
+                    self.unlisted.insert(backend.id, (since, Duration::from_millis(ms.into())));
+                }
+            }
         }
     }
 
@@ -101,7 +128,10 @@ impl Leader {
             // checking the sessions of all directors.
             self.vanished = self.term.map(|_| sessions::vanished(&cluster)).unwrap_or_default();
             self.idle_before.retain(|id| self.vanished.contains(id));
+            self.time_unlisted(&cluster);
         }
+        let expired = self.unlisted.iter().filter(|(_, (since, time))| since.elapsed() >= *time);
+        let expired: BTreeSet<BackendId> = expired.map(|(id, _)| *id).collect();
         let idle = self.scan(discovery, cluster.discovery.version).await;
         let health = discovery.health.view_for(self.term.is_none());
         let health_version = health.version;
@@ -109,6 +139,7 @@ impl Leader {
         if has_new_answers
             || self.term.is_none()
             || !idle.is_empty()
+            || !expired.is_empty()
             || planned.is_none_or(|(_, version)| version != health_version)
         {
             let (state, answers) = (cluster.clone(), self.pollers.answers());
@@ -121,6 +152,7 @@ impl Leader {
                     answers: &answers,
                     health: &health.healthy,
                     idle: &idle,
+                    expired: &expired,
                 })
             });
             let Ok(updates) = task.await else { return };

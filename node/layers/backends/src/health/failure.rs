@@ -45,7 +45,10 @@ impl Failure {
 
     /// Classifies an error of a network operation.
     pub fn of_io(operation: &str, error: &io::Error) -> Failure {
-        let reason = format!("{operation}: {error}");
+        let reason = match holdfast_common::tls::backend_failure(error) {
+            Some(cause) => format!("{operation}: {cause}"),
+            None => format!("{operation}: {error}"),
+        };
         if is_shortage(error) { Failure::Local(reason) } else { Failure::Backend(reason) }
     }
 

@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_schema::cluster::{Backend, CertificateContent, ClusterState, Group};
+use holdfast_schema::cluster::{Backend, CertificateContent, Certificates, ClusterState, Group};
 use holdfast_schema::config::{
     BackendSpec, CheckProxyHeader, CheckType, HealthSpec, ListenerSpec, implied_check_port,
 };
 use holdfast_schema::flow::Protocol;
 
-use super::check::{Authority, Dialogue};
+use super::check::{Authority, Dialogue, Identity};
 use super::proxy::{self, HeaderPolicy, Version};
 use super::reach::{self, Service, SinglePorts};
 
@@ -33,6 +33,8 @@ pub struct Target {
     pub dialogue: Dialogue,
     /// The stored CA that `ca` names.
     pub authority: Option<Arc<Authority>>,
+    /// The certificate that the check presents.
+    pub identity: Option<Arc<Identity>>,
     /// Whether the check begins with a PROXY header.
     pub header: HeaderPolicy,
     /// The VIPs and ports of the direct-server-return listeners that use the backend.
@@ -50,6 +52,7 @@ impl Target {
             health: Arc::new(health),
             dialogue: Dialogue::default(),
             authority: None,
+            identity: None,
             header: HeaderPolicy::Never,
             services: Arc::default(),
         }
@@ -79,6 +82,7 @@ pub fn have_same_targets(old: &ClusterState, new: &ClusterState) -> bool {
     let is_same = |(old, new): (&Group, &Group)| {
         (old.id, &old.spec.health, old.backends.len())
             == (new.id, &new.spec.health, new.backends.len())
+            && old.spec.backend_certificate == new.spec.backend_certificate
             && (old.backends.is_shared_with(&new.backends)
                 || old.backends.values().zip(new.backends.values()).all(is_same_backend))
     };
@@ -94,6 +98,7 @@ pub struct Listeners<'c> {
     by_group: HashMap<&'c str, Vec<&'c ListenerSpec>>,
     single_ports: SinglePorts,
     authorities: HashMap<&'c str, Arc<Authority>>,
+    certificates: &'c Certificates,
 }
 
 impl<'c> Listeners<'c> {
@@ -116,6 +121,7 @@ impl<'c> Listeners<'c> {
         Listeners {
             by_group,
             authorities: authorities.collect(),
+            certificates: &cluster.certificates,
             single_ports: reach::single_ports(specs()),
         }
     }
@@ -130,6 +136,8 @@ impl<'c> Listeners<'c> {
             listeners: self.by_group.get(name).map_or(&[], Vec::as_slice),
             single_ports: &self.single_ports,
             authorities: &self.authorities,
+            certificates: self.certificates,
+            identities: HashMap::new(),
             implied_ports: HashMap::new(),
             headers: HashMap::new(),
             services: HashMap::new(),
@@ -146,6 +154,8 @@ pub struct GroupTargets<'g> {
     listeners: &'g [&'g ListenerSpec],
     single_ports: &'g SinglePorts,
     authorities: &'g HashMap<&'g str, Arc<Authority>>,
+    certificates: &'g Certificates,
+    identities: HashMap<String, Option<Arc<Identity>>>,
     implied_ports: HashMap<Protocol, u16>,
     headers: HashMap<Option<u16>, Option<Version>>,
     services: HashMap<Option<u16>, Arc<[Service]>>,
@@ -177,7 +187,18 @@ impl GroupTargets<'_> {
         let services = self.services.entry(open_port).or_insert_with(|| {
             reach::services(self.listeners, self.single_ports, open_port).into()
         });
+        let certificate =
+            check.certificate.as_ref().or(self.group.spec.backend_certificate.as_ref());
+        let identity = certificate.and_then(|name| {
+            let stored = || {
+                Some(Arc::new(Identity::new(
+                    self.certificates.items.get(name)?.content.keyed_chain()?.clone(),
+                )))
+            };
+            self.identities.entry(name.clone()).or_insert_with(stored).clone()
+        });
         Some(Target {
+            identity,
             group: self.name.to_owned(),
             name: backend.name.clone(),
             backend: backend.address,

@@ -105,8 +105,9 @@ impl Timers {
         if group.backends.values().any(|backend| backend.is_available(&has_passed)) {
             let (since_ms, check) =
                 (before.resuming.get(&group.id).map_or(now_ms, |ms| *ms), &group.spec.health);
-            let wait_ms =
-                u64::from(check.fall) * u64::from(check.interval_ms) + u64::from(check.timeout_ms);
+            let wait_ms = u64::from(check.fall)
+                * u64::from(check.interval_ms.max(check.timeout_ms))
+                + u64::from(check.timeout_ms);
             if now_ms >= since_ms + wait_ms {
                 return false;
             }

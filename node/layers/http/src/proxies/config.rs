@@ -58,6 +58,9 @@ pub fn unsupported_key(spec: &ClusterSpec, level: u16) -> Option<UsedKey> {
         backend_server_name: group.backend_server_name.clone(),
         backend_sni: group.backend_sni,
         backend_keep_alive_ms: group.backend_keep_alive_ms,
+        queue_timeout_ms: group.queue_timeout_ms,
+        backend_certificate: group.backend_certificate.clone(),
+        backend_tls_version: group.backend_tls_version,
         ..GroupSpec::new(&group.name)
     };
     let groups = spec.groups.iter().filter(|group| names.contains(group.name.as_str()));
@@ -124,6 +127,10 @@ pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup 
         server_name: group.spec.backend_server_name.clone(),
         sends_host: group.spec.sends_host_as_server_name(),
         keep_alive_ms: group.spec.backend_keep_alive_ms,
+        queue_timeout_ms: group.spec.queue_timeout_ms,
+        max_queued: group.spec.max_queued,
+        certificate: group.spec.backend_certificate.clone(),
+        tls_version: group.spec.backend_tls_version,
         backends: group.in_order().into_iter().map(backend).collect(),
     }
 }

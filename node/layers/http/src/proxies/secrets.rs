@@ -4,9 +4,8 @@ use holdfast_schema::cluster::{CertificateContent, Certificates, certificate_use
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::proxy::{ProxyCertificate, ProxyConfig, Secret};
 use holdfast_state_store::keyring::Keyring;
+pub use holdfast_state_store::keyring::PRIVATE_KEY;
 
-/// The purpose with which private keys are sealed.
-pub const PRIVATE_KEY: &str = "private key";
 /// The purpose with which the proxies' secret is sealed.
 pub const PROXY_SECRET: &str = "proxy secret";
 
@@ -21,7 +20,9 @@ pub fn fill(
     let secret = stored.proxy_secret.as_ref().ok_or("the proxies' secret does not exist yet")?;
     let secret = keyring.unseal(PROXY_SECRET, secret);
     config.secret = Secret(secret.map_err(|e| format!("cannot read the proxies' secret: {e}"))?);
-    for name in certificate_uses(spec).into_iter().map(|place| place.certificate) {
+    // Only directors run health checks, so proxies do not receive the keys of those certificates.
+    let uses = certificate_uses(spec).into_iter().filter(|place| place.key != "certificate");
+    for name in uses.map(|place| place.certificate) {
         let Some(item) = stored.items.get(name) else { continue };
         if let CertificateContent::Authority(chain) = &item.content {
             config.authorities.insert(name.to_owned(), chain.pem.clone());

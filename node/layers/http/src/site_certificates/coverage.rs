@@ -8,6 +8,8 @@ use holdfast_schema::cluster::{
 };
 use holdfast_schema::config::ListenerSpec;
 
+use super::inspect::revocation::{self, has_lists};
+
 fn content<'c>(cluster: &'c ClusterState, name: &str) -> Option<&'c CertificateContent> {
     Some(&cluster.certificates.items.get(name)?.content)
 }
@@ -40,11 +42,20 @@ pub fn listener_problem(
 ) -> Option<String> {
     let certificates = listener.options.http.certificates.iter();
     let mut chains = certificates.filter_map(|name| content(cluster, name)?.chain());
-    (!listener.options.http.certificates.is_empty() && !chains.any(|chain| chain.expires_s > now_s))
-        .then(|| {
-            "each of its certificates has expired or is not issued yet; see `holdfast certificate list`"
-                .to_owned()
-        })
+    let client_ca =
+        listener.options.http.client_ca.as_deref().and_then(|name| content(cluster, name)?.chain());
+    let cause = match client_ca.filter(|ca| has_lists(ca) && ca.expires_s <= now_s) {
+        Some(_) => "its `client-ca` or the revocation list has expired",
+        None if listener.options.http.certificates.is_empty() => return None,
+        None if chains.clone().next().is_some()
+            && chains.clone().all(|chain| chain.names.is_empty()) =>
+        {
+            "its certificates are for clients"
+        }
+        None if chains.any(|chain| chain.expires_s > now_s) => return None,
+        None => "each of its certificates has expired or is not issued yet",
+    };
+    Some(format!("{cause}; see `holdfast certificate list`"))
 }
 
 /// Describes the harm to clients if `new` replaced the certificate `name`.
@@ -60,7 +71,8 @@ pub fn losses(
     let chain = old.chain().filter(|_| old.is_authority() == new.is_authority())?;
     let new_names = planned_names(new)?;
     if old.is_authority() {
-        return lost_authority(cluster, name, chain, new_names);
+        return lost_authority(cluster, name, chain, new_names)
+            .or_else(|| revocation::losses(chain, new.chain()?));
     }
     // Clients can fall back to another certificate of the listener only if they accept it. That substitute must not
     // have expired. If the old certificate uses RSA, the substitute must too, because some clients support only RSA.

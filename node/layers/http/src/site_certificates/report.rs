@@ -8,6 +8,8 @@ use holdfast_schema::cluster::{
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use super::inspect::issuers::{self, Gap};
+use super::inspect::revocation::has_lists;
 use super::{acme, coverage, keys, now_s};
 
 const DAY_S: i64 = 86_400;
@@ -45,9 +47,22 @@ pub fn list(cluster: &ClusterState, at: &Circumstances) -> Vec<StoredCertificate
     let uses = certificate_uses(&cluster.spec);
     let described = cluster.certificates.items.iter().map(|(name, item)| {
         let users = uses.iter().filter(|place| place.certificate == name);
-        describe(name, &item.content, users.map(ToString::to_string).collect(), at)
+        let mut described =
+            describe(name, &item.content, users.map(ToString::to_string).collect(), at);
+        described.problems.extend(missing_issuer(cluster, name, &item.content));
+        described
     });
     described.collect()
+}
+
+fn missing_issuer(
+    cluster: &ClusterState,
+    name: &str,
+    content: &CertificateContent,
+) -> Option<String> {
+    let chain = Some(&content.keyed_chain()?.chain).filter(|chain| !chain.names.is_empty())?;
+    (issuers::gap(chain, &cluster.certificates)? == Gap::Probable)
+        .then(|| issuers::warning(name, chain))
 }
 
 /// The time after which a certificate is *expiring*, in seconds since the Unix epoch.
@@ -109,6 +124,9 @@ fn problems(name: &str, content: &CertificateContent, at: &Circumstances) -> Vec
         let verb = if chain.expires_s <= at.now_s { "expired" } else { "expires" };
         let remedy = match content.acme() {
             Some(_) => "ACME has not renewed it".to_owned(),
+            None if has_lists(chain) => format!(
+                "run `holdfast certificate replace {name}` with a current revocation list; an expired list refuses all certificates"
+            ),
             None => format!("run `holdfast certificate replace {name}`"),
         };
         problems
@@ -145,9 +163,8 @@ fn acme_problem(name: &str, acme: &AcmeCertificate, at: &Circumstances) -> Optio
 pub fn warnings(node: &Node) -> Vec<String> {
     let Ok(cluster) = super::applied(node) else { return Vec::new() };
     let at = Circumstances::of(node, &cluster);
-    let items = cluster.certificates.items.iter();
     let mut warnings: Vec<String> =
-        items.flat_map(|(name, item)| problems(name, &item.content, &at)).collect();
+        list(&cluster, &at).into_iter().flat_map(|item| item.problems).collect();
     warnings.extend(coverage::warnings(&cluster));
     for member in cluster.members.values() {
         let lacks = match node.me() == Some(member.id) {

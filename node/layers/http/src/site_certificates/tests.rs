@@ -36,6 +36,7 @@ fn settings(host: &str) -> AcmeSettings {
         contact: None,
         dns: None,
         binding: None,
+        profile: None,
     }
 }
 

@@ -89,3 +89,19 @@ async fn alpn_follows_the_groups_protocol() {
     configs.update(&config);
     assert_eq!(connect(&configs, 1, &server).await.unwrap().alpn_protocol().unwrap(), b"h2");
 }
+
+#[tokio::test]
+async fn backend_receives_the_certificate_or_its_demand_is_named() {
+    let ca = Ca::new("ca");
+    let mut strict = config(&[("a", &ca.issue(&["app.test"]))]);
+    strict.listeners[0].options.http.client_ca = Some("ca".into());
+    strict.authorities.insert("ca".into(), ca.pem());
+    let (server, mut config) = (applied(&strict).listener("web").unwrap(), with_group(None, None));
+    config.groups.get_mut("app").unwrap().tls_version = Some(TlsVersion::V12);
+    let error = connect(&applied(&config), 1, &server).await.unwrap_err();
+    assert!(error.to_string().contains("demands a client certificate"), "{error}");
+    config.certificates.insert("own".into(), ca.issue(&["proxy"]));
+    config.groups.get_mut("app").unwrap().certificate = Some("own".into());
+    let connection = connect(&applied(&config), 1, &server).await.unwrap();
+    assert_eq!(connection.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_2));
+}

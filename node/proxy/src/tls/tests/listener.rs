@@ -251,3 +251,76 @@ fn host_of_another_certificate_is_misdirected() {
     assert!(!strict.is_misdirected(strict.client_policy(), Some("a.test"), "a.test"));
     assert!(!tls.is_misdirected(strict.client_policy(), Some("a.test"), "a.test"));
 }
+
+#[tokio::test]
+async fn revocation_ends_new_and_resumed_sessions() {
+    let (ca, key) = (Ca::new("ca"), KeyPair::generate().unwrap());
+    let mut params = CertificateParams::default();
+    params.serial_number = Some(7.into());
+    let lost = ProxyCertificate {
+        chain: params.signed_by(&key, &ca.0).unwrap().pem(),
+        key: Secret(key.serialize_pem()),
+    };
+    let clients =
+        [lost, ca.issue(&["good"])].map(|identity| with_identity(client(&ca, &TLS13), &identity));
+    let mut config = config(&[("a", &ca.issue(&["a.test"]))]);
+    for (until, expected) in
+        [(None, [true, true]), (Some(2999), [false, true]), (Some(2021), [false, false])]
+    {
+        require_ca(&mut config, &ca);
+        let list = until.map(|year| rcgen::CertificateRevocationListParams {
+            this_update: rcgen::date_time_ymd(2020, 1, 1),
+            next_update: rcgen::date_time_ymd(year, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![rcgen::RevokedCertParams {
+                serial_number: 7.into(),
+                revocation_time: rcgen::date_time_ymd(2020, 1, 1),
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        });
+        config
+            .authorities
+            .get_mut("clients")
+            .unwrap()
+            .extend(list.map(|list| list.signed_by(&ca.0).unwrap().pem().unwrap()));
+        for (client, is_accepted) in clients.iter().zip(expected) {
+            assert_eq!(
+                connect(&applied(&config), client, "a.test").await.is_ok(),
+                is_accepted,
+                "{until:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn optional_certificate_may_be_absent_but_not_invalid() {
+    let ca = Ca::new("ca");
+    let mut config = config(&[("a", &ca.issue(&["a.test"]))]);
+    require_ca(&mut config, &ca);
+    let (anonymous, foreign) =
+        (client(&ca, &TLS13), with_identity(client(&ca, &TLS13), &Ca::new("other").issue(&["x"])));
+    for is_optional in [true, false] {
+        config.listeners[0].options.http.client_certificate_optional = is_optional;
+        assert_eq!(connect(&applied(&config), &anonymous, "a.test").await.is_ok(), is_optional);
+        assert!(connect(&applied(&config), &foreign, "a.test").await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn tls_version_excludes_the_other() {
+    let ca = Ca::new("ca");
+    let (mut config, mut configs) =
+        (config(&[("a", &ca.issue(&["a.test"]))]), TlsConfigs::default());
+    for (only, accepted, refused) in
+        [(TlsVersion::V12, &TLS12, &TLS13), (TlsVersion::V13, &TLS13, &TLS12)]
+    {
+        config.listeners[0].options.http.tls_version = Some(only);
+        configs.update(&config);
+        assert!(connect(&configs, &client(&ca, accepted), "a.test").await.is_ok());
+        assert!(connect(&configs, &client(&ca, refused), "a.test").await.is_err());
+    }
+}

@@ -28,6 +28,8 @@ pub use self::wire::{Message, Wire};
 pub const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 10));
 pub const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 7));
 
+pub const BUFFER_LIMIT: usize = 4 << 20;
+
 /// Fails the test if `future` takes so long that it must be stuck.
 pub async fn soon<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(30), future).await.expect("timed out")
@@ -140,6 +142,8 @@ impl Proxy {
                 log_limit: u64::MAX,
                 log_dir: logs.path().into(),
                 files_dir: files.path().into(),
+                buffer_dir: files.path().into(),
+                buffer_limit: BUFFER_LIMIT as u64,
             },
         )
         .unwrap();

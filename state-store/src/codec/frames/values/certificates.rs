@@ -41,6 +41,7 @@ pub(crate) fn settings() -> AcmeSettings {
         contact: Some("contact".into()),
         dns: None,
         binding: None,
+        profile: None,
     }
 }
 

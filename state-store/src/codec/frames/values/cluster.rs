@@ -292,7 +292,8 @@ impl Samples {
     }
 
     pub(super) fn source_state(&self) -> SourceState {
-        let backend = DiscoveredBackend { weight: Some(2), backup: false, vanished: true };
+        let backend =
+            DiscoveredBackend { weight: Some(2), backup: false, vanished: true, unlisted: false };
         SourceState {
             backends: [(socket(1), backend)].into(),
             error: Some("cause".into()),

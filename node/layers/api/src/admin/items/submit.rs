@@ -44,6 +44,7 @@ pub async fn submit(
                 ("nothing to change".to_owned(), config::response(caller, cluster.revision, None));
             return Ok(Json(EditResponse { unchanged: true, message, ..same }));
         }
+        let cluster = config::switch_format_for(api, caller, cluster.clone(), &scope.new).await?;
         let ended_sessions = check(api, caller, &cluster, (&edit, &scope), options).await?;
         let mut notes = notes(&cluster, &scope, message.is_some());
         // An edit with a `basis` fails if its item has changed concurrently. An adjustment (a drain, undrain or new

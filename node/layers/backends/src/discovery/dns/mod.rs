@@ -69,7 +69,7 @@ pub async fn query(
         if found.answer.entries.is_empty() && found.answer.error.is_none() {
             let types: Vec<String> =
                 families.iter().map(|family| record_type(*family).to_string()).collect();
-            return Err(format!("{name} has no {} record", types.join(" or ")));
+            found.answer.denial = Some(format!("{name} has no {} record", types.join(" or ")));
         }
     }
     Ok((found.answer, Duration::from_secs(found.ttl.into())))
@@ -93,7 +93,7 @@ async fn resolve_srv(
         }
     }
     if targets.is_empty() {
-        return Err(format!("{name} has no SRV target"));
+        found.answer.denial = Some(format!("{name} has no SRV target"));
     }
     // Name servers rotate their records. A fixed order keeps the answer the same.
     targets.sort_by_key(|srv| (srv.priority, srv.target.clone(), srv.port));

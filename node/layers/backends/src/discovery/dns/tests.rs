@@ -159,8 +159,11 @@ async fn host_name_yields_families_and_shortest_ttl() {
     assert_eq!(ttl.as_secs(), 7);
     let (answer, ttl) = query(&system, &source("app.test"), &[Family::Ipv4]).await.unwrap();
     assert_eq!((answer.entries.len(), ttl.as_secs()), (1, 30));
-    let error = query(&system, &source("other.test"), BOTH).await.unwrap_err();
-    assert_eq!(error, "other.test has no A or AAAA record");
+    let (answer, _) = query(&system, &source("other.test"), BOTH).await.unwrap();
+    assert_eq!(
+        (answer.denial.as_deref(), answer.error),
+        (Some("other.test has no A or AAAA record"), None)
+    );
 }
 
 #[tokio::test]

@@ -1,7 +1,9 @@
 //! Computes how the answers of the discovery sources change the cluster's state. This core has no state of its own, so
 //! a new leader continues where the previous leader stopped.
 //!
-//! A backend is *listed* while its source returns it. Afterwards it has *vanished*, and drains.
+//! A backend is *listed* while its source returns it. Afterwards it has *vanished*, and drains. If the source lists
+//! nothing at all, it may be wrong, so its backends are only *unlisted*: they come after the backups, and vanish when they
+//! become unhealthy or `remove-after` has passed.
 
 #[cfg(test)]
 pub(super) mod tests;
@@ -14,8 +16,9 @@ use holdfast_schema::cluster::{
     BackendId, ClusterState, DiscoveredBackend, Group, SourceState, SourceUpdate, discovered_name,
 };
 use holdfast_schema::config::{endpoint_text, limits};
+use holdfast_schema::format::Format;
 
-use super::answer::{Answer, Family, printable};
+use super::answer::{Answer, printable};
 use super::rules::GroupRules;
 
 /// The number of left-out results whose reasons are stored for each source.
@@ -23,6 +26,9 @@ const MAX_REASONS: usize = 5;
 
 /// The maximum length of a stored error.
 const MAX_ERROR_CHARS: usize = 500;
+
+/// The beginning of the stored error of a source that has answered, but lists nothing.
+pub const EMPTY: &str = "the source lists no ";
 
 /// The latest answers, by group and source.
 pub type Answers = BTreeMap<(String, String), Arc<Answer>>;
@@ -35,6 +41,8 @@ pub struct Inputs<'i> {
     pub health: &'i BTreeMap<BackendId, bool>,
     /// The vanished backends that have no sessions.
     pub idle: &'i BTreeSet<BackendId>,
+    /// The unlisted backends whose `remove-after` has passed.
+    pub expired: &'i BTreeSet<BackendId>,
 }
 
 /// Returns the sources whose state has to change.
@@ -51,7 +59,7 @@ pub fn updates(inputs: &Inputs<'_>) -> Vec<SourceUpdate> {
             .iter()
             .filter_map(|source| cluster.discovery.source(name, &source.name));
         let listed =
-            listed.flat_map(|state| &state.backends).filter(|(_, backend)| !backend.vanished);
+            listed.flat_map(|state| &state.backends).filter(|(_, backend)| is_listed(backend));
         let mut planner = GroupPlanner {
             inputs,
             group,
@@ -101,6 +109,10 @@ pub fn srv_ranks(cluster: &ClusterState, answers: &Answers) -> BTreeMap<BackendI
     ranks
 }
 
+fn is_listed(backend: &DiscoveredBackend) -> bool {
+    !backend.vanished && !backend.unlisted
+}
+
 struct GroupPlanner<'p> {
     inputs: &'p Inputs<'p>,
     group: &'p Group,
@@ -131,7 +143,7 @@ impl GroupPlanner<'_> {
         answer: Option<&Answer>,
     ) -> SourceState {
         self.listed
-            .retain(|address| old.backends.get(address).is_none_or(|backend| backend.vanished));
+            .retain(|address| old.backends.get(address).is_none_or(|backend| !is_listed(backend)));
         let (mut state, is_usable) = match answer {
             Some(answer) => self.admit(old, answer),
             None => (SourceState { backends: BTreeMap::new(), ..old.clone() }, false),
@@ -143,27 +155,33 @@ impl GroupPlanner<'_> {
         let results = || state.backends.keys().map(health);
         let awaits_checks = results().any(|result| result.is_none())
             && results().all(|result| result != Some(true));
-        let failed_lookups = answer.map_or(&[][..], |answer| &answer.failed_lookups);
         for (address, backend) in &old.backends {
             let is_idle =
                 || self.id(source, *address).is_some_and(|id| self.inputs.idle.contains(&id));
             if state.backends.contains_key(address) || (backend.vanished && is_idle()) {
                 continue;
             }
-            let is_unknown = failed_lookups.contains(&(Family::of(address.ip()), address.port()));
+            let is_unknown = answer.is_none_or(|answer| answer.may_lack(*address));
+            let is_expired =
+                self.id(source, *address).is_some_and(|id| self.inputs.expired.contains(&id));
+            let is_kept = (!is_usable || is_unknown || awaits_checks)
+                && health(address) != Some(false)
+                && !is_expired;
             // A changed configuration can rule out a backend even while its source fails.
-            let stays =
-                (!is_usable || is_unknown || awaits_checks) && self.objection(*address).is_none();
-            state.backends.insert(
-                *address,
-                DiscoveredBackend { vanished: backend.vanished || !stays, ..*backend },
-            );
+            let stays = (is_kept || is_unknown && !backend.unlisted)
+                && self.objection(*address).is_none()
+                && !self.listed.contains(address);
+            let vanished = backend.vanished || !stays;
+            let is_denied =
+                !is_usable && !is_unknown && self.inputs.cluster.format >= Format::ELEVENTH;
+            let unlisted = !vanished && (backend.unlisted || is_denied);
+            state.backends.insert(*address, DiscoveredBackend { vanished, unlisted, ..*backend });
         }
         self.listed.extend(
             state
                 .backends
                 .iter()
-                .filter(|(_, backend)| !backend.vanished)
+                .filter(|(_, backend)| is_listed(backend))
                 .map(|(address, _)| *address),
         );
         state
@@ -199,7 +217,7 @@ impl GroupPlanner<'_> {
                     let backend = DiscoveredBackend {
                         weight: entry.weight,
                         backup: entry.rank > 0,
-                        vanished: false,
+                        ..DiscoveredBackend::default()
                     };
                     state.backends.insert(address, backend);
                 }
@@ -208,8 +226,14 @@ impl GroupPlanner<'_> {
         state.error = match &answer.error {
             Some(error) => Some(printable(error, MAX_ERROR_CHARS)),
             None if is_usable => None,
-            None if left_out.is_empty() => Some("the source lists no backends".to_owned()),
-            None => Some("the source lists no usable address".to_owned()),
+            None if left_out.is_empty() => {
+                let denial = answer
+                    .denial
+                    .iter()
+                    .map(|text| format!(": {}", printable(text, MAX_ERROR_CHARS)));
+                Some(format!("{EMPTY}backends{}", String::from_iter(denial)))
+            }
+            None => Some(format!("{EMPTY}usable address")),
         };
         state.left_out = left_out.len() as u32;
         left_out.truncate(MAX_REASONS);

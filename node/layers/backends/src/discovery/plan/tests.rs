@@ -8,7 +8,7 @@ use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
 use holdfast_state_store::control;
 
-use super::super::answer::Entry;
+use super::super::answer::{Entry, Family};
 use super::*;
 
 const CONFIGURATION: &str = r#"
@@ -63,6 +63,7 @@ pub struct Leader {
     pub record: ControlRecord,
     answers: Answers,
     idle: BTreeSet<BackendId>,
+    expired: BTreeSet<BackendId>,
     /// Whether health checks end at once.
     checks_end: bool,
     /// The backends whose checks have failed.
@@ -82,6 +83,7 @@ impl Leader {
             record: record(),
             answers: Answers::new(),
             idle: BTreeSet::new(),
+            expired: BTreeSet::new(),
             checks_end: true,
             unhealthy: BTreeSet::new(),
         }
@@ -103,6 +105,7 @@ impl Leader {
                 answers: &self.answers,
                 health: &health,
                 idle: &self.idle,
+                expired: &self.expired,
             });
             if updates.is_empty() {
                 return;
@@ -147,24 +150,77 @@ fn vanished_backend_drains_returns_and_is_removed() {
 }
 
 #[test]
-fn failing_or_empty_source_changes_no_backend() {
+fn failing_source_changes_no_backend() {
     let mut leader = Leader::new();
     leader.receive("a", hosts(&[2, 3]));
     let groups = leader.record.cluster.groups.clone();
-    let loopback = vec![Entry::new("127.0.0.1:80".parse().unwrap(), None, None)];
-    for (answer, error) in [
-        (Answer::failed("time\nout".to_owned()), r"time\nout"),
-        (hosts(&[]), "the source lists no backends"),
-        (Answer { entries: loopback, ..Answer::default() }, "the source lists no usable address"),
-    ] {
+    leader.unhealthy = leader.ids();
+    let timeout = Answer::failed("time\nout".to_owned());
+    for answer in [timeout.clone(), Answer { failed_lookups: vec![(Family::Ipv4, 81)], ..timeout }]
+    {
         leader.receive("a", answer);
         assert_eq!(
             (&leader.record.cluster.groups, leader.state("a").error.as_deref()),
-            (&groups, Some(error))
+            (&groups, Some(r"time\nout"))
         );
     }
     leader.receive("a", hosts(&[2, 3]));
     assert_eq!(leader.state("a").error, None);
+}
+
+#[test]
+fn unlisted_backend_follows_backups_until_it_fails_or_expires() {
+    let loopback = vec![Entry::new("127.0.0.1:80".parse().unwrap(), None, None)];
+    for (nothing, error) in [
+        (hosts(&[]), "the source lists no backends"),
+        (
+            Answer { denial: Some("no record".into()), ..hosts(&[]) },
+            "the source lists no backends: no record",
+        ),
+        (Answer { entries: loopback, ..Answer::default() }, "the source lists no usable address"),
+    ] {
+        let mut leader = Leader::new();
+        leader.record.cluster.format = Format::ELEVENTH;
+        let backend = |leader: &Leader, n: u8| {
+            leader.record.cluster.groups["web"].backends[&format!("a@10.0.0.{n}:80")].clone()
+        };
+        let is_last = |leader: &Leader, n| {
+            (backend(leader, n).spec.backup, backend(leader, n).spec.priority) == (true, u16::MAX)
+        };
+        leader.receive("a", hosts(&[2, 3, 4]));
+        leader.receive("a", nothing.clone());
+        assert!(is_last(&leader, 2) && leader.state("a").error.as_deref() == Some(error));
+        let decoded: ControlRecord = holdfast_state_store::codec::decode(
+            &holdfast_state_store::codec::encode(&leader.record),
+        )
+        .unwrap();
+        assert_eq!(decoded, leader.record);
+
+        // A later failure of the source does not restore the backends.
+        leader.unhealthy.insert(backend(&leader, 2).id);
+        leader.expired.insert(backend(&leader, 3).id);
+        leader.receive("a", Answer::failed("timeout".to_owned()));
+        assert!(leader.backends("a") == [-2, -3, 4] && is_last(&leader, 4));
+        leader.unhealthy.clear();
+        leader.receive("a", nothing);
+        assert_eq!(
+            leader.backends("a"),
+            [-2, -3, 4],
+            "another application may have taken the address"
+        );
+        leader.receive("a", hosts(&[4]));
+        assert!(!is_last(&leader, 4));
+    }
+}
+
+#[test]
+fn unlisted_address_can_move_to_another_source() {
+    let mut leader = Leader::new();
+    leader.record.cluster.format = Format::ELEVENTH;
+    leader.receive("a", hosts(&[2]));
+    leader.receive("a", hosts(&[]));
+    leader.receive("b", hosts(&[2]));
+    assert_eq!((leader.backends("a"), leader.backends("b")), (vec![-2], vec![2]));
 }
 
 #[test]

@@ -5,12 +5,13 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use holdfast_node_cluster::Node;
 use holdfast_schema::config::CheckType;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -42,6 +43,8 @@ pub struct LocalSettings {
     pub programs: Programs,
     /// The folder of the password files.
     pub passwords: PathBuf,
+    /// The director, whose keyring decrypts the keys of certificates.
+    pub node: Weak<Node>,
 }
 
 /// The result of a check.
@@ -217,6 +220,10 @@ impl<'t> Checker<'t> {
             let reason = "the backend has no port and no listener: set health `port`";
             return Err(Failure::Setup(reason.to_owned()));
         }
+        if let Some((identity, node)) = self.target.identity.as_ref().zip(self.local.node.upgrade())
+        {
+            identity.load(node.store.keyring());
+        }
         if let Some(name) = &check.password_file {
             let password;
             (password, self.password_fault) =
@@ -275,7 +282,7 @@ fn without_account(target: &Target) -> Target {
     if health.check.kind == CheckType::Mysql {
         health.check.user = None;
     }
-    Target::new(target.address, health)
+    Target { identity: target.identity.clone(), ..Target::new(target.address, health) }
 }
 
 async fn attempt<'t>(

@@ -23,7 +23,7 @@ pub use self::checker::{CheckOutcome, Checker, LocalSettings};
 pub(super) use self::connection::drive;
 use self::connection::{Connection, Dialer, Progress};
 pub use self::dialogue::Dialogue;
-pub use self::tls::Authority;
+pub use self::tls::{Authority, Identity};
 use super::failure::Failure;
 use super::program::Programs;
 use super::target::Target;

@@ -1,19 +1,24 @@
 //! Performs the TLS handshake of a health check. The backend's certificate is verified only if the check has a `ca`.
 //! Such certificates often come from a private CA, or name the public service instead of the backend.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, OnceLock};
 
 use holdfast_common::tls::{algorithms, any_server, server_verifier};
+use holdfast_schema::cluster::KeyedChain;
 use holdfast_schema::config::CheckType;
+use holdfast_state_store::keyring::{Keyring, PRIVATE_KEY};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
 use tokio_rustls::rustls::client::{
-    Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name,
+    Resumption, WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
 };
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
+use tokio_rustls::rustls::pki_types::{
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
+};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{CertificateError, ClientConfig, Error, RootCertStore, crypto};
 
 use crate::health::failure::Failure;
@@ -24,11 +29,14 @@ use crate::health::target::Target;
 pub struct Authority {
     certificates: Vec<CertificateDer<'static>>,
     roots: RootCertStore,
+    revocation_lists: Vec<CertificateRevocationListDer<'static>>,
+    /// The verifier that applies those lists, once a check has needed it.
+    revocation: OnceLock<Result<Arc<WebPkiServerVerifier>, Error>>,
 }
 
 impl PartialEq for Authority {
     fn eq(&self, other: &Authority) -> bool {
-        self.certificates == other.certificates
+        self.certificates == other.certificates && self.revocation_lists == other.revocation_lists
     }
 }
 
@@ -39,7 +47,38 @@ impl Authority {
             CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
-        Authority { certificates, roots }
+        let revocation_lists = PemObject::pem_slice_iter(pem.as_bytes()).flatten().collect();
+        Authority { certificates, roots, revocation_lists, revocation: OnceLock::new() }
+    }
+
+    /// Applies the revocation lists as a proxy does.
+    fn check_revocation(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Error> {
+        if self.revocation_lists.is_empty() {
+            return Ok(());
+        }
+        let verifier = self.revocation.get_or_init(|| {
+            let builder = WebPkiServerVerifier::builder_with_provider(
+                Arc::new(self.roots.clone()),
+                PROVIDER.clone(),
+            );
+            let builder =
+                builder.with_crls(self.revocation_lists.clone()).enforce_revocation_expiration();
+            builder.build().map_err(|error| Error::General(error.to_string()))
+        });
+        // The verifier compares the name last, and the caller decides about the name.
+        let name = std::net::Ipv4Addr::UNSPECIFIED.into();
+        match verifier.clone()?.verify_server_cert(leaf, intermediates, &name, &[], now) {
+            Ok(_)
+            | Err(Error::InvalidCertificate(
+                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
+            )) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     fn verifier(self: Arc<Self>, name: Option<ServerName<'static>>) -> Arc<dyn ServerCertVerifier> {
@@ -57,8 +96,45 @@ impl Authority {
                 now,
                 all,
             )?;
+            self.check_revocation(certificate, intermediates, now)?;
             name.as_ref().map_or(Ok(()), |name| verify_server_name(&parsed, name))
         })
+    }
+}
+
+/// A stored certificate that checks present.
+#[derive(Debug)]
+pub struct Identity {
+    stored: KeyedChain,
+    /// The certificate with its decrypted key.
+    loaded: OnceLock<Arc<CertifiedKey>>,
+}
+
+impl PartialEq for Identity {
+    fn eq(&self, other: &Identity) -> bool {
+        self.stored == other.stored
+    }
+}
+
+impl Identity {
+    /// A certificate whose key is still encrypted.
+    pub fn new(stored: KeyedChain) -> Identity {
+        Identity { stored, loaded: OnceLock::new() }
+    }
+
+    /// Decrypts the key, unless that was done before. It fails while this director lacks the storage key.
+    pub fn load(&self, keyring: &Keyring) -> Option<()> {
+        if self.loaded.get().is_none() {
+            let key = PrivateKeyDer::from_pem_slice(
+                keyring.unseal(PRIVATE_KEY, &self.stored.key).ok()?.as_bytes(),
+            )
+            .ok()?;
+            let chain = CertificateDer::pem_slice_iter(self.stored.chain.pem.as_bytes())
+                .flatten()
+                .collect();
+            let _ = self.loaded.set(Arc::new(CertifiedKey::from_der(chain, key, &PROVIDER).ok()?));
+        }
+        Some(())
     }
 }
 
@@ -81,12 +157,22 @@ pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
             ca.verifier((check.server_name.as_deref() != Some("*")).then(|| name.clone()))
         }
     };
-    let mut config = ClientConfig::builder_with_provider(PROVIDER.clone())
+    let builder = ClientConfig::builder_with_provider(PROVIDER.clone())
         .with_safe_default_protocol_versions()
         .map_err(|error| Failure::Setup(format!("TLS: {error}")))?
         .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth();
+        .with_custom_certificate_verifier(verifier);
+    let mut config = match target.identity.as_ref().map(|identity| identity.loaded.get()) {
+        None => builder.with_no_client_auth(),
+        Some(Some(key)) => {
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(key.clone())))
+        }
+        Some(None) => {
+            return Err(Failure::Setup(
+                "this director cannot decrypt the key of the check's certificate".to_owned(),
+            ));
+        }
+    };
     config.alpn_protocols.extend((check.kind == CheckType::Grpc).then(|| b"h2".to_vec()));
     // A resumed session would not show whether the server can complete a new client's handshake.
     config.resumption = Resumption::disabled();
@@ -110,6 +196,10 @@ fn describe(error: &CertificateError, name: &ServerName<'_>) -> String {
             format!("is not valid for {}: set health `server-name`", name.to_str())
         }
         Expired | ExpiredContext { .. } => "has expired".to_owned(),
+        Revoked => "is revoked".to_owned(),
+        UnknownRevocationStatus | ExpiredRevocationList | ExpiredRevocationListContext { .. } => {
+            "has no current revocation list in health `ca`".to_owned()
+        }
         UnknownIssuer | BadSignature => "is not signed by health `ca`".to_owned(),
         _ if text.contains("CaUsedAsEndEntity") => {
             "is marked CA:TRUE: store it in health `ca`, or issue it with CA:FALSE".to_owned()

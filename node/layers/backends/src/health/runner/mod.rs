@@ -125,7 +125,11 @@ impl Runner {
     /// are sent through `forwarder`.
     pub fn attach(&self, node: Arc<Node>, forwarder: ForwarderCell) {
         let passwords = node.spec.check_passwords.clone();
-        self.set_settings(LocalSettings { programs: Programs::of_daemon(&node.spec), passwords });
+        self.set_settings(LocalSettings {
+            programs: Programs::of_daemon(&node.spec),
+            passwords,
+            node: Arc::downgrade(&node),
+        });
         let _ = self.sender.set(reach::Sender { node, forwarder });
     }
 

@@ -223,7 +223,7 @@ impl<'n> Attempt<'n> {
     ) -> anyhow::Result<(Order, String)> {
         let hosts = self.state.settings.hosts.iter();
         let identifiers: Vec<Identifier> = hosts.cloned().map(Identifier::Dns).collect();
-        let new = NewOrder::new(&identifiers);
+        let new = new_order(&self.state.settings, &identifiers);
         let placed = match account {
             Some(account) => Some(self.renew(&account, &identifiers).await),
             None => None,
@@ -254,7 +254,10 @@ impl<'n> Attempt<'n> {
         let chain = self.state.issued.as_ref().map(|keyed| &keyed.chain);
         let chain = chain.filter(|chain| hosts.iter().any(|host| chain.names.contains(host)));
         if let Some(id) = chain.and_then(advice::identifier) {
-            match account.new_order(&NewOrder::new(identifiers).replaces(id)).await {
+            match account
+                .new_order(&new_order(&self.state.settings, identifiers).replaces(id))
+                .await
+            {
                 Err(Error::Unsupported(_)) => {}
                 Err(error)
                     if self.client.as_ref().is_none_or(|c| c.refused_until_s() <= now_s()) =>
@@ -265,7 +268,7 @@ impl<'n> Attempt<'n> {
                 placed => return placed,
             }
         }
-        account.new_order(&NewOrder::new(identifiers)).await
+        account.new_order(&new_order(&self.state.settings, identifiers)).await
     }
 
     /// Waits until all serving proxies have the challenges, because the CA's request can reach any of them.
@@ -286,6 +289,13 @@ impl<'n> Attempt<'n> {
             tokio::time::sleep(DELIVERY_POLL).await;
         }
     }
+}
+
+fn new_order<'o>(settings: &'o AcmeSettings, identifiers: &'o [Identifier]) -> NewOrder<'o> {
+    settings
+        .profile
+        .iter()
+        .fold(NewOrder::new(identifiers), |order, profile| order.profile(profile))
 }
 
 /// Whether the CA was unreachable, slow or overloaded. Such an error leaves the order as it is.

@@ -54,6 +54,12 @@ pub fn validate(mut settings: AcmeSettings, agree_terms: bool) -> Result<AcmeSet
         ));
     }
     settings.contact = settings.contact.as_deref().map(contact).transpose()?;
+    if let Some(Err(fault)) = settings.profile.as_deref().map(check_name) {
+        return Err(Problem::new(
+            format!("the profile {fault}"),
+            "the CA's directory lists its profiles",
+        ));
+    }
     if !agree_terms {
         let message = format!("the CA at {directory} requires agreement to its terms of service");
         return Err(Problem::new(message, "read the terms, and then add --agree-terms"));

@@ -1,8 +1,10 @@
 //! Validates the files that an operator uploads, and extracts the facts that are stored with a certificate. Only the
 //! re-encoded certificates and key are stored, never the text around them.
 
+pub mod issuers;
 mod key;
 mod pem;
+pub mod revocation;
 #[cfg(test)]
 mod tests;
 
@@ -49,6 +51,44 @@ impl Problem {
 /// Validates a server's chain and key at the time `now_s`. Without `key`, the key must be in the chain's file. Returns
 /// the chain, and the key in PEM form.
 pub fn server(chain: &[u8], key: Option<&[u8]>, now_s: i64) -> Result<(Chain, Secret), Problem> {
+    keyed(chain, key, now_s, |leaf| {
+        let names = alternative_names(leaf);
+        let usage = leaf.extended_key_usage().ok().flatten();
+        if usage.is_some_and(|usage| !usage.value.server_auth && !usage.value.any) {
+            let message =
+                "the certificate is not for servers: its extended key usage lacks serverAuth";
+            return Err(Problem::new(
+                message,
+                format!("{REISSUE}, or pass --client if it is meant for backends"),
+            ));
+        }
+        if names.is_empty() {
+            let message =
+                format!("the certificate of {} has no subject alternative names", subject(leaf));
+            let hint = "clients ignore the common name; obtain a certificate that lists the host names in subjectAltName";
+            return Err(Problem::new(message, hint));
+        }
+        Ok(names)
+    })
+}
+
+/// Like [`server`], but for a certificate that is presented to backends. Its chain has no names.
+pub fn client(chain: &[u8], key: Option<&[u8]>, now_s: i64) -> Result<(Chain, Secret), Problem> {
+    keyed(chain, key, now_s, |leaf| match leaf.extended_key_usage().ok().flatten() {
+        Some(usage) if !usage.value.client_auth && !usage.value.any => Err(Problem::new(
+            "the certificate is not for clients: its extended key usage lacks clientAuth",
+            REISSUE,
+        )),
+        _ => Ok(Vec::new()),
+    })
+}
+
+fn keyed(
+    chain: &[u8],
+    key: Option<&[u8]>,
+    now_s: i64,
+    names_of: impl Fn(&X509Certificate<'_>) -> Result<Vec<String>, Problem>,
+) -> Result<(Chain, Secret), Problem> {
     let (chain_file, key_file) = ("the chain file", "the key file");
     let blocks = pem::blocks(chain, chain_file)?;
     let ders = certificate_blocks(&blocks, chain_file)?;
@@ -77,19 +117,7 @@ pub fn server(chain: &[u8], key: Option<&[u8]>, now_s: i64) -> Result<(Chain, Se
     }
     let ders: Vec<Vec<u8>> = order.into_iter().map(|index| ders[index].clone()).collect();
     let certificates = parse(&ders, chain_file)?;
-    let leaf = &certificates[0];
-    let names = alternative_names(leaf);
-    if names.is_empty() {
-        let message =
-            format!("the certificate of {} has no subject alternative names", subject(leaf));
-        let hint = "clients ignore the common name; obtain a certificate that lists the host names in subjectAltName";
-        return Err(Problem::new(message, hint));
-    }
-    let usage = leaf.extended_key_usage().ok().flatten();
-    if usage.is_some_and(|usage| !usage.value.server_auth && !usage.value.any) {
-        let message = "the certificate is not for servers: its extended key usage lacks serverAuth";
-        return Err(Problem::new(message, REISSUE));
-    }
+    let names = names_of(&certificates[0])?;
     key::check_usable(&ders[0])?;
     Ok((facts(&ders, &certificates, names), Secret(key.pem)))
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
+use holdfast_schema::cluster::{Certificate, CertificateContent, Certificates, KeyedChain};
 use proptest::prelude::*;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -268,4 +269,114 @@ fn chain_is_sorted_and_loses_its_duplicates() {
     let (root, middle, leaf) = family();
     let chain = check(&[&root, &leaf, &middle, &leaf, &root], &leaf).unwrap();
     assert_eq!((chain.pem, &*chain.names[0]), (leaf.pem + &middle.pem + &root.pem, "www.test"));
+}
+
+fn stored(content: CertificateContent) -> Certificates {
+    Certificates {
+        items: [("old".to_owned(), Certificate { configured: 1, changed: 1, content })].into(),
+        ..Default::default()
+    }
+}
+
+#[test]
+fn renewal_without_its_intermediate_is_completed_or_reported() {
+    let (root, middle, leaf) = family();
+    let key = holdfast_state_store::keyring::StorageKey::generate().seal("", "");
+    let known = stored(CertificateContent::Uploaded(KeyedChain {
+        chain: check(&[&leaf, &middle, &root], &leaf).unwrap(),
+        key,
+    }));
+    let (renewed, foreign) = (
+        make("www.test", Some(&middle), |_| {}),
+        make("www.test", Some(&ca("middle", None)), |_| {}),
+    );
+    for (leaf, added, gap) in
+        [(&renewed, vec!["middle"], None), (&foreign, vec![], Some(issuers::Gap::Possible))]
+    {
+        let mut chain = check(&[leaf], leaf).unwrap();
+        assert_eq!(issuers::complete(&mut chain, &known, NOW_S), added);
+        assert_eq!(
+            (issuers::gap(&chain, &known), chain.pem.contains(&middle.pem)),
+            (gap, gap.is_none())
+        );
+    }
+    let direct = make("www.test", Some(&root), |_| {});
+    let roots =
+        stored(CertificateContent::Authority(authority(root.pem.as_bytes(), "", NOW_S).unwrap().0));
+    assert_eq!(issuers::gap(&check(&[&direct], &direct).unwrap(), &roots), None);
+}
+
+#[test]
+fn revocation_list_must_be_current_and_signed_by_its_ca() {
+    let (root, middle, _) = family();
+    let list = |by: &Made, year| {
+        let params = rcgen::CertificateRevocationListParams {
+            this_update: date_time_ymd(2029, 1, 1),
+            next_update: date_time_ymd(year, 6, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: Vec::new(),
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        params.signed_by(&by.issuer).unwrap().pem().unwrap()
+    };
+    let (mut chain, _) =
+        authority([&*root.pem, &middle.pem].concat().as_bytes(), "", NOW_S).unwrap();
+    for (text, expected) in [
+        (list(&root, 2029), "of root expired at 2029-06-01"),
+        (list(&ca("root", None), 2030), "no CA in the CA file has signed"),
+        (list(&root, 2030).repeat(2), "is given twice"),
+        (root.pem.clone(), "has only CERTIFICATE"),
+    ] {
+        let problem = revocation::add(&mut chain.clone(), text.as_bytes(), NOW_S).unwrap_err();
+        assert!(problem.message.contains(expected), "{problem:?}");
+    }
+    assert_eq!(
+        revocation::add(&mut chain, list(&root, 2030).as_bytes(), NOW_S),
+        Ok((0, vec!["middle".to_owned()]))
+    );
+    assert!(revocation::has_lists(&chain) && timestamp(chain.expires_s).starts_with("2030-06-01"));
+}
+
+#[test]
+fn client_certificate_needs_no_names_but_the_right_usage() {
+    for (usage, is_valid) in
+        [(ExtendedKeyUsagePurpose::ClientAuth, true), (ExtendedKeyUsagePurpose::ServerAuth, false)]
+    {
+        let leaf = make("proxy", None, |p| {
+            (p.subject_alt_names, p.extended_key_usages) = (Vec::new(), vec![usage])
+        });
+        assert_eq!(client(leaf.pem.as_bytes(), Some(leaf.key.as_bytes()), NOW_S).is_ok(), is_valid);
+    }
+}
+
+#[test]
+fn revocation_cannot_be_undone_or_bypassed() {
+    let root = ca("root", None);
+    let middle = make("middle", Some(&root), |p| {
+        (p.is_ca, p.serial_number) = (IsCa::Ca(BasicConstraints::Unconstrained), Some(7.into()))
+    });
+    let with_list = |number: u64, revoked: u64| {
+        let (this_update, next_update) = (date_time_ymd(2029, 1, 1), date_time_ymd(2030, 6, 1));
+        let params = rcgen::CertificateRevocationListParams {
+            this_update,
+            next_update,
+            crl_number: number.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![rcgen::RevokedCertParams {
+                serial_number: revoked.into(),
+                revocation_time: this_update,
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        let (mut chain, _) = authority([&*root.pem, &middle.pem].concat().as_bytes(), "", NOW_S)?;
+        let list = params.signed_by(&root.issuer).unwrap().pem().unwrap();
+        revocation::add(&mut chain, list.as_bytes(), NOW_S).map(|_| chain)
+    };
+    let [old, new] = [2, 5].map(|number| with_list(number, 1).unwrap());
+    assert_eq!([revocation::losses(&old, &new), revocation::losses(&new, &new)], [None, None]);
+    assert!(revocation::losses(&new, &old).unwrap().contains("is older"));
+    assert!(with_list(6, 7).unwrap_err().message.ends_with("revokes the CA middle"));
 }

@@ -35,13 +35,33 @@ async fn only_a_verified_server_receives_the_password() {
         rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap()
     });
     let (key, folder) = (rcgen::KeyPair::generate().unwrap(), tempfile::tempdir().unwrap());
-    let params = rcgen::CertificateParams::new(["db.test".to_owned()]).unwrap();
+    let mut params = rcgen::CertificateParams::new(["db.test".to_owned()]).unwrap();
+    params.serial_number = Some(7.into());
     let certificate = params.signed_by(&key, &ca).unwrap();
+    let revoking = |serial: u64| {
+        let this_update = rcgen::date_time_ymd(2020, 1, 1);
+        let list = rcgen::CertificateRevocationListParams {
+            this_update,
+            next_update: rcgen::date_time_ymd(2120, 1, 1),
+            crl_number: 1.into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![rcgen::RevokedCertParams {
+                serial_number: serial.into(),
+                revocation_time: this_update,
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        ca.pem() + &list.signed_by(&ca).unwrap().pem().unwrap()
+    };
     std::fs::write(folder.path().join(PASSWORD_FILE), "hunter2").unwrap();
     let settings = LocalSettings { passwords: folder.path().into(), ..Default::default() };
     for (trusted, name, expected) in [
         (ca.pem(), Some("db.test"), ""),
         (ca.pem(), Some("*"), ""),
+        (revoking(8), Some("*"), ""),
+        (revoking(7), Some("db.test"), "is revoked"),
         (certificate.pem(), None, ""),
         (ca.pem(), None, "not valid for 127.0.0.1"),
         (ca.pem(), Some("other.test"), "not valid for other.test"),
