@@ -70,8 +70,6 @@ pub struct Director {
     pub memory: Option<OwnedFd>,
     /// The time at which the director's process started, in microseconds.
     pub started_us: u64,
-    /// The time at which the process learned that its start was recorded in the cluster's membership, in microseconds.
-    pub recorded_us: Option<u64>,
     /// The next time at which the process runs its periodic work, in microseconds.
     pub turn_us: u64,
 }

@@ -225,7 +225,6 @@ impl World {
             stored: Vec::new(),
             memory: None,
             started_us: 0,
-            recorded_us: None,
             turn_us: u64::MAX,
         });
         let directors = directors.collect();
@@ -365,7 +364,6 @@ impl World {
         director.process = Some(Box::new(process));
         director.turn_us = u64::MAX;
         director.started_us = now_us;
-        director.recorded_us = None;
         let boot_count = director.boot_count;
         let planned = |p: &Process| p.cluster().planned.iter().any(|p| p.director.0 == id);
         let mut serving =

@@ -229,9 +229,6 @@ impl World {
         for director in self.directors.iter_mut().filter(is_due) {
             let has_quorum = |p: &Process| p.store.has_quorum();
             director.set_in_contact(director.process.as_deref().is_some_and(has_quorum), now_us);
-            if director.process.as_deref().is_some_and(|p| p.store.is_start_recorded()) {
-                director.recorded_us.get_or_insert(now_us);
-            }
         }
         let count =
             self.directors.iter().filter(|d| d.is_running() && d.cut_since.is_none()).count();

@@ -1,17 +1,13 @@
 //! Decides whether a stalled stream between directors kept a young session from reaching its witnesses. A
 //! *registration* is the message that gives a witness its copy of the session.
 //!
-//! A stall of either of two streams can prevent a registration. The first is the control stream from the session's
-//! director to the witness, which carries the registrations. The second is the Raft leader's log stream to a witness
-//! that has restarted. A restarted director sends no heartbeats until it has received the log entry that records its
-//! start. If that entry is delayed, the director is declared down and receives no more registrations. The simulation
-//! permits the loss of a young session after a stall of these two streams, but of no other.
+//! The control stream from the session's director to the witness carries the registrations. The simulation permits the
+//! loss of a young session after a stall of this stream, but of no other.
 //!
 //! An unprotected session may lack a copy if stalled streams affect all its witnesses. Each stream must have stalled
 //! before the registration was due. The stream must also still be stalled, or have resumed too recently for the
 //! registration to have arrived.
 
-use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::SessionRecord;
 use holdfast_state_store::witness::bucket_of;
 
@@ -40,36 +36,9 @@ impl World {
         let witnesses = process.young.witnesses_of(local_us / 1_000, bucket);
         let witnesses: Vec<u32> =
             witnesses.iter().map(|witness| witness.0).filter(|witness| *witness != id).collect();
-        let unrecorded = |witness: u32| self.is_start_unrecorded(witness, process, deadline_us);
-        let control_stalled =
-            |witness: u32| self.was_stalled((id, witness, Stream::Control), deadline_us);
-        match witnesses.is_empty() {
-            // No witness was available. Any other director could have been one, so the loss is permitted only if the
-            // start of every other director was still unrecorded.
-            true => (1..=self.plan.directors).filter(|other| *other != id).all(unrecorded),
-            false => witnesses
-                .into_iter()
-                .take(2)
-                .all(|witness| control_stalled(witness) || unrecorded(witness)),
-        }
-    }
-
-    /// Whether a witness received no registrations because the log entry that records its start is stalled or has only
-    /// just arrived. `process` sent the registrations and has just ended. A sender stops sending registrations only
-    /// once it sees that the witness has been declared down.
-    fn is_start_unrecorded(&self, witness: u32, process: &Process, deadline_us: u64) -> bool {
-        let Some(leader) = process.store.control_leader() else { return false };
-        let stream = (leader.0, witness, Stream::Log);
-        let members = &process.cluster().members;
-        let waited = match self.directors[witness as usize - 1].recorded_us {
-            None => members.get(&DirectorId(witness)).is_some_and(|m| m.down),
-            // If the entry arrived before the stream resumed, the stall did not delay the entry.
-            Some(recorded_us) => {
-                let resumed_us = self.peers.stall_period(stream).and_then(|(_, until_us)| until_us);
-                resumed_us.is_some_and(|resumed_us| resumed_us <= recorded_us)
-            }
-        };
-        waited && self.was_stalled(stream, deadline_us)
+        let is_stalled =
+            |witness: &u32| self.was_stalled((id, *witness, Stream::Control), deadline_us);
+        !witnesses.is_empty() && witnesses.iter().take(2).all(is_stalled)
     }
 
     /// Whether a stream stalled before the registration deadline `deadline_us`, and is still stalled or has just
@@ -87,7 +56,6 @@ impl World {
 mod tests {
     use super::super::orphans::Death;
     use super::*;
-    use crate::director::Director;
     use crate::plan::{Fault, Plan, PlannedFault};
     use crate::world::coverage::CoveragePoint;
 
@@ -127,57 +95,6 @@ mod tests {
             0,
             "registrations use another stream"
         );
-    }
-
-    #[test]
-    fn restarted_director_is_not_a_witness_until_its_start_is_recorded() {
-        let restart = (12 * S, 13 * S, Fault::Kill(2));
-        let stall = (12 * S, 20 * S, Fault::StallStream(1, 2, Stream::Log));
-        assert!(unregistered(&[restart.clone(), stall], 18 * S) > 0);
-        assert_eq!(unregistered(&[restart], 18 * S), 0, "the start is recorded");
-    }
-
-    /// Restarts a follower in a cluster of three directors at 12 s, and stalls one log stream to that follower until
-    /// 17 s. The stream comes from the leader if `of_leader` is true, and from the third director otherwise. Returns
-    /// a function that runs until `now_us`, and calls `is_start_unrecorded` for the follower as if the leader died.
-    fn restart_follower(of_leader: bool) -> impl FnMut(u64) -> bool {
-        let three = |plan: &Plan| plan.directors == 3 && plan.founding == 3;
-        let mut world = World::new(
-            (1..).map(Plan::fault_free).find(three).expect("some seed has three directors"),
-        );
-        world.begin();
-        while world.step(12 * S) {}
-        let leads = |d: &&Director| d.process.as_deref().is_some_and(|p| p.store.leads_control());
-        let leader = world.directors.iter().find(leads).expect("the control group has a leader").id;
-        let others: Vec<u32> = (1..=3).filter(|id| *id != leader).collect();
-        let (witness, third) = (others[0], others[1]);
-        let from = if of_leader { leader } else { third };
-        let fault = Fault::StallStream(from, witness, Stream::Log);
-        world.plan.faults.push(PlannedFault { at_us: 12 * S, until_us: 17 * S, fault });
-        world.begin_fault(0);
-        world.kill(witness, Death::Process);
-        world.start(witness);
-        move |now_us| {
-            while world.step(now_us) {}
-            let process = world.directors[leader as usize - 1]
-                .process
-                .as_deref()
-                .expect("the director is running");
-            world.is_start_unrecorded(witness, process, now_us)
-        }
-    }
-
-    #[test]
-    fn restart_is_recorded_late_only_if_the_leaders_log_stream_stalls() {
-        let mut unrecorded = restart_follower(true);
-        assert!(!unrecorded(14 * S), "the follower is not declared down yet");
-        assert!(unrecorded(17 * S - S / 2));
-        assert!(unrecorded(17 * S + S / 4), "the entry has only just arrived");
-        assert!(!unrecorded(18 * S), "there has been time to register since the stream resumed");
-        let mut unrecorded = restart_follower(false);
-        for now_us in [14 * S, 17 * S - S / 2, 17 * S + S / 4] {
-            assert!(!unrecorded(now_us), "the stalled stream does not come from the leader");
-        }
     }
 
     #[test]

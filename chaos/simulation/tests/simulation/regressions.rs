@@ -460,12 +460,12 @@ fn connection_may_die_with_its_director_before_registration() {
     .permit_loss(Cause::Unprotected);
 }
 
-/// A restarted director was not yet a witness, because the log entry that records its start was stalled. Then the only
-/// other director died.
+/// The log entry that records a director's restart is stalled, and then the only other director dies. The restarted
+/// director must have become a witness without that entry.
 ///
 /// The directors use `no-wait`, so that only registrations copy a session.
 #[test]
-fn young_sessions_have_no_witness_while_the_log_stalls() {
+fn restarted_director_is_a_witness_while_the_log_stalls() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 2, 90, 12_000..20_000)
             .no_wait()
@@ -474,7 +474,7 @@ fn young_sessions_have_no_witness_while_the_log_stalls() {
             .during(18_000..19_000, Kill(1));
         Plan { replicate_after_ms: 20_000, ..plan }
     })
-    .reach(&[CoveragePoint::WitnessesStalled]);
+    .reach(&[CoveragePoint::StreamDelayed]);
 }
 
 /// A pair's survivor expires sessions and stops waiting for its partner. That must break no rule, whether the partner is
