@@ -92,7 +92,7 @@ holdfast_schema::labels! {
             "The client's SYN reached two directors, its segment may belong to the other director's session and \
              backend, and that session was not found in time. Also counts a backend's reset of a connection whose \
              handshake no director saw complete, or whose sequence number belongs to another connection, a \
-             client's segment that cannot belong to its open session, and a SYN-ACK for a new connection on the local port of a replaced session.";
+             client's segment that cannot belong to its open session, and a SYN-ACK for a new connection on the local port of a replaced or busy session.";
         SessionDenied "session_denied"
             "The packet's session was authoritatively denied, and its listener drops such packets.";
         DeniedOnce "denied_once"

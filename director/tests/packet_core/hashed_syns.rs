@@ -286,6 +286,29 @@ fn ack_follows_its_syn_when_the_hash_changes() {
 }
 
 #[test]
+fn ack_chooses_between_two_backends_that_answered() {
+    for (ack, backend) in [(901, FIRST), ((1 << 30) + 1, SECOND)] {
+        let mut director = Director::new(Dnat, false).flooded();
+        director.forwards(&[OPEN]);
+        director.change(replace_backend);
+        let flood = &director.0.lab.tables.listener_by_id(LISTENER).unwrap().flood;
+        (1..9).for_each(|s| flood.review(s * 1_000));
+        director.forwards(&[OPEN]);
+        let (src, dst) = ("10.1.0.2:8080".parse().unwrap(), director.0.client);
+        let second =
+            PacketSpec { src, dst, protocol: Tcp, tcp: (SYN | ACK, 1 << 30, 101), payload: b"" };
+        for reply in [director.reply(ACCEPT, b""), write(&second)] {
+            director.0.lab.sent(&reply);
+        }
+        match backend {
+            FIRST => assert!(director.forwards_after(&director.request(COMPLETE, b""), UNKNOWN)),
+            _ => director.forwards(&[(ACK, 101, ack)]),
+        }
+        assert_eq!(director.session(), Some((backend, 100)));
+    }
+}
+
+#[test]
 fn reused_port_replaces_only_a_closed_session() {
     for mode in [Dnat, DsrTunnel] {
         let mut director = Director::new(mode, false).flooded();

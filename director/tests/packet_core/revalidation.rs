@@ -339,7 +339,7 @@ fn new_connection_accepted_by_old_backend_gets_new_record() {
 #[test]
 fn syn_ack_for_another_syn_can_signal_port_reuse() {
     let closed = [F::CLIENT_FIN, F::BACKEND_FIN];
-    for (flags, seen_here, foreign_syn, reopens) in [
+    for (flags, seen_here, foreign_syn, reopens_at_once) in [
         (&[][..], true, false, false),
         (&[][..], true, true, true),
         (&[][..], false, false, true),
@@ -369,6 +369,13 @@ fn syn_ack_for_another_syn_can_signal_port_reuse() {
         now.flags = flags.iter().fold(now.flags, |all, flag| all.with(*flag));
         stale.lab.table.created(&now);
         let case = format!("{flags:?} {seen_here} {foreign_syn}");
+        if !reopens_at_once {
+            let verdict = stale.lab.process_one(&syn_ack.bytes()).0;
+            assert_eq!(verdict, Verdict::Drop(DropReason::OtherBackend));
+            let record = stale.lab.table.session_of(stale.remote.client, stale.remote.vip);
+            assert_eq!((record.incarnation, record.backend_seen.seq), (now.incarnation, OLD.1));
+            stale.lab.advance_ms(1_000);
+        }
         match stale.lab.process_one(&syn_ack.bytes()) {
             (Verdict::Parked, _) => {
                 let released = stale.answer_unknown();
@@ -377,10 +384,7 @@ fn syn_ack_for_another_syn_can_signal_port_reuse() {
             sent => assert_eq!(sent, (Verdict::Transmit, expected.bytes()), "{case}"),
         }
         let record = stale.lab.table.session_of(stale.remote.client, stale.remote.vip);
-        assert_eq!(record.incarnation != now.incarnation, reopens, "{case}");
-        if !reopens {
-            assert_eq!(record.backend_seen.seq, OLD.1, "the SYN-ACK is not recorded");
-        }
+        assert_ne!(record.incarnation, now.incarnation, "{case}");
     }
 }
 

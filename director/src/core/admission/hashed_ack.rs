@@ -17,7 +17,7 @@ use super::hashed_syn::fingerprint;
 use super::open_session::{OpenOutcome, Request};
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{Content, Meta, Segment};
-use crate::core::recovery::revalidation::contradicts_record;
+use crate::core::recovery::revalidation::{contradicts_record, is_beyond};
 use crate::core::recovery::waiting_release::Outcome;
 use crate::core::{BatchContext, Core};
 use crate::session::{Side, Slot};
@@ -93,9 +93,13 @@ impl Core {
             ctx.tables.is_dead(old) || ctx.tables.ends_sessions(listener.id, old, ctx.now_ms);
         let has_ended = !is_own_syn && (flags.closing() || expiring);
         // A session whose SYN is unanswered may be replaced by a session with the backend `noted`. The client
-        // retransmits such a SYN, and the retransmission goes to another backend if the hash mapping has changed.
-        let is_unanswered =
-            is_own_syn && !flags.established() && !flags.has(SessionFlags::BACKEND_ANSWERED);
+        // retransmits such a SYN, and the retransmission goes to another backend if the hash mapping has changed. If both
+        // backends have answered, the ACK shows which answer the client has accepted.
+        let accepts_other = |(end, _)| is_beyond(MAX_PROGRESS, segment.ack, [Some(end), None]);
+        let is_unanswered = is_own_syn
+            && !flags.established()
+            && (!flags.has(SessionFlags::BACKEND_ANSWERED)
+                || session.seq_numbers(Side::Backend).is_some_and(accepts_other));
         match noted {
             Some(backend) if has_ended || (is_lost || is_unanswered) && backend != old => {
                 let is_first = ctx.waited.is_none();

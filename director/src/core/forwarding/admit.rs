@@ -174,7 +174,9 @@ impl Core {
             }
             // A director with a stale record has forwarded a new SYN, but a newer session has the client's key by now.
             // No session would lead the client's segments to this connection, so the client must not accept it.
-            if session.is_detached() {
+            // The same holds if the session's connection was in use here a moment ago, because no witness would have the
+            // new connection. If the backend has really accepted it, the repeated SYN-ACK finds the session idle.
+            if session.is_detached() || flags.established() {
                 return Err(Obstacle::Drop(DropReason::OtherBackend));
             }
             foreign = true;
