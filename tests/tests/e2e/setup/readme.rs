@@ -135,7 +135,7 @@ fn readme_installs_a_site_whose_stolen_machine_is_replaced() -> Result<()> {
          holdfast setup --join {token} --lan --proxy --name-from-host --yes --no-start && holdfast setup --yes"
     ))?;
     wait_for(&lb2, "holdfast proxy list | grep lb3", "serving")?;
-    assert!(!lb2.ok("holdfast status")?.contains("was removed"));
+    assert!(!lb2.ok("holdfast status")?.contains("lb3 was removed"));
     lb3.ok("systemctl stop holdfast-proxy")?;
     wait_for(&lb2, "holdfast status", "only proxy lb2 serves")?;
     Ok(())

@@ -385,6 +385,10 @@ impl World {
         if let Some(error) = validate(&cluster).first() {
             return Err(error.text());
         }
+        // These directors have not switched to format 11, so they refuse a value that the controller accepts.
+        if spec.groups.iter().any(|group| group.health.timeout_ms > group.health.interval_ms) {
+            return Err("health `timeout` is longer than its `interval`".into());
+        }
         self.version += 1;
         Ok(ServiceDocument {
             name: name.into(),

@@ -29,8 +29,14 @@ type Healthy = BTreeSet<BackendId>;
 fn reliable(api: &Api, cluster: &ClusterState) -> Healthy {
     let (health, local) = (api.health.view_for(!api.node.has_leader()), api.health.runner.local());
     let unusable = Unusable::reported(&api.proxies.reports, &status::all(&api.proxies, cluster));
+    let is_up = |id: &BackendId| local.get(id).is_some_and(|l| l.healthy == Some(true));
+    // The cluster's result follows this director's with a delay. If a whole group fails here, the fault may be local.
+    let members = cluster.groups.values().map(|group| group.backends.values().map(|b| b.id));
+    let credible: Healthy =
+        members.filter(|ids| ids.clone().any(|id| is_up(&id))).flatten().collect();
     let is_falling = |id: &BackendId| {
-        local.get(id).is_some_and(|l| l.healthy == Some(true) && l.reason.is_some())
+        credible.contains(id)
+            && local.get(id).is_some_and(|l| l.healthy.is_some() && l.reason.is_some())
     };
     let healthy = health.healthy.iter().filter(|(_, healthy)| **healthy).map(|(id, _)| *id);
     healthy.filter(|id| !is_falling(id) && unusable.causes(*id).next().is_none()).collect()
