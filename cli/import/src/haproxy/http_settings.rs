@@ -71,7 +71,8 @@ pub fn of_backend(context: &mut Context<'_>, front: &Proxy<'_>, back: &Proxy<'_>
         context.note(&client.origin(), Class::Approximated, reason);
     }
     if back.setting("retry-on", "").is_none() {
-        let reason = "proxies also repeat an idempotent request whose server closes the connection without a response";
+        let reason = "proxies retry at another server, even without `option redispatch`, and also repeat an \
+                      idempotent request whose server closes the connection without a response";
         context.note_default(
             back.sections[back.sections.len() - 1].place,
             "retry-on conn-failure",

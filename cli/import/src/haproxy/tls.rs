@@ -273,6 +273,15 @@ pub fn originate(
             .map_or((pool.origin.clone(), SYSTEM_CA), |(s, file)| (s.origin(), file));
         authority(context, sections, &origin, file, text("crl-file"))
     });
+    let mut lines =
+        proxy.sections.iter().flat_map(|s| s.all("default-server server server-template"));
+    let is_checked = lines.any(|line| line.words_from(1).any(|word| word == "check"));
+    if let Some(ca) = ca.as_ref().filter(|_| is_checked) {
+        let reason = format!(
+            "its health checks verify the servers' certificates only if you add `ca = \"{ca}\"` to `health`"
+        );
+        context.note(&pool.origin, Class::Approximated, reason);
+    }
     let defaults = default_options(context, sections, "ssl-default-server-options");
     let first =
         proxy.sections.last().and_then(|section| section.all("server server-template").next());

@@ -71,6 +71,12 @@ pub fn proxy_headers<'s>(
         let not_needed = match (name.to_ascii_lowercase().as_str(), value) {
             // `$host` lacks the port, which clients send unless it is the scheme's default.
             ("host", "$host") if !levels.has_default_port() => None,
+            ("host", "$host") => {
+                let reason = "proxies keep the client's Host, including a port that the client adds; `Host: {host}` in \
+                              `set-request-headers` removes it";
+                context.explain(statement, Class::Approximated, reason);
+                continue;
+            }
             ("host", _) if matches!(split_port(value).0, "$host" | "$http_host") => {
                 Some("proxies keep the client's Host")
             }

@@ -296,3 +296,15 @@ fn haproxy_timeouts_are_kept_or_reported() {
         .notes(5, Approximated, "session tickets")
         .notes(5, Approximated, "HTTP/2");
 }
+
+#[test]
+fn unverified_checks_and_kept_ports_are_reported() {
+    imported(&format!(
+        "{HTTP}bind :80\nserver a 10.9.1.1:443 check ssl verify required ca-file /ca.pem"
+    ))
+    .notes(1, Approximated, "health checks verify");
+    imported(&format!(
+        "server {{ listen 80; location / {{\nproxy_set_header Host $host; {PASS} }} }}"
+    ))
+    .notes(2, Approximated, "including a port");
+}
