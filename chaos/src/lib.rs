@@ -50,10 +50,10 @@ use holdfast_chaos_traffic::{
 pub use lab::backends::{ECHO_PORT, HTTP_PORT, UDP_PORT};
 pub use lab::certificate::Certificate;
 pub use lab::cluster::{Readiness, last_lines};
-pub use lab::describe;
 pub use lab::keepalived::conntrackd_file;
-pub use lab::plan::{ADMIN_PORT, DATA_INTERFACE, PEER_PORT};
+pub use lab::plan::{ADMIN_PORT, DATA_INTERFACE, PEER_PORT, Plan, director};
 pub use lab::protection::{Steadiness, check_protection};
 pub use lab::spawn::{LAUNCH_PREFIX, has_exited};
 pub use lab::sysctls::Sysctls;
+pub use lab::{containers, describe};
 pub use workload::wire;

@@ -148,6 +148,7 @@ struct fragment {
 	__u32 id;
 } __attribute__((packed));
 
+#define HOP_BY_HOP 0
 #define PROTOCOL_FRAGMENT 44 /* IPv6 */
 
 /* Removes a single VLAN tag. Fails unless the tag is in the first buffer. */
@@ -325,9 +326,11 @@ static __always_inline int classify(struct context *ctx)
 		source.address.words[3] = ip.source[3];
 		source.protocol = ip.protocol;
 		at += sizeof(ip);
-		if (ip.protocol == PROTOCOL_FRAGMENT && read_at(ctx, at, &fragment, sizeof(fragment))) {
+		/* The kernel may add a hop-by-hop header to a merged packet (jumbo.h). Both headers begin with the next protocol. */
+		if ((ip.protocol == PROTOCOL_FRAGMENT || ip.protocol == HOP_BY_HOP) &&
+		    read_at(ctx, at, &fragment, sizeof(fragment)) && (ip.protocol != HOP_BY_HOP || !fragment.reserved)) {
 			source.protocol = fragment.protocol;
-			offset = fragment.offset & hf_htons(0xfff8);
+			offset = ip.protocol == HOP_BY_HOP ? 0 : fragment.offset & hf_htons(0xfff8);
 			at += sizeof(fragment);
 		}
 		/* In LAN mode, hosts verify a VIP or LIP by unicast, and the daemon answers from a packet socket. */

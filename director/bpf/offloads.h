@@ -25,10 +25,20 @@ static __always_inline int pull(struct context *ctx, __u64 length, void **ip)
 	return *ip + length <= frame_end(ctx);
 }
 
+static __always_inline void set_shape(struct context *ctx, __u32 hash, __u32 headers)
+{
+	/* Compute the number of segments, because the kernel's count is 0 in packets from a virtual machine. */
+	__u32 size = FIELD(ctx->skb, gso_size), payload = FIELD(ctx->skb, len) - LINK_LEN - headers;
+
+	ctx->shape->headers = headers;
+	ctx->shape->bucket = hash % BUCKETS;
+	ctx->shape->extra = size && (__s32)payload > 0 ? (payload - 1) / size : 0;
+}
+
 /* Makes the headers accessible, and fills in `ctx->shape`. Fragments are hashed without ports, as cards do. */
 static __always_inline void inspect(struct context *ctx, const int is_v6)
 {
-	__u32 protocol, headers = 0, size, payload;
+	__u32 protocol, headers = 0;
 	struct flow_key key;
 	struct ipv4_fields *ipv4;
 	__u64 prefixes;
@@ -56,12 +66,7 @@ static __always_inline void inspect(struct context *ctx, const int is_v6)
 		if (headers > IP_LEN(is_v6) + 20 && ip + IP_LEN(is_v6) + 60 > frame_end(ctx))
 			bpf_skb_pull_data(ctx->skb, LINK_LEN + headers);
 	}
-	ctx->shape->headers = headers;
-	ctx->shape->bucket = flow_hash(prefixes, &key, headers ? protocol : 0) % BUCKETS;
-	/* Compute the number of segments, because the kernel's count is 0 in packets from a virtual machine. */
-	size = FIELD(ctx->skb, gso_size);
-	payload = FIELD(ctx->skb, len) - LINK_LEN - headers;
-	ctx->shape->extra = size && (__s32)payload > 0 ? (payload - 1) / size : 0;
+	set_shape(ctx, flow_hash(prefixes, &key, headers ? protocol : 0), headers);
 }
 
 /* The sum of the first `length` bytes of the IP packet. */

@@ -5,7 +5,7 @@
 
 #include "flow_table.h"
 
-#define PORTS 128
+#define PORTS 64 /* a number from PORTS on stands for the kernel at the ingress of the port PORTS below it */
 #define INDEXES 65536
 #define ALIAS 0x0100464802 /* the first five bytes of a port's alias; the sixth is its number (director/src/port.rs) */
 
@@ -96,24 +96,30 @@ static __always_inline int is_for_other_mac(struct context *ctx, const struct li
 	return ctx->port << 16 != read_mac(link->macs) << 16 && ctx->port << 16;
 }
 
+/* The bit of an interface's index that selects its ingress. Shifted down, it is BPF_F_INGRESS. */
+#define INGRESS_SHIFT 31
+
 struct egress {
 	__u64 mac;
-	__u32 ifindex; /* 0: the frame is not redirected */
+	__u32 ifindex; /* an index of 0: the frame is not redirected */
 };
 
 /* Chooses the interface and the source MAC address for a port. Fails if this hook cannot send there. */
 static __always_inline int choose_egress(struct context *ctx, __u32 number, struct egress *egress)
 {
+	__u32 ingress = number / PORTS << INGRESS_SHIFT, ifindex;
 	struct port *port;
 
-	*egress = (struct egress){ ctx->hook == BEHIND_PAIR ? alias(number) : ctx->port, 0 };
-	if (ctx->hook == BEHIND_PAIR || (ctx->hook == AT_XDP && number == port_number(ctx)))
+	*egress = (struct egress){ ctx->hook == BEHIND_PAIR ? alias(number) : ctx->port, ingress };
+	if (ctx->hook == BEHIND_PAIR || (ctx->hook == AT_XDP && number % PORTS == port_number(ctx)))
 		return 1;
-	port = bpf_map_lookup_elem(&ports, &(__u32){ number });
+	/* XDP cannot redirect to another interface's ingress, so the lookup fails for such a number. */
+	port = bpf_map_lookup_elem(&ports, &(__u32){ ctx->hook == AT_TC ? number % PORTS : number });
 	if (!port)
 		return 0;
-	*egress = (struct egress){ port->mac, ctx->hook == AT_TC ? port->ifindex : port->xdp_ifindex };
-	return egress->ifindex;
+	ifindex = ctx->hook == AT_TC ? port->ifindex : port->xdp_ifindex;
+	*egress = (struct egress){ port->mac, ifindex | ingress };
+	return ifindex;
 }
 
 /* Sends a packet from tc, without its priority tag. */
@@ -121,7 +127,7 @@ static __always_inline int redirect_untagged(struct context *ctx, __u32 ifindex)
 {
 	if (FIELD(ctx->skb, vlan_present))
 		bpf_skb_vlan_pop(ctx->skb);
-	return bpf_redirect(ifindex, 0);
+	return bpf_redirect(ifindex & ~(1U << INGRESS_SHIFT), ifindex >> INGRESS_SHIFT);
 }
 
 /* Sends a frame. `ifindex` is a result of `choose_egress`. */
@@ -131,6 +137,8 @@ static __always_inline int send_frame(struct context *ctx, struct cpu_stats *cpu
 		return redirect_untagged(ctx, ifindex);
 	if (ctx->hook == BEHIND_PAIR)
 		return XDP_PASS; /* to the program `holdfast_send` */
+	if (ifindex >> INGRESS_SHIFT)
+		return XDP_PASS;
 	if (ifindex)
 		return bpf_redirect(ifindex, 0);
 	*ELEMENT(cpu_stats->returned, port_number(ctx)) += 1;

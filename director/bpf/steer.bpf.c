@@ -8,6 +8,8 @@
  */
 #include "classify.h"
 #include "fast_lane.h"
+#include "jumbo.h"
+#include "loopback.h"
 #include "shedding.h"
 #include "syn_cookie.h"
 #include "syn_hash.h"
@@ -183,6 +185,12 @@ int holdfast_xdp(struct xdp_md *xdp)
 	return to_socket(queue, 0);
 }
 
+/* Whether a packet belongs to a VLAN's interface, and not to the interface at which tc sees it. */
+static __always_inline int belongs_to_vlan(struct __sk_buff *skb)
+{
+	return FIELD(skb, vlan_present) && FIELD(skb, vlan_tci) & 0xfff;
+}
+
 SEC("classifier")
 int holdfast_tc(struct __sk_buff *skb)
 {
@@ -193,8 +201,7 @@ int holdfast_tc(struct __sk_buff *skb)
 	int action;
 
 	ctx->shape = bpf_map_lookup_elem(&shapes, &(__u32){ 0 });
-	/* Pass a VLAN-tagged packet to the kernel, because it belongs to the VLAN's interface and not to this one. */
-	if ((FIELD(skb, vlan_present) && FIELD(skb, vlan_tci) & 0xfff) || !ctx->shape || !find_port(ctx))
+	if (belongs_to_vlan(skb) || !ctx->shape || !find_port(ctx))
 		return count(PASSED, TC_ACT_UNSPEC);
 	if (FIELD(skb, protocol) == hf_htons(ETHERTYPE_IPV4))
 		inspect(ctx, 0);
@@ -208,6 +215,8 @@ int holdfast_tc(struct __sk_buff *skb)
 	action = classify(ctx);
 	if (action >= TC_ACT_UNSPEC)
 		return action;
+	if (!SHAPE(ctx, headers) && FIELD(skb, protocol) == hf_htons(ETHERTYPE_IPV6))
+		inspect_jumbo(ctx, &pass);
 
 	stamp = frame_data(ctx);
 	if ((void *)(stamp + 1) > frame_end(ctx))
@@ -237,6 +246,39 @@ SEC("classifier")
 int holdfast_filter(struct __sk_buff *skb)
 {
 	bpf_tail_call(skb, &filter_target, 0);
+	return TC_ACT_UNSPEC;
+}
+
+/*
+ * Runs at the egress of a data interface in LAN mode. Frames for the interface's own MAC address go to its ingress, and
+ * so does a copy of each broadcast that resolves a VIP or a LIP.
+ */
+SEC("classifier")
+int holdfast_loop(struct __sk_buff *skb)
+{
+	struct context *ctx = &(struct context){ AT_TC, .skb = skb };
+	struct link_fields *link = frame_data(ctx);
+
+	if ((void *)(link + 1) > frame_end(ctx) || belongs_to_vlan(skb) || !find_port(ctx))
+		return TC_ACT_UNSPEC;
+	if (is_own_mac(ctx, link->macs)) {
+		skb->mark = 0; /* as in a packet from another machine */
+		return bpf_redirect(FIELD(skb, ifindex), BPF_F_INGRESS);
+	}
+	if (read_mac(link->macs) & 1 && resolves_steered(ctx, link->type))
+		bpf_clone_redirect(skb, FIELD(skb, ifindex), BPF_F_INGRESS);
+	return TC_ACT_UNSPEC;
+}
+
+/* Steers the frames of `holdfast_loop` at an interface with native XDP, whose driver does not see them. */
+SEC("classifier")
+int holdfast_own(struct __sk_buff *skb)
+{
+	struct context *ctx = &(struct context){ AT_TC, .skb = skb };
+	struct link_fields *link = frame_data(ctx);
+
+	if ((void *)(link + 1) <= frame_end(ctx) && find_port(ctx) && is_own_mac(ctx, link->macs + 3))
+		bpf_tail_call(skb, &filter_target, 0);
 	return TC_ACT_UNSPEC;
 }
 
@@ -292,5 +334,5 @@ int holdfast_send(struct __sk_buff *skb)
 	if (!choose_egress(ctx, source >> 40, &egress))
 		return count(DROPPED_UNSENT, TC_ACT_SHOT);
 	write_mac(link->macs + 3, egress.mac);
-	return bpf_redirect(egress.ifindex, 0);
+	return redirect_untagged(ctx, egress.ifindex);
 }

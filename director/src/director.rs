@@ -46,8 +46,8 @@ pub struct DirectorConfig {
     pub interface: String,
     /// See [`PoolConfig::other_interfaces`].
     pub other_interfaces: Vec<String>,
-    /// See [`PoolConfig::local_link`].
-    pub local_link: bool,
+    /// See [`PoolConfig::loops_back`].
+    pub loops_back: bool,
     /// Number of workers.
     pub workers: u16,
     /// The mode in which to attach the XDP program.
@@ -89,7 +89,7 @@ impl DirectorConfig {
         DirectorConfig {
             interface: interface.into(),
             other_interfaces: Vec::new(),
-            local_link: false,
+            loops_back: false,
             workers: 1,
             mode: XdpMode::Auto,
             max_sessions: 1 << 20,
@@ -180,7 +180,7 @@ impl Director {
             interface: config.interface,
             other_interfaces: config.other_interfaces,
             tcx: true,
-            local_link: config.local_link,
+            loops_back: config.loops_back,
             workers: config.workers,
             mode: config.mode,
             chunks: config.frames,

@@ -6,8 +6,13 @@
 
 use holdfast_schema::config::limits;
 
-/// The port number of the *local link*, the veth pair between the director and this machine's kernel.
-pub const LOCAL: u8 = limits::INTERFACES as u8;
+/// The maximum number of data interfaces.
+pub(crate) const COUNT: u8 = limits::INTERFACES as u8;
+
+/// The number that passes frames to this machine's kernel, as if they had arrived on `port`.
+pub const fn kernel_at(port: u8) -> u8 {
+    COUNT + port
+}
 
 /// The number of ports that can use native XDP.
 pub(crate) const CARDS: usize = limits::NATIVE_INTERFACES;

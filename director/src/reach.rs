@@ -5,6 +5,9 @@
 //! forwards that SYN to the backend like a client's packet. The backend's reply returns to the LIP. Each running check
 //! occupies a slot in a fixed array, and the slot's index determines the SYN's source port.
 //!
+//! A backend that the director reaches through its own kernel gets a similar check, because the machine's firewall treats
+//! forwarded packets differently from a health check. That SYN goes to the backend's own address.
+//!
 //! A router may deliver the reply to a nearer director, which stores it. The director that sent the SYN then requests
 //! the reply from there.
 #![forbid(unsafe_code)]
@@ -19,6 +22,12 @@ const SLOTS: usize = 1_024;
 
 /// The local port of the first slot.
 const FIRST_PORT: u16 = 60_000;
+
+/// Whether a local port belongs to a check of a backend's own address. Such a check has the number of its slot as its
+/// port, because sessions use no port below 1,024.
+pub(crate) fn is_check_port(port: u16) -> bool {
+    usize::from(port) < SLOTS
+}
 
 /// Slot states, stored in the low bits of `CheckSlot::state`. The high bits hold the SYN's sequence number.
 const FREE: u64 = 0;
@@ -58,13 +67,15 @@ pub struct ReachCheck {
     pub isn: u32,
     /// Whether to reset the check's connection instead of opening it.
     pub resets: bool,
+    /// Whether `vip` and `port` are the backend's own address and port.
+    pub is_translated: bool,
     slot: usize,
 }
 
 impl ReachCheck {
     /// The source port of the check's SYN.
     pub fn local_port(&self) -> u16 {
-        FIRST_PORT + self.slot as u16
+        self.slot as u16 + if self.is_translated { 0 } else { FIRST_PORT }
     }
 }
 
@@ -96,11 +107,12 @@ impl ReachChecks {
         // the previous check's connection would interfere.
         let (wrapped, first) = self.slots.split_at(isn as usize % SLOTS);
         let slots = (wrapped.len()..).zip(first).chain((0..).zip(wrapped));
-        let (slot, taken) = slots.into_iter().find(|(_, slot)| claim(slot))?;
+        // The first slot stays free, because its number is no valid port.
+        let (slot, taken) = slots.into_iter().find(|(index, slot)| *index > 0 && claim(slot))?;
         taken.backend.store(backend.0.wrapping_add(1), Ordering::Relaxed);
         taken.state.store(u64::from(isn) << 32 | WAITING, Ordering::Release);
         let (vip, port) = vip;
-        Some(ReachCheck { vip, port, backend, isn, resets: false, slot })
+        Some(ReachCheck { vip, port, backend, isn, resets: false, is_translated: false, slot })
     }
 
     /// Returns the result of a check, if there is one yet.
@@ -135,7 +147,8 @@ impl ReachChecks {
     /// Records a reply to local port `port` with acknowledgement number `ack`. Returns the backend that was last
     /// checked from that port.
     pub(crate) fn record_reply(&self, port: u16, ack: u32, refused: bool) -> Option<BackendId> {
-        let slot = usize::from(port.checked_sub(FIRST_PORT)?);
+        let slot =
+            usize::from(if is_check_port(port) { port } else { port.checked_sub(FIRST_PORT)? });
         let (isn, result) = (ack.wrapping_sub(1), if refused { REFUSED } else { ANSWERED });
         self.set_result(slot, isn, result);
         self.slots
@@ -207,11 +220,11 @@ mod tests {
         let reach = ReachChecks::default();
         let all: Vec<ReachCheck> =
             std::iter::from_fn(|| reach.begin(vip(), BackendId(1), 9)).collect();
-        assert_eq!(all.len(), SLOTS);
+        assert_eq!(all.len(), SLOTS - 1);
         assert!(all.iter().all(|check| check.local_port() >= FIRST_PORT));
         let ports: std::collections::BTreeSet<u16> =
             all.iter().map(ReachCheck::local_port).collect();
-        assert_eq!(ports.len(), SLOTS);
+        assert_eq!(ports.len(), all.len());
         reach.end(&all[5]);
         let next = reach.begin(vip(), BackendId(2), 11).unwrap();
         assert_eq!(next.local_port(), all[5].local_port());

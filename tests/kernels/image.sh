@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
 # Builds a guest's disk image: Debian 12 with the kernel of one of Debian's suites, cached in a folder.
 #
-#   image.sh SUITE FOLDER     leaves FOLDER/root.img, vmlinuz, initrd.img and version
+#   image.sh SUITE FOLDER [PACKAGE,...]     leaves FOLDER/root.img, vmlinuz, initrd.img and version
 #
 # Packages come from the mirror that this machine's own apt uses. Run as root.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-suite=$1 folder=$2
+suite=$1 folder=$2 more=${3:+,$3}
 base=bookworm
 
 # The cached image is reused until one of its input files changes.
-inputs_hash=$(cat "$0" "$here/small-initrd.sh" "$here/guest/start.service" | sha256sum | cut -c1-16)
+inputs_hash=$(cat "$0" "$here/small-initrd.sh" "$here/guest/start.service" - <<<"$more" | sha256sum | cut -c1-16)
 if [ "$(cat "$folder/made-of" 2>/dev/null)" = "$inputs_hash" ]; then
     exit 0
 fi
@@ -36,7 +36,7 @@ sources=("deb $mirror $base main")
 # shellcheck disable=SC2016 # mmdebstrap's shell expands $1
 mmdebstrap --mode=root --variant=minbase --quiet \
     --include=systemd-sysv,udev,dbus,iproute2,bird2,nftables,ethtool,procps,kmod,python3 \
-    --include="linux-image-amd64/$suite" \
+    --include="linux-image-amd64/$suite$more" \
     --aptopt='Acquire::Check-Valid-Until "false"' \
     --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/man/*' \
     --dpkgopt='path-exclude=/lib/modules/*/kernel/drivers/gpu/*' \

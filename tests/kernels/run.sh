@@ -7,14 +7,15 @@
 #   cards      a cluster of one director, on each of the KERNELS with each of the CARDS
 #   packages   the life cycle of all packages on one machine
 #   lan, frr   the quick start, with one guest for each director
+#   shared     the run `lan` beside firewalld and Docker
 #   kubelet    the Kubernetes controller from its chart and from its unit, with a real node
 #
 # The guests' disks stay in CACHE, and their logs in CACHE/logs. LIMIT is how long a run may take.
 set -uo pipefail
 for name in $RUNS; do
     case $name in
-        cards | packages | lan | frr | kubelet) ;;
-        *) echo "error: there is no run \`$name'; RUNS may contain cards, packages, lan, frr and kubelet" >&2; exit 2 ;;
+        cards | packages | lan | frr | shared | kubelet) ;;
+        *) echo "error: there is no run \`$name'; RUNS may contain cards, packages, lan, frr, shared and kubelet" >&2; exit 2 ;;
     esac
 done
 packages=$(realpath "$1") || exit 1
@@ -45,13 +46,13 @@ run() {
 ./payload.sh "$packages" "$work/payload.img" || exit 1
 
 failed=0
-image() { # SUITE: builds the image if necessary, and sets `version` to its kernel's
-    if ! run timeout 1800 ./image.sh "$1" "$cache/$1"; then
+image() { # SUITE [NAME PACKAGE,...]: builds the image if necessary, and sets `version` to its kernel's
+    if ! run timeout 1800 ./image.sh "$1" "$cache/${2:-$1}" "${3:-}"; then
         echo "FAIL  $1: the disk image could not be built"
         failed=1
         return 1
     fi
-    version=$(cat "$cache/$1/version")
+    version=$(cat "$cache/${2:-$1}/version")
 }
 
 check() { # NAME COMMAND...: runs the command with the folder for its logs as the last argument, and prints the verdict
@@ -70,6 +71,9 @@ for name in $RUNS; do
                 check "$card" ./boot.sh "$cache/$kernel" "$card" cards "$work/payload.img" "$LIMIT"
             done
         done
+    elif [ "$name" = shared ]; then
+        image bookworm shared firewalld,docker.io,busybox-static || continue
+        check quickstart-shared timeout --kill-after=20 "$LIMIT" quickstart/run.sh shared "$cache/shared" "$work/payload.img"
     elif ! image bookworm; then
         continue
     elif [ "$name" = packages ]; then

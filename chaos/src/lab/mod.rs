@@ -7,6 +7,7 @@ pub mod certificate;
 pub mod clocks;
 pub mod cluster;
 pub mod console;
+pub mod containers;
 pub mod describe;
 pub mod disks;
 pub mod dnat_return;
@@ -159,6 +160,7 @@ impl LabSpec {
             clocks: self.clocks,
             own_disk: self.own_disk,
             second_interface: false,
+            has_tenants: false,
             owner: (pid, spawn::start_time(pid).unwrap_or(0)),
             persistent: false,
             made_netns_mount: !down::netns_is_mounted(),
@@ -192,6 +194,9 @@ pub async fn create_infrastructure(plan: &Plan, progress: &dyn Fn(&str)) -> Resu
     }
     for machine in plan.directors().chain(plan.clients()).chain(plan.backends()) {
         links::attach(plan, machine).await?;
+    }
+    for director in plan.directors().filter(|_| plan.has_tenants) {
+        containers::create(plan, director).await?;
     }
     shared_subnet::create(plan).await?;
     if plan.second_interface {

@@ -108,6 +108,9 @@ pub struct Plan {
     /// Whether the backends and the LIPs of a LAN are behind a second data interface.
     #[serde(default)]
     pub second_interface: bool,
+    /// Whether the directors' machines have [containers](super::containers), clients and backends.
+    #[serde(default)]
+    pub has_tenants: bool,
     /// The PID and start time (clock ticks since boot) of the process that created the lab.
     pub owner: (u32, u64),
     /// Whether the lab is fully set up and is meant to outlive the process that created it.
@@ -223,7 +226,7 @@ impl Plan {
         self.topology.vips(self.families.vips().into_iter().chain(others))
     }
 
-    /// See [`Families::vip_rotation`].
+    /// See `Families::vip_rotation`.
     pub fn vip_rotation(&self, index: usize) -> Vec<IpAddr> {
         self.topology.vips(self.families.vip_rotation(index))
     }

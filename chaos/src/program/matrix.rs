@@ -121,7 +121,10 @@ async fn run_job(
         LabOptions { directors: job.directors, bridge: job.testbed.bridge, ..chaos.lab_options() };
     let (clocks, own_disk) =
         (job.testbed.own_disk_director.is_some(), job.testbed.own_disk_director);
-    let plan: Plan = LabSpec { clocks, own_disk, ..options.spec(true)? }.plan()?;
+    let mut plan = LabSpec { clocks, own_disk, ..options.spec(true)? }.plan()?;
+    if job.testbed.has_tenants {
+        (plan.has_tenants, plan.sysctls) = (true, crate::lab::Sysctls::Rhel);
+    }
     let settings = Settings {
         seed: job.seed,
         inject: true,

@@ -14,6 +14,8 @@ pub(super) struct Testbed {
     /// Whether all machines share one bridge. Traffic between directors then bypasses the router, so network faults
     /// cannot be injected into that traffic. `--lan` overrides this.
     pub(super) bridge: bool,
+    /// Whether clients and backends also run on the directors' machines.
+    pub(super) has_tenants: bool,
     faults: &'static [StepName],
 }
 
@@ -34,6 +36,7 @@ const THREE: Testbed = Testbed {
     directors: 3,
     own_disk_director: None,
     bridge: false,
+    has_tenants: false,
     faults: &[
         StepName::Reconfigure,
         StepName::UpgradeProxies,
@@ -59,6 +62,7 @@ const GROWING: Testbed = Testbed {
     directors: 2,
     own_disk_director: None,
     bridge: true,
+    has_tenants: false,
     faults: &[
         StepName::AddNode,
         StepName::DrainNode,
@@ -75,6 +79,7 @@ const MACHINES: Testbed = Testbed {
     directors: 3,
     own_disk_director: Some(2),
     bridge: false,
+    has_tenants: false,
     faults: &[StepName::ClockJump, StepName::DiskStall, StepName::DiskFull],
 };
 
@@ -83,6 +88,7 @@ const FIVE: Testbed = Testbed {
     directors: 5,
     own_disk_director: None,
     bridge: true,
+    has_tenants: false,
     faults: &[StepName::KillWithLeader],
 };
 
@@ -118,12 +124,25 @@ const FABRIC: Testbed = Testbed {
 };
 
 /// The labs of the matrix on a plain LAN. Two directors are the usual installation there, and only one of them votes.
-const LAN_TESTBEDS: [Testbed; 6] = [
+const LAN_TESTBEDS: [Testbed; 7] = [
+    Testbed {
+        name: "tenants",
+        has_tenants: true,
+        faults: &[
+            StepName::KillDaemon,
+            StepName::DrainNode,
+            StepName::UndrainNode,
+            StepName::RollingRestart,
+            StepName::LoseMachine,
+        ],
+        ..THREE
+    },
     Testbed {
         name: "two",
         directors: 2,
         own_disk_director: None,
         bridge: false,
+        has_tenants: false,
         faults: &[
             StepName::KillDaemon,
             StepName::HangDaemon,

@@ -254,7 +254,7 @@ pub struct ViewedHop {
     pub to: String,
     /// The destination address.
     pub address: IpAddr,
-    /// `gateway`, `neighbour`, `unconfirmed neighbour`, `unresolved neighbour` or `no route`.
+    /// `gateway`, `neighbour`, `unconfirmed neighbour`, `unresolved neighbour`, `this machine's kernel` or `no route`.
     pub route: String,
     /// The MAC address to which packets are sent.
     pub mac: Option<String>,

@@ -42,7 +42,8 @@ pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
             queues(facts, link, subject, report);
             offloads(facts, link, subject, report);
             mtu(facts, link, report);
-            reverse_path(facts, link, subject, report);
+            reverse_path(facts, link, report);
+            bridge_filter(facts, link, report);
         }
     }
     if subject.interfaces.iter().any(|name| facts.link(name).is_some()) {
@@ -236,20 +237,19 @@ fn mtu(facts: &Facts, link: &Link, report: &mut Report) {
     }
 }
 
-fn reverse_path(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report) {
-    let loosen = |name: &str| format!("set net.ipv4.conf.{}.rp_filter=2", name.replace('.', "/"));
-    // In LAN mode, the daemon tries to loosen these filters itself. Warn only if a filter is still strict while the
-    // daemon runs.
-    if let Some(local) = facts.link("hf-local")
-        && subject.daemon_runs
-        && subject.mode == Some(AnnounceMode::Lan)
-        && let Some(Link { name, .. }) = [link, local].into_iter().find(|l| l.has_strict_rp_filter)
-    {
-        let message = format!(
-            "{name} has a strict reverse-path filter, so programs on this machine lose connections when an address moves"
+/// The director's frames for a guest on a bridge bypass connection tracking, but the guest's replies do not.
+fn bridge_filter(facts: &Facts, link: &Link, report: &mut Report) {
+    if link.kind.as_deref() == Some("bridge") && facts.has_firewall && facts.filters_bridges {
+        report.warning(
+            Check::Interface,
+            format!("the firewall filters the bridge {}, so it may drop the connections of backends on that bridge as invalid when an address moves", link.name),
+            "set net.netfilter.nf_conntrack_tcp_be_liberal=1; see docs/how-to/shared-machines.md#bridges",
         );
-        return report.warning(Check::ReversePath, message, loosen(name));
     }
+}
+
+fn reverse_path(facts: &Facts, link: &Link, report: &mut Report) {
+    let loosen = |name: &str| format!("set net.ipv4.conf.{}.rp_filter=2", name.replace('.', "/"));
     let name = &link.name;
     let is_equal = |best: &Route| {
         facts.routes.iter().any(|r| {
@@ -419,18 +419,17 @@ mod tests {
     }
 
     #[test]
-    fn strict_filter_beside_a_running_daemon_is_a_fault_on_a_lan() {
-        for has_strict_rp_filter in [true, false] {
-            let found = faults(|facts, subject| {
-                facts.links.push(Link {
-                    name: "hf-local".into(),
-                    has_strict_rp_filter,
-                    ..Link::default()
-                });
-                (subject.mode, subject.daemon_runs) = (Some(AnnounceMode::Lan), true);
-            });
-            assert_eq!(found.contains(&(Check::ReversePath, Warning)), has_strict_rp_filter);
-        }
+    fn filtering_bridge_is_a_fault() {
+        let found = |filters_bridges| {
+            faults(|facts, _| {
+                facts.links[0].kind = Some("bridge".into());
+                (facts.has_firewall, facts.filters_bridges) = (true, filters_bridges);
+            })
+        };
+        assert!(
+            found(true).contains(&(Check::Interface, Warning))
+                && !found(false).contains(&(Check::Interface, Warning))
+        );
     }
 
     #[test]

@@ -42,6 +42,7 @@ pub fn facts() -> Facts {
     Facts {
         memory_bytes: 8 << 30,
         has_firewall: false,
+        filters_bridges: false,
         firewall_manager: None,
         host_name: "lb1.example.org".to_owned(),
         kernel: "6.1.0-18-amd64".to_owned(),

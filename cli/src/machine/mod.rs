@@ -33,6 +33,8 @@ pub struct Facts {
     pub memory_bytes: u64,
     /// Whether nftables or iptables has rules.
     pub has_firewall: bool,
+    /// Whether those rules also apply to bridged packets, whose sequence numbers connection tracking checks.
+    pub filters_bridges: bool,
     pub firewall_manager: Option<FirewallManager>,
     pub host_name: String,
     /// Whether the kernel has AF_XDP sockets.

@@ -118,6 +118,10 @@ pub async fn facts() -> Result<Facts, Failure> {
     Ok(Facts {
         memory_bytes: memory_kib.unwrap_or(0) << 10,
         has_firewall,
+        filters_bridges: ["ip", "ip6"]
+            .iter()
+            .any(|of| file(&format!("/proc/sys/net/bridge/bridge-nf-call-{of}tables")) == "1")
+            && file("/proc/sys/net/netfilter/nf_conntrack_tcp_be_liberal") == "0",
         firewall_manager: firewall_manager().await,
         host_name: file("/proc/sys/kernel/hostname"),
         kernel: file("/proc/sys/kernel/osrelease"),

@@ -159,6 +159,9 @@ impl Settings {
     /// The ports that must be open, each with its protocol.
     pub fn ports(&self) -> Vec<(u16, &'static str)> {
         let mut ports = vec![(self.peer_address.port(), "udp"), (self.peer_address.port(), "tcp")];
+        ports.extend(
+            self.peering.is_none().then(|| (self.peer_address.port().wrapping_add(1), "udp")),
+        );
         ports.extend([(7_080, "tcp"), (7_081, "tcp")].into_iter().filter(|_| self.has_proxy));
         ports.extend([(179, "tcp"), (3_784, "udp")].into_iter().filter(|_| self.peering.is_some()));
         let served = [self.admin_address, self.metrics_address].into_iter().flatten();

@@ -40,7 +40,9 @@ impl HopCache {
     /// The next hop towards a flow's source. It is cached only for IPv4 addresses with a single next hop.
     #[inline]
     pub(super) fn get(&mut self, ctx: &BatchContext<'_>, key: &FlowKey) -> Option<NextHop> {
-        let Some(dst) = key.src.v4_octets() else { return ctx.tables.reply_hop(key) };
+        let Some(dst) = key.src.v4_octets().filter(|_| !ctx.tables.routes_by_source()) else {
+            return ctx.tables.reply_hop(key);
+        };
         // Fibonacci hashing spreads adjacent addresses over different entries.
         let hash = u32::from_be_bytes(dst).wrapping_mul(0x9e37_79b9) >> 26;
         let entry = self.entries.get_mut(hash as usize % ENTRIES)?;

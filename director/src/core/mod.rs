@@ -438,7 +438,7 @@ impl Core {
         if !recovery::unknown_session::may_be_client(tables, src) {
             return self.drop(DropReason::BadSource);
         }
-        let Some(&hop) = tables.next_hops(src).first() else {
+        let Some(&hop) = tables.hops_between(dst, src).first() else {
             return self.drop(DropReason::NoRoute);
         };
         match packet::local_reply::echo(frame, &hop) {

@@ -16,7 +16,7 @@ pub(super) const BUCKETS: u32 = 1_024;
 pub(super) const TICKET: u16 = 0x4801;
 /// `PORTS` is the size of the table of ports (the director's interfaces). `INDEXES` is the size of the table that maps
 /// an interface index to its port.
-pub(super) const PORTS: usize = 128;
+pub(super) const PORTS: usize = crate::port::COUNT as usize;
 pub(super) const INDEXES: usize = 65_536;
 
 /// The number of words per flow entry. An entry describes one direction of a session and fills one cache line.

@@ -54,8 +54,13 @@ impl FastLane {
         let open = entry.has_generation(read_control(control::GENERATION) as u32)
             && read_control(control::LEASE) > now_ms;
         let to = entry.rewrite.hop.port();
-        let can_send =
-            if is_tc { self.port(to).index != 0 } else { to == port || self.port(to).accepts_xdp };
+        let can_send = match is_tc {
+            true => self.port(to).index != 0,
+            false => {
+                to % crate::port::COUNT == port
+                    || to < crate::port::COUNT && self.port(to).accepts_xdp
+            }
+        };
         let step = self.admit(&headers, &entry, frame, is_tc);
         let step = step.filter(|step| open && can_send && (step.events == 0 || ring.is_some()));
         let order = &entry.words[word::ORDER];

@@ -38,9 +38,8 @@ impl FastLane {
         let (word, position) =
             (u64::from_le_bytes([a, b, c, d, e, f, port, 0]), index as usize % INDEXES);
         if index != 0 {
-            let mut others = (0..=port::LOCAL)
-                .filter(|other| *other != port)
-                .map(|other| self.port(other).index);
+            let mut others =
+                (0..port::COUNT).filter(|other| *other != port).map(|other| self.port(other).index);
             if others.any(|other| other != 0 && other as usize % INDEXES == position) {
                 return false;
             }

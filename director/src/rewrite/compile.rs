@@ -99,10 +99,15 @@ impl Rewrite {
             }
             (ForwardingMode::DsrTunnel, false) => {
                 let to = backend()?.addr;
-                let hop =
-                    route(&FlowKey { src: to, ..key.reversed() }).ok_or(DropReason::NoRoute)?;
+                let lip = own_lip(tables, &to);
+                let outer = FlowKey {
+                    src: to,
+                    dst: lip.filter(|_| tables.routes_by_source()).unwrap_or(key.src),
+                    ..key.reversed()
+                };
+                let hop = route(&outer).ok_or(DropReason::NoRoute)?;
                 let kind = listener()?.options.tunnel;
-                let from = own_lip(tables, &to).ok_or(DropReason::NoLip)?;
+                let from = lip.ok_or(DropReason::NoLip)?;
                 Ok(Rewrite::encapsulating(key, kind, (from, to), hop))
             }
         }

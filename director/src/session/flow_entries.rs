@@ -7,9 +7,9 @@ use super::table::SessionTable;
 use super::{Session, Side};
 use crate::drop_reason::DropReason;
 use crate::fast_lane::StoredRewrite;
-use crate::rewrite::Rewrite;
+use crate::rewrite::{Action, Rewrite};
 use crate::session::storage::record::TIME_BASE_MS;
-use crate::tables::{ForwardingTables, hop_of_flow};
+use crate::tables::ForwardingTables;
 
 impl Session<'_> {
     /// Whether the tables permit the fast lane to forward this session. The fast lane checks no access lists. If the
@@ -30,9 +30,11 @@ impl Session<'_> {
         tables: &ForwardingTables,
     ) -> Option<[Option<StoredRewrite>; 2]> {
         let stored = |side| {
-            let resolved = |to: &FlowKey| hop_of_flow(tables.resolved_hops(&to.src), to);
+            let resolved = |to: &FlowKey| tables.resolved_reply_hop(to);
             let rewrite = Rewrite::compile(&self.direction(side), tables, resolved)?;
-            let is_resolved = !tables.resolved_hops(&rewrite.dst).is_empty();
+            // Only the rewrite of `dsr-l2` finds its next hop without `resolved`.
+            let is_resolved =
+                rewrite.action != Action::Keep || !tables.resolved_hops(&rewrite.dst).is_empty();
             let hop = tables.hop_ids().id(&rewrite.hop).filter(|_| is_resolved);
             Ok(StoredRewrite { rewrite, hop: hop.ok_or(DropReason::NoRoute)? })
         };

@@ -1,5 +1,6 @@
 //! Attaches the programs to interfaces, with native XDP, tcx or a classic tc filter.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
@@ -20,8 +21,50 @@ const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) const AT_XDP: &str = "holdfast_xdp";
 pub(crate) const AT_TC: &str = "holdfast_tc";
 pub(crate) const BEHIND_PAIR: &str = "holdfast_pair";
-const SEND: &str = "holdfast_send";
-const FILTER: &str = "holdfast_filter";
+
+/// A program at tc.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TcProgram {
+    name: &'static str,
+    /// The program that takes its place as a classic filter.
+    filter: &'static str,
+    is_egress: bool,
+}
+
+pub(crate) const STEER: TcProgram =
+    TcProgram { filter: "holdfast_filter", ..TcProgram::at_ingress(AT_TC) };
+pub(crate) const LOOP: TcProgram =
+    TcProgram { is_egress: true, ..TcProgram::at_ingress("holdfast_loop") };
+pub(crate) const STEER_OWN: TcProgram = TcProgram::at_ingress("holdfast_own");
+const SEND: TcProgram = TcProgram::at_ingress("holdfast_send");
+
+impl TcProgram {
+    const fn at_ingress(name: &'static str) -> TcProgram {
+        TcProgram { name, filter: name, is_egress: false }
+    }
+
+    fn direction(self) -> TcAttachType {
+        if self.is_egress { TcAttachType::Egress } else { TcAttachType::Ingress }
+    }
+
+    /// Whether `link` is still attached to the interface. If `link` is `None`, checks this program's classic filter
+    /// instead. The check is needed because another process can detach the link or remove the filter.
+    pub(crate) fn is_attached(self, interface: &Interface, link: Option<&OwnedFd>) -> bool {
+        match link {
+            Some(link) => link_interface(link.as_fd()).map(|index| index == interface.index()),
+            None => has_filter(interface.index(), self.filter, self.is_egress),
+        }
+        .unwrap_or(true)
+    }
+
+    /// Removes the classic filter, and returns whether there was one.
+    fn remove_filter(self, interface: &str) -> bool {
+        tc::qdisc_detach_program(interface, self.direction(), self.filter).is_ok()
+    }
+}
+
+/// The links of the private pair's programs, by their position. A classic filter has no link.
+pub(crate) type PairLinks = BTreeMap<usize, Option<OwnedFd>>;
 
 /// The handle of the director's classic tc filters. `holdfast-backend` uses a different handle.
 const FILTER_HANDLE: TcHandle = TcHandle::new(0, 0x4844);
@@ -54,7 +97,11 @@ impl Programs {
     /// Loads the two programs that every director needs.
     pub(super) fn new(mut ebpf: Ebpf) -> Result<Programs, XdpError> {
         let mut programs = Programs { sockets: take(&mut ebpf, "sockets")?, ebpf, tries_tcx: true };
-        programs.load(AT_TC)?;
+        let program = programs.load(AT_TC)?;
+        if let Some(map) = programs.ebpf.map_mut("filter_target") {
+            let result = ProgramArray::try_from(map).and_then(|mut map| map.set(0, &program, 0));
+            result.map_err(|e| XdpError::Map { map: "filter_target", reason: error_chain(&e) })?;
+        }
         programs.load(BEHIND_PAIR)?;
         Ok(programs)
     }
@@ -116,36 +163,36 @@ impl Programs {
         }
     }
 
-    /// Attaches the tc program to a data interface's ingress. Returns the tcx link, or `None` if a classic tc filter is
-    /// used instead.
-    pub(crate) fn attach_tc(&mut self, interface: &Interface) -> Result<Option<OwnedFd>, XdpError> {
-        let program = self.load(AT_TC)?;
-        if let Some(map) = self.ebpf.map_mut("filter_target") {
-            let result = ProgramArray::try_from(map).and_then(|mut map| map.set(0, &program, 0));
-            result.map_err(|e| XdpError::Map { map: "filter_target", reason: error_chain(&e) })?;
+    /// Attaches those programs to the private veth pair that `links` lacks, or that another process has detached.
+    pub(crate) fn attach_pair(
+        &mut self,
+        pair: &PrivatePair,
+        links: &mut PairLinks,
+    ) -> Result<(), XdpError> {
+        let ends = [&pair.worker_end, &pair.kernel_end, &pair.worker_end];
+        for (index, end) in ends.into_iter().enumerate() {
+            if links.get(&index).is_some_and(|link| SEND.is_attached(end, link.as_ref())) {
+                continue;
+            }
+            let link = match index {
+                0 => xdp_link(self.load(BEHIND_PAIR)?.as_fd(), end.index())
+                    .map(Some)
+                    .map_err(|e| attach_error(end, "native XDP", explain(&e)))?,
+                _ => self.attach_tc(end, SEND)?,
+            };
+            links.insert(index, link);
         }
-        self.attach_ingress(interface, AT_TC, FILTER)
+        Ok(())
     }
 
-    /// Attaches the BPF programs to the private veth pair, and returns their BPF links.
-    pub(crate) fn attach_pair(&mut self, pair: &PrivatePair) -> Result<Vec<OwnedFd>, XdpError> {
-        let link = xdp_link(self.load(BEHIND_PAIR)?.as_fd(), pair.worker_end.index());
-        let mut links =
-            vec![link.map_err(|e| attach_error(&pair.worker_end, "native XDP", explain(&e)))?];
-        for end in [&pair.kernel_end, &pair.worker_end] {
-            links.extend(self.attach_ingress(end, SEND, SEND)?);
-        }
-        Ok(links)
-    }
-
-    fn attach_ingress(
+    /// Returns the tcx link, or `None` if a classic tc filter is used instead.
+    pub(crate) fn attach_tc(
         &mut self,
         interface: &Interface,
-        program: &str,
-        filter: &str,
+        program: TcProgram,
     ) -> Result<Option<OwnedFd>, XdpError> {
         if self.tries_tcx {
-            match tcx_link(self.load(program)?.as_fd(), interface.index()) {
+            match tcx_link(self.load(program.name)?.as_fd(), interface.index(), program.is_egress) {
                 Err(e) if e.raw_os_error() == Some(libc::EINVAL) => self.tries_tcx = false,
                 link => {
                     return link
@@ -154,23 +201,23 @@ impl Programs {
                 }
             }
         }
-        self.add_filter(interface.name(), filter).map(|()| None).map_err(|e| {
+        self.add_filter(interface.name(), program).map(|()| None).map_err(|e| {
             let hint = "the kernel modules sch_ingress and cls_bpf are needed";
             attach_error(interface, "tc", format!("{}; {hint}", error_chain(&e)))
         })
     }
 
-    fn add_filter(&mut self, interface: &str, name: &str) -> Result<(), ProgramError> {
-        let program: &mut SchedClassifier = self.program(name)?.try_into()?;
+    fn add_filter(&mut self, interface: &str, which: TcProgram) -> Result<(), ProgramError> {
+        let program: &mut SchedClassifier = self.program(which.filter)?.try_into()?;
         // Add the qdisc, and remove any filter of a previous process. Ignore errors, because the qdisc may exist
         // already and there may be no old filter.
         let _ = tc::qdisc_add_clsact(interface);
-        let _ = tc::qdisc_detach_program(interface, TcAttachType::Ingress, name);
+        which.remove_filter(interface);
         let mut attach = |priority| {
             let options = NlOptions { priority, handle: FILTER_HANDLE, classid: None };
             program.attach_with_options(
                 interface,
-                TcAttachType::Ingress,
+                which.direction(),
                 TcAttachOptions::Netlink(options),
             )
         };
@@ -184,19 +231,12 @@ impl Programs {
     }
 }
 
-/// Whether `link` is still attached to the interface. If `link` is `None`, checks the classic filter instead. The check
-/// is needed because another process can detach the link or remove the filter.
-pub(crate) fn is_attached(interface: &Interface, link: Option<&OwnedFd>) -> bool {
-    match link {
-        Some(link) => link_interface(link.as_fd()).map(|index| index == interface.index()),
-        None => has_filter(interface.index(), FILTER),
-    }
-    .unwrap_or(true)
-}
-
-/// Removes the director's classic filter from an interface, if there is one.
-pub(crate) fn remove_filter(interface: &Interface) {
-    if tc::qdisc_detach_program(interface.name(), TcAttachType::Ingress, FILTER).is_ok() {
+/// Removes the director's classic filters from an interface, if there are any.
+pub(crate) fn remove_filters(interface: &Interface) {
+    if [STEER, STEER_OWN, LOOP]
+        .map(|program| program.remove_filter(interface.name()))
+        .contains(&true)
+    {
         // Ignore errors. The removal fails if the interface has an `ingress` qdisc instead of `clsact`. Such a qdisc
         // should stay, because the director did not create it.
         let _ = remove_unused_clsact(interface.index());
@@ -210,7 +250,7 @@ pub fn remove_leftovers(interfaces: &[&str]) -> Result<(), XdpError> {
     interfaces
         .iter()
         .flat_map(|name| Interface::open(name))
-        .for_each(|interface| remove_filter(&interface));
+        .for_each(|interface| remove_filters(&interface));
     Ok(())
 }
 

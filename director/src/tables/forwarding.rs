@@ -512,22 +512,46 @@ impl ForwardingTables {
         self
     }
 
-    /// The next hops towards an address.
+    /// The routes for packets from this director's LIP to `dst`.
+    #[inline]
+    pub(super) fn routes_from_lip(&self, dst: &Addr) -> &NextHops {
+        self.next_hops
+            .for_source(|| self.own_lips().iter().find(|lip| lip.is_v4() == dst.is_v4()).copied())
+    }
+
+    /// The next hops from this director's LIP towards an address.
     #[inline]
     pub fn next_hops(&self, dst: &Addr) -> &[NextHop] {
-        self.next_hops.get(dst)
+        self.routes_from_lip(dst).get(dst)
+    }
+
+    /// The next hops from one address towards another.
+    #[inline]
+    pub(crate) fn hops_between(&self, src: &Addr, dst: &Addr) -> &[NextHop] {
+        self.next_hops.for_source(|| Some(*src)).get(dst)
+    }
+
+    /// Whether the next hops depend on a packet's source.
+    #[inline]
+    pub(crate) fn routes_by_source(&self) -> bool {
+        self.next_hops.has_source_tables()
     }
 
     /// The next hop towards the sender of a flow.
     #[inline]
     pub(crate) fn reply_hop(&self, key: &FlowKey) -> Option<NextHop> {
-        hop_of_flow(self.next_hops(&key.src), key)
+        hop_of_flow(self.hops_between(&key.dst, &key.src), key)
     }
 
     /// Returns the next hops towards `dst`, provided that their MAC addresses are confirmed. The fast lane must not use
     /// an unconfirmed next hop, because it would keep using it after the neighbour has been resolved.
     pub(crate) fn resolved_hops(&self, dst: &Addr) -> &[NextHop] {
-        self.next_hops.resolved(dst)
+        self.routes_from_lip(dst).resolved(dst)
+    }
+
+    /// Like [`ForwardingTables::reply_hop`], but only with a confirmed MAC address.
+    pub(crate) fn resolved_reply_hop(&self, key: &FlowKey) -> Option<NextHop> {
+        hop_of_flow(self.next_hops.for_source(|| Some(key.dst)).resolved(&key.src), key)
     }
 
     /// The next hop towards an address in the director's own subnet.

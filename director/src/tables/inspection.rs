@@ -18,6 +18,11 @@ impl ListenerEntry {
 impl ForwardingTables {
     /// The route towards an address. Unlike [`ForwardingTables::next_hops`], this requests no address resolution.
     pub fn route_to(&self, dst: &Addr) -> Route {
-        self.next_hops.route(dst).cloned().unwrap_or(Route::Unusable)
+        self.routes_from_lip(dst).route(dst).cloned().unwrap_or(Route::Unusable)
+    }
+
+    /// Like [`ForwardingTables::route_to`], for packets from `src`.
+    pub fn route_between(&self, src: &Addr, dst: &Addr) -> Route {
+        self.next_hops.for_source(|| Some(*src)).route(dst).cloned().unwrap_or(Route::Unusable)
     }
 }

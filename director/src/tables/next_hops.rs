@@ -32,8 +32,11 @@ impl NextHop {
 /// How packets reach the addresses of a prefix.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Route {
-    /// The prefix is unreachable: the route uses another interface, or its gateway or backend does not answer.
+    /// The prefix is unreachable: it has no route, the kernel would have to forward its packets but does not, or its
+    /// gateway or backend does not answer.
     Unusable,
+    /// Packets are passed to this machine's kernel, which delivers or forwards them.
+    Kernel(NextHop),
     /// The route has these gateways, and each flow's hash selects one. All have the same MTU, and each is repeated in
     /// proportion to its weight.
     Gateway(Arc<[NextHop]>),
@@ -54,7 +57,9 @@ impl Route {
         match self {
             Route::Unusable => &[],
             Route::Gateway(hops) => hops,
-            Route::Neighbour(hop) | Route::Cached(hop) => std::slice::from_ref(hop),
+            Route::Neighbour(hop) | Route::Cached(hop) | Route::Kernel(hop) => {
+                std::slice::from_ref(hop)
+            }
             Route::OnLink(gateway) => gateway.as_slice(),
         }
     }
@@ -95,6 +100,8 @@ pub struct NextHops {
     /// counts as a /120.
     lengths: Vec<PrefixLength>,
     requests: Option<Arc<NeighbourRequests>>,
+    /// The tables that replace this one for the sources in a prefix. The first match applies.
+    by_source: Vec<(Prefix, NextHops)>,
 }
 
 fn to_u128(addr: &Addr) -> u128 {
@@ -136,7 +143,32 @@ impl NextHops {
             };
             lengths[index].1.routes.entry(to_u128(&address) & mask).or_insert(route);
         }
-        NextHops { lengths: lengths.into_iter().map(|(_, length)| length).collect(), requests }
+        NextHops {
+            lengths: lengths.into_iter().map(|(_, length)| length).collect(),
+            requests,
+            by_source: Vec::new(),
+        }
+    }
+
+    /// Adds tables that replace this one for the sources in a prefix. The first match applies.
+    pub fn with_source_tables(self, by_source: Vec<(Prefix, NextHops)>) -> NextHops {
+        NextHops { by_source, ..self }
+    }
+
+    /// The table for packets from this source, which is determined only if it matters.
+    #[inline]
+    pub(super) fn for_source(&self, source: impl FnOnce() -> Option<Addr>) -> &NextHops {
+        if self.by_source.is_empty() {
+            return self;
+        }
+        let matching = |ip| self.by_source.iter().find(|(prefix, _)| prefix.contains(ip));
+        source().and_then(|source| matching(source.to_ip())).map_or(self, |(_, table)| table)
+    }
+
+    /// Whether the next hops depend on a packet's source.
+    #[inline]
+    pub(super) fn has_source_tables(&self) -> bool {
+        !self.by_source.is_empty()
     }
 
     /// The resolved next hop towards an address, ignoring prefixes longer than `mask`.
@@ -152,12 +184,17 @@ impl NextHops {
         routes.all(|(addr, mask)| {
             let old = before.resolved_within(addr, mask);
             old.is_empty() || old == self.resolved_within(addr, mask)
-        })
+        }) && self.by_source.len() == before.by_source.len()
+            && (self.by_source.iter().zip(&before.by_source)).all(
+                |((sources, new), (old_sources, old))| sources == old_sources && new.preserves(old),
+            )
     }
 
     /// The resolved next hops of all routes.
     pub(super) fn resolved_hops(&self) -> impl Iterator<Item = NextHop> {
-        let routes = self.lengths.iter().flat_map(|length| length.routes.values());
+        let tables = self.by_source.iter().map(|(_, table)| table).chain([self]);
+        let routes =
+            tables.flat_map(|table| &table.lengths).flat_map(|length| length.routes.values());
         routes.flat_map(Route::resolved).copied()
     }
 
@@ -172,7 +209,7 @@ impl NextHops {
     pub fn neighbour(&self, addr: &Addr) -> Option<NextHop> {
         match self.route(addr)? {
             Route::Neighbour(hop) | Route::Cached(hop) => Some(*hop),
-            Route::Unusable | Route::Gateway(_) | Route::OnLink(_) => None,
+            Route::Unusable | Route::Kernel(_) | Route::Gateway(_) | Route::OnLink(_) => None,
         }
     }
 

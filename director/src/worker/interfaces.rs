@@ -6,6 +6,7 @@
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use holdfast_schema::config::XdpMode;
 use parking_lot::Mutex;
@@ -16,7 +17,9 @@ use super::unsent::{UNSENT_REASON, UnsentTracker};
 use crate::fast_lane::{FastLane, PortEntry};
 use crate::port;
 use crate::steering::AttachedMode;
-use crate::steering::attach::{Programs, is_attached, remove_filter};
+use crate::steering::attach::{
+    LOOP, PairLinks, Programs, STEER, STEER_OWN, TcProgram, remove_filters,
+};
 use crate::xdp::{
     DisabledFeatures, Interface, Keeper, MAX_QUEUES, NativeSupport, PrivatePair, Queues,
     RedirectPath, SocketConfig, XdpError,
@@ -24,6 +27,9 @@ use crate::xdp::{
 
 /// The minimum number of UMEM chunks per socket when a worker serves several queues of a card.
 const MIN_CHUNKS: u32 = 1_024;
+
+/// The interval at which offloads are disabled again, in case another program has enabled them.
+const OFFLOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The state of a data interface.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,6 +47,16 @@ struct Attachment {
     mode: AttachedMode,
     /// The BPF link, or `None` if the program is attached as a classic tc filter.
     link: Option<OwnedFd>,
+    /// The programs for this machine's own frames, with their links.
+    loopback: Vec<(TcProgram, Option<OwnedFd>)>,
+    /// When the offloads were last disabled.
+    prepared: Instant,
+}
+
+impl Attachment {
+    fn links(&self) -> impl Iterator<Item = Option<&OwnedFd>> {
+        self.loopback.iter().map(|(_, link)| link).chain([&self.link]).map(Option::as_ref)
+    }
 }
 
 /// A configured data interface. The network device may currently be absent.
@@ -54,6 +70,8 @@ pub(super) struct Port {
     pub(super) unsent: UnsentTracker,
     /// The count of `XDP_TX` frames when the driver's counters were last read.
     checked_frames: Option<u64>,
+    /// Whether the driver has failed to send the XDP program's frames.
+    loses_frames: bool,
     pub(super) fault: Option<XdpError>,
 }
 
@@ -62,12 +80,12 @@ impl Port {
         Port { number, name: name.to_owned(), ..Port::default() }
     }
 
-    pub(super) fn state(&self) -> Option<InterfaceState> {
-        (self.number != port::LOCAL).then(|| InterfaceState {
+    pub(super) fn state(&self) -> InterfaceState {
+        InterfaceState {
             name: self.name.clone(),
             mode: self.attachment.as_ref().map(|attachment| attachment.mode.clone()),
             fault: self.fault.as_ref().map(XdpError::to_string),
-        })
+        }
     }
 
     fn is_native(&self) -> bool {
@@ -78,19 +96,20 @@ impl Port {
 /// The resources that all ports share.
 pub(super) struct Interfaces {
     pub(super) mode: XdpMode,
+    pub(super) loops_back: bool,
     pub(super) size: SocketConfig,
     pub(super) workers: Vec<Arc<Control>>,
     pub(super) programs: Arc<Mutex<Programs>>,
     pub(super) fast_lane: Arc<FastLane>,
     pub(super) pair: PrivatePair,
-    pub(super) pair_links: Vec<OwnedFd>,
+    pub(super) pair_links: PairLinks,
     pub(super) keeper: Keeper,
     /// The BPF links inherited from the previous process. They are held until this process has attached its programs.
     pub(super) previous: Vec<OwnedFd>,
     /// Retired sockets that a worker may still use. Closing a socket takes milliseconds, so this list keeps workers
     /// from dropping the last reference.
     pub(super) retired: Vec<Arc<Endpoint>>,
-    pub(super) disabled: Vec<DisabledFeatures>,
+    pub(super) disabled: DisabledFeatures,
 }
 
 impl Interfaces {
@@ -106,11 +125,16 @@ impl Interfaces {
             .iter()
             .filter(|port| cards > usize::from(port.is_native()))
             .for_each(|port| self.check_redirect(port));
-        let links = ports.iter().filter_map(|port| port.attachment.as_ref()?.link.as_ref());
-        let programs = self.programs.lock();
-        let all = links.chain(&self.pair_links).map(AsFd::as_fd).chain(programs.filter_target());
+        let links =
+            ports.iter().flat_map(|port| &port.attachment).flat_map(Attachment::links).flatten();
+        let mut programs = self.programs.lock();
+        let attached = programs.attach_pair(&self.pair, &mut self.pair_links);
+        let all = links
+            .chain(self.pair_links.values().flatten())
+            .map(AsFd::as_fd)
+            .chain(programs.filter_target());
         self.keeper.set(all).map_err(XdpError::Keeper)?;
-        self.pair.configure()
+        self.pair.configure().and(attached)
     }
 
     /// Detaches the programs from all interfaces, even if another process holds the BPF links.
@@ -119,14 +143,16 @@ impl Interfaces {
         // links has exited.
         let _ = self.keeper.set(std::iter::empty());
         ports.iter_mut().for_each(|port| self.detach(port));
-        self.disabled.iter_mut().rev().for_each(DisabledFeatures::restore);
+        self.disabled.restore();
     }
 
     fn detach(&mut self, port: &mut Port) {
         self.close_sockets(port, 0);
         self.fast_lane.set_port(port.number, PortEntry::default());
-        if let Some(Attachment { interface, link: None, .. }) = port.attachment.take() {
-            remove_filter(&interface);
+        if let Some(old) =
+            port.attachment.take().filter(|old| old.links().any(|link| link.is_none()))
+        {
+            remove_filters(&old.interface);
         }
     }
 
@@ -136,7 +162,7 @@ impl Interfaces {
             Ok(interface) => interface.index() != old.interface.index(),
             Err(error) => !matches!(error, XdpError::Query { .. }),
         };
-        if port.attachment.as_ref().is_some_and(is_gone) {
+        if port.attachment.as_ref().is_some_and(is_gone) || self.must_leave_xdp(port) {
             self.detach(port);
         }
         let interface = found?;
@@ -157,10 +183,10 @@ impl Interfaces {
         if port
             .attachment
             .as_ref()
-            .is_none_or(|attachment| !is_attached(&interface, attachment.link.as_ref()))
+            .is_none_or(|attachment| !STEER.is_attached(&interface, attachment.link.as_ref()))
         {
             self.close_sockets(port, 0);
-            port.attachment = None;
+            let loopback = port.attachment.take().map(|old| old.loopback).unwrap_or_default();
             let (mode, link) = self.attach(port, &interface)?;
             match &mode {
                 AttachedMode::Native => {
@@ -170,12 +196,20 @@ impl Interfaces {
                     tracing::info!(interface = port.name, reason, "attached to tc")
                 }
             }
-            port.attachment = Some(Attachment { interface: interface.clone(), mode, link });
+            port.attachment = Some(Attachment {
+                interface: interface.clone(),
+                mode,
+                link,
+                loopback,
+                prepared: Instant::now(),
+            });
+        }
+        if let Some(attachment) = &mut port.attachment {
+            self.maintain(attachment)?;
         }
         if port.is_native() {
             // Match the sockets to the queues again, because attaching can add queues, as it does with virtio_net.
             self.open_sockets(port, &interface)?;
-            self.check_unsent(port, &interface);
         }
         match self.size.layout.mtu() {
             max if mtu > max => Err(XdpError::MtuRaised { interface: port.name.clone(), mtu, max }),
@@ -183,15 +217,38 @@ impl Interfaces {
         }
     }
 
+    /// Restores the programs for this machine's own frames, and the settings of the offloads.
+    fn maintain(&mut self, attachment: &mut Attachment) -> Result<(), XdpError> {
+        let Attachment { interface, mode, loopback, prepared, .. } = attachment;
+        let is_native = *mode == AttachedMode::Native;
+        if prepared.elapsed() >= OFFLOAD_INTERVAL {
+            *prepared = Instant::now();
+            match is_native {
+                true => interface.prepare_for_xdp(&mut self.disabled),
+                false => interface.prepare_for_tc(&mut self.disabled),
+            }
+        }
+        loopback.retain(|(program, link)| program.is_attached(interface, link.as_ref()));
+        for program in is_native.then_some(STEER_OWN).into_iter().chain([LOOP]) {
+            if self.loops_back && loopback.iter().all(|(attached, _)| *attached != program) {
+                loopback.push((program, self.programs.lock().attach_tc(interface, program)?));
+            }
+        }
+        Ok(())
+    }
+
     fn attach(
         &mut self,
         port: &mut Port,
         interface: &Interface,
     ) -> Result<(AttachedMode, Option<OwnedFd>), XdpError> {
-        let is_required = self.mode == XdpMode::Native && port.number != port::LOCAL;
+        let is_required = self.mode == XdpMode::Native;
         let objection = match self.mode {
             XdpMode::Tc => Some("the node file selects this hook"),
-            _ => NativeSupport::of(interface).objection(is_required),
+            XdpMode::Auto if port.loses_frames => {
+                Some("the driver does not send the packets that XDP forwards")
+            }
+            _ => NativeSupport::of(interface, self.size.layout).objection(is_required),
         };
         let too_late = (usize::from(port.number) >= port::CARDS)
             .then_some("only the first eight interfaces can use native XDP");
@@ -211,10 +268,8 @@ impl Interfaces {
             Err(XdpError::Attach { reason, .. }) => reason,
             Err(error) => error.to_string(),
         };
-        let link = self.programs.lock().attach_tc(interface)?;
-        let mut disabled = DisabledFeatures::default();
-        interface.prepare_for_tc(&mut disabled);
-        self.disabled.push(disabled);
+        let link = self.programs.lock().attach_tc(interface, STEER)?;
+        interface.prepare_for_tc(&mut self.disabled);
         Ok((AttachedMode::Tc { reason }, link))
     }
 
@@ -228,9 +283,10 @@ impl Interfaces {
         }
         // Open the sockets before attaching the program, which would otherwise drop frames for lack of a socket.
         let link = self.open_sockets(port, interface).and_then(|()| {
-            let mut disabled = interface.prepare_for_xdp();
+            let mut disabled = DisabledFeatures::default();
+            interface.prepare_for_xdp(&mut disabled);
             let link = self.programs.lock().attach_native(interface, &mut self.previous);
-            link.inspect_err(|_| disabled.restore()).inspect(|_| self.disabled.push(disabled))
+            link.inspect_err(|_| disabled.restore()).inspect(|_| self.disabled.append(disabled))
         });
         link.inspect_err(|_| self.close_sockets(port, 0))
     }
@@ -276,15 +332,24 @@ impl Interfaces {
         }
     }
 
-    /// Disables the fast lane if the driver fails to transmit the fast lane's packets.
-    fn check_unsent(&self, port: &mut Port, interface: &Interface) {
+    /// Whether the port must change to tc, because its driver fails to transmit the fast lane's packets. If the node
+    /// file requires native XDP, the fast lane is disabled instead.
+    fn must_leave_xdp(&self, port: &mut Port) -> bool {
+        let Some(Attachment { interface, mode: AttachedMode::Native, .. }) = &port.attachment
+        else {
+            return false;
+        };
         let frames = self.fast_lane.sent_by(port.number);
         if port.checked_frames.replace(frames) != Some(frames)
             && self.fast_lane.closed_reason().is_none()
             && port.unsent.record(interface.unsent_frames(), frames)
         {
-            self.fast_lane.close(UNSENT_REASON);
+            match self.mode {
+                XdpMode::Auto => port.loses_frames = true,
+                _ => self.fast_lane.close(UNSENT_REASON),
+            }
         }
+        port.loses_frames
     }
 
     /// Checks whether the port's interface can transmit frames that XDP redirects to it. The XDP program redirects

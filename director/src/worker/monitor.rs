@@ -27,7 +27,7 @@ pub(super) struct Observations {
 
 impl Observations {
     fn record(&self, interfaces: &Interfaces, ports: &[Port]) {
-        let new = Arc::new(Vec::from_iter(ports.iter().filter_map(Port::state)));
+        let new = Arc::new(Vec::from_iter(ports.iter().map(Port::state)));
         let old = self.interfaces.swap(new.clone());
         for fault in
             new.iter().filter(|state| !old.contains(state)).filter_map(|state| state.fault.as_ref())

@@ -28,7 +28,7 @@ use crate::steering::{SteerCounters, Steering, SynMaps, Wiring};
 use crate::tables::{AccessLists, DnatSources};
 use crate::xdp::{
     FrameLayout, Interface, Keeper, KernelStatistics, MAX_QUEUES, PrivatePair, SocketConfig,
-    XdpError, lift_memlock_limit, local_link,
+    XdpError, lift_memlock_limit,
 };
 
 /// Default number of packet memory chunks per worker.
@@ -41,8 +41,8 @@ pub struct PoolConfig {
     pub interface: String,
     /// The names of the data interfaces after the first, in the order of their [ports](port).
     pub other_interfaces: Vec<String>,
-    /// Whether the [local link](local_link) exists, and the workers serve it.
-    pub local_link: bool,
+    /// Whether the frames that this machine sends to itself return to their interface, as LAN mode needs.
+    pub loops_back: bool,
     /// Number of workers.
     pub workers: u16,
     /// The hook to which the program is attached.
@@ -65,7 +65,7 @@ impl PoolConfig {
         PoolConfig {
             interface: interface.into(),
             other_interfaces: Vec::new(),
-            local_link: false,
+            loops_back: false,
             workers: 1,
             mode: XdpMode::Auto,
             tcx: true,
@@ -163,7 +163,8 @@ impl Pool {
         steering.set_addresses(vips, lips)?;
         let (programs, fast_lane) = (steering.programs.clone(), steering.fast_lane().clone());
         programs.lock().tries_tcx = config.tcx;
-        let pair_links = programs.lock().attach_pair(&pair)?;
+        let mut pair_links = Default::default();
+        programs.lock().attach_pair(&pair, &mut pair_links)?;
 
         let on_failure = Arc::new(Hook::default());
         let make_worker = |queue: u32| -> Result<Worker<C>, XdpError> {
@@ -201,6 +202,7 @@ impl Pool {
         let link = keeper.holder().map_err(XdpError::Keeper)?;
         let interfaces = Interfaces {
             mode: config.mode,
+            loops_back: config.loops_back,
             size,
             workers: workers.clone(),
             programs,
@@ -210,10 +212,9 @@ impl Pool {
             keeper,
             previous: previous_link.map(Keeper::unpack).unwrap_or_default(),
             retired: Vec::new(),
-            disabled: Vec::new(),
+            disabled: Default::default(),
         };
-        let local = config.local_link.then_some((port::LOCAL, local_link::WORKER_END));
-        let ports = (0..port::LOCAL).zip(config.interfaces()).chain(local);
+        let ports = (0..port::COUNT).zip(config.interfaces());
         let monitor = InterfaceMonitor::start(
             interfaces,
             ports.map(|(number, name)| Port::new(number, name)).collect(),

@@ -152,10 +152,8 @@ impl Interface {
     }
 
     /// Disables the offloads that modify received packets. Some drivers reject XDP programs while these are enabled.
-    pub(crate) fn prepare_for_xdp(&self) -> DisabledFeatures {
-        let mut disabled = DisabledFeatures::default();
-        Offload::AT_XDP.iter().for_each(|offload| self.turn_off(&mut disabled, *offload));
-        disabled
+    pub(crate) fn prepare_for_xdp(&self, disabled: &mut DisabledFeatures) {
+        Offload::AT_XDP.iter().for_each(|offload| self.turn_off(disabled, *offload));
     }
 
     /// Disables the offloads that merge packets irreversibly. The lowest interfaces are handled first, because a change
@@ -181,15 +179,23 @@ impl Interface {
         if !matches!(self.query("reading its offloads", |r| r.has(offload)), Ok(true)) {
             return;
         }
-        match self.query("turning an offload off", |r| r.set(offload, false)) {
-            Ok(()) => disabled.0.push((self.clone(), offload)),
-            Err(e) => tracing::warn!(
+        let result = self.query("turning an offload off", |r| r.set(offload, false));
+        if disabled
+            .0
+            .iter()
+            .any(|(other, known)| (other.index(), *known) == (self.index(), offload))
+        {
+            return;
+        }
+        disabled.0.push((self.clone(), offload));
+        if let Err(e) = result {
+            tracing::warn!(
                 interface = self.name,
                 "{e}; {}: turn it off with `ethtool -K {} {} off`",
                 offload.harm(),
                 self.name,
                 offload.name()
-            ),
+            );
         }
     }
 }
@@ -198,11 +204,15 @@ fn lacks_spare_queues(used: u32, max: u32, cpus: u32) -> bool {
     used > cpus && used + cpus > max
 }
 
-/// The offloads that were disabled on an interface and on its lower interfaces, in the order of the changes.
+/// The offloads that were found enabled on the interfaces and on their lower interfaces, in the order of the changes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DisabledFeatures(Vec<(Interface, Offload)>);
 
 impl DisabledFeatures {
+    pub(crate) fn append(&mut self, later: DisabledFeatures) {
+        self.0.extend(later.0);
+    }
+
     /// Enables the offloads again.
     pub(crate) fn restore(&mut self) {
         for (interface, offload) in self.0.drain(..).rev() {

@@ -10,7 +10,6 @@ mod error;
 mod ethtool;
 mod interface;
 mod keeper;
-pub mod local_link;
 mod native;
 mod netlink;
 mod offloads;

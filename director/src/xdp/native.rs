@@ -1,7 +1,7 @@
 //! Decides whether native XDP suits an interface. Attaching the program is not a sufficient test. Some drivers accept
 //! the program, but silently drop every frame that it redirects to a socket.
 
-use super::{Interface, MAX_QUEUES};
+use super::{FrameLayout, Interface, MAX_QUEUES};
 
 const NETDEV_XDP_ACT_BASIC: u64 = 1 << 0;
 const NETDEV_XDP_ACT_REDIRECT: u64 = 1 << 1;
@@ -26,13 +26,25 @@ pub(crate) enum NativeSupport {
 
 impl NativeSupport {
     /// Examines an interface without changing it.
-    pub(crate) fn of(interface: &Interface) -> NativeSupport {
+    pub(crate) fn of(interface: &Interface, layout: FrameLayout) -> NativeSupport {
         if interface.queues().is_some_and(|queues| queues.receive > MAX_QUEUES) {
             return NativeSupport::Missing("the card has more than 256 receive queues");
         }
         let features = super::redirect::features(interface.index()).ok();
         let has_lower = !interface.lower_interfaces().is_empty();
-        NativeSupport::decide(features, interface.driver().as_deref(), has_lower)
+        let driver = interface.driver();
+        NativeSupport::decide(features, driver.as_deref(), has_lower)
+            .with_frames(driver.as_deref(), layout)
+    }
+
+    /// The fast lane reads only a frame's first buffer, which mlx5 leaves empty if frames can have several.
+    fn with_frames(self, driver: Option<&str>, layout: FrameLayout) -> NativeSupport {
+        match self {
+            NativeSupport::Expected if driver == Some("mlx5_core") && layout.is_multi_buffer() => {
+                NativeSupport::Inferior("with this driver and MTU, only this hook has a fast lane")
+            }
+            other => other,
+        }
     }
 
     fn decide(features: Option<u64>, driver: Option<&str>, has_lower: bool) -> NativeSupport {
@@ -67,6 +79,21 @@ impl NativeSupport {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn mlx5_with_jumbo_frames_prefers_tc() {
+        let prefers_tc = |driver, mtu| {
+            NativeSupport::Expected
+                .with_frames(Some(driver), FrameLayout::for_mtu(mtu))
+                .objection(false)
+                .is_some()
+        };
+        assert!(
+            prefers_tc("mlx5_core", 9_000)
+                && !prefers_tc("mlx5_core", 1_500)
+                && !prefers_tc("ice", 9_000)
+        );
+    }
 
     #[test]
     fn native_mode_is_tried_only_if_it_reaches_sockets() {

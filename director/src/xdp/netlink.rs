@@ -83,9 +83,11 @@ fn filters(index: u32, list: u32) -> io::Result<Vec<u8>> {
     tc_request(libc::RTM_GETTFILTER, libc::NLM_F_DUMP, (index, list), &[])
 }
 
-/// Whether an interface's ingress has a BPF filter with this name. Only the start of a long filter list is searched.
-pub(crate) fn has_filter(index: u32, name: &str) -> io::Result<bool> {
-    Ok(filters(index, INGRESS)?.windows(name.len()).any(|bytes| bytes == name.as_bytes()))
+/// Whether an interface's ingress or egress has a BPF filter with this name. Only the start of a long filter list is searched.
+pub(crate) fn has_filter(index: u32, name: &str, is_egress: bool) -> io::Result<bool> {
+    Ok(filters(index, if is_egress { EGRESS } else { INGRESS })?
+        .windows(name.len())
+        .any(|bytes| bytes == name.as_bytes()))
 }
 
 /// Removes an interface's qdisc `clsact` unless it has filters.

@@ -100,6 +100,10 @@ fn foreign_filters_stay_and_foreign_changes_are_repaired() {
     wait_for("finished checksums", || {
         shell(&link, &format!("ethtool -k {pair}")).contains("tx-checksum-ip-generic: off")
     });
+    shell(&link, &format!("tc qdisc del dev {pair} clsact"));
+    wait_for("the pair's filter", || {
+        shell(&link, &format!("tc filter show dev {pair} ingress")).contains("holdfast_send")
+    });
     pool.stop();
     shell(
         &link,

@@ -45,18 +45,14 @@ pub struct Daemon {
 pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Daemon> {
     let (netlink, routing) = (Netlink::open()?, Arc::new(Notify::new()));
     if spec.is_lan() {
-        // Check for a running daemon first, so that a second daemon that is started by mistake does not replace the
-        // first daemon's veth link.
+        // Check for a running daemon first, because a daemon of an earlier release still needs its link.
         let is_running = std::os::unix::net::UnixStream::connect(&spec.admin_socket).is_ok();
         anyhow::ensure!(
             !is_running,
             "another holdfastd responds on {}",
             spec.admin_socket.display()
         );
-        netlink
-            .create_local_link(&spec.interface)
-            .await
-            .context("LAN mode needs the kernel module veth")?;
+        netlink.remove_local_link().await?;
     }
     // Assume several uplinks if the peer address is on the loopback interface, because multihomed directors are
     // configured that way.

@@ -209,9 +209,9 @@ impl Tasks {
         self.essential("the exchange of storage keys").spawn(keys::run(node()));
         self.essential("the ACME client").spawn(acme::run(node(), api.proxies.clone()));
         if let Some((lan, guard)) = api.lan.clone().zip(api.announcer.guard.as_ref()) {
-            let sockets =
-                lan::responder::Sockets::open().context("opening packet sockets for LAN mode")?;
-            self.essential("the LAN task").spawn(lan::service::run(lan.clone(), netlink.clone()));
+            let sockets = lan::responder::Sockets::open(api.node.spec.peer_address)
+                .context("opening packet sockets for LAN mode")?;
+            self.essential("the LAN task").spawn(lan::service::run(lan.clone()));
             let (page, forwarder) = (guard.page(), api.forwarder.clone());
             let respond = move || lan::responder::run(&lan, page, &forwarder, &sockets);
             self.essential("the LAN thread").spawn_thread("hf-lan", respond)?;

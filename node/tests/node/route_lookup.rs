@@ -202,7 +202,7 @@ fn routes_and_rules_that_cannot_be_followed_are_reported() {
                 "nexthop_compat_mode",
             ),
             (
-                "rule add pref 6 from 10.2.0.9 table 7\nrule add pref 7 from 203.0.113.0/24 table 7",
+                "rule add pref 6 from 203.0.113.0/24 table 7\nrule add pref 7 from 203.0.113.0/24 sport 80 table 7",
                 "rule 7",
             ),
         ] {
@@ -212,5 +212,55 @@ fn routes_and_rules_that_cannot_be_followed_are_reported() {
             })
             .await;
         }
+    });
+}
+
+#[test]
+fn routing_rules_are_followed_by_source() {
+    in_namespace(|| async {
+        let mut network = start().await;
+        let (first, second) = (IpAddr::from([203, 0, 113, 1]), IpAddr::from([203, 0, 113, 129]));
+        network.borrow().demand.set_sources([first, second].into());
+        batch(
+            "route add default via 10.2.0.1\nroute add 172.16.0.0/12 via 10.0.0.2\nroute add 198.18.0.0/15 via 10.0.0.2
+            rule add pref 5 table 5\nroute add default via 10.2.0.2 table 5
+            rule add pref 6 from 203.0.113.128/25 table main suppress_prefixlength 0
+            rule add pref 7 from 203.0.113.0/24 to 192.0.2.128/25 table 7\nroute add default via 10.1.0.2 table 7
+            rule add pref 8 from 203.0.113.0/24 table 8\nroute add default via 10.1.0.1 table 8
+            route add throw 198.18.0.0/16 table 8",
+        );
+        // The port and the last byte of the gateway.
+        let hop = |network: &Network, from: IpAddr, to: &str| {
+            let (_, table) =
+                network.hops.by_source.iter().find(|(sources, _)| sources.contains(from))?;
+            let (_, route) =
+                table.iter().find(|(prefix, _)| prefix.contains(to.parse().unwrap()))?;
+            route.hop().map(|hop| (hop.port(), hop.dst_mac[5]))
+        };
+        for (from, to, expected) in [
+            (first, "192.0.2.1", (1, 1)),
+            (first, "192.0.2.200", (1, 2)),
+            (first, "172.16.0.1", (1, 1)),
+            (second, "172.16.0.1", (0, 2)),
+            (first, "198.18.0.1", (0, 2)),
+        ] {
+            wait_for(&mut network, |network| hop(network, from, to) == Some(expected)).await;
+        }
+        batch("route replace default via 10.0.0.1 table 8");
+        wait_for(&mut network, |network| hop(network, first, "192.0.2.1") == Some((0, 1))).await;
+    });
+}
+
+#[test]
+fn other_interfaces_are_usable_while_the_kernel_forwards() {
+    in_namespace(|| async {
+        let (mut network, to) = (start().await, IpAddr::from([10, 2, 0, 1]));
+        sysctl("ipv4/ip_forward", "1");
+        wait_for(&mut network, |network| matches!(network.hops.route(to), Route::Kernel(_))).await;
+        sysctl("ipv4/ip_forward", "0");
+        wait_for(&mut network, |n| {
+            n.hops.route(to) == Route::Unusable && n.hops.needs_forwarding(to)
+        })
+        .await;
     });
 }

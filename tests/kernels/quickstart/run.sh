@@ -2,7 +2,7 @@
 # Follows one section of docs/tutorials/quickstart.md literally, with a guest for each director. Then a download must survive an
 # upgrade of the packages and a power-off, and purging the packages must leave nothing behind.
 #
-#   run.sh lan|frr IMAGE PAYLOAD LOGS     leaves test.log and each guest's terminal and journal in LOGS
+#   run.sh lan|frr|shared IMAGE PAYLOAD LOGS     leaves test.log and each guest's terminal and journal in LOGS
 # shellcheck source-path=SCRIPTDIR
 set -euo pipefail
 mode=$1 image=$2 payload=$3 logs=$4
@@ -13,7 +13,10 @@ export PATH=$PATH:/usr/sbin:/sbin
 . "$here/guests.sh"
 . "$here/network.sh"
 . "$here/steps.sh"
+. "$here/shared.sh"
 
+is_shared=
+[ "$mode" != shared ] || mode=lan is_shared=1
 case $mode in
     lan) section='Two directors on a plain LAN' guests='lb1 lb2' client=192.0.2.50 ;;
     frr) section='Three directors behind a router' guests='lb1 lb2 lb3' client=198.18.0.7 ;;
@@ -50,7 +53,10 @@ follow_page() {
         fi
         on "$machine" "$command"
         case $command in
-            'holdfast setup '*) next=$(output_of "$machine" | grep -o 'holdfast setup --join .*' | tail -n 1) ;;
+            'holdfast setup '*)
+                next=$(output_of "$machine" | grep -o 'holdfast setup --join .*' | tail -n 1)
+                [ -z "$is_shared" ] || open_firewall "$machine"
+                ;;
             *' > '*) # The reader copies this file to the router.
                 on "$machine" "base64 ${command##* > }"
                 output_of "$machine" | grep -E '^[A-Za-z0-9+/]+=*$' | base64 -d >"$work/${command##* > }"
@@ -106,6 +112,8 @@ for guest in $guests; do power_on "$guest"; done
 for guest in $guests; do await "$guest"; done
 on lb1 "echo $(base64 -w 0 "$work/cluster.toml") | base64 -d >cluster.toml"
 
+[ -z "$is_shared" ] || start_containers
+
 step "install the packages"
 follow_page
 if [ "$mode" = frr ]; then
@@ -121,6 +129,8 @@ eventually 180 serves
 echo "    note: serving after $SECONDS s" >&3
 settled lb1
 [ "$mode" = lan ] || eventually 120 has_paths 3
+
+[ -z "$is_shared" ] || reload_neighbours
 
 step upgrade
 start_download 40001

@@ -4,6 +4,7 @@ pub mod flood;
 mod guards;
 mod lead_up;
 mod queries;
+mod tenants;
 mod web;
 
 use std::collections::BTreeSet;
@@ -103,6 +104,7 @@ pub struct Run {
     pub restarted: Vec<Machine>,
     settings: Settings,
     clients: Clients,
+    tenants: tenants::Tenants,
     began_ms: u64,
     facts: Vec<StepFacts>,
     releases: GuardReleaseTracker,
@@ -157,6 +159,7 @@ impl Run {
         let mut sampler = Sampler::start(began_ms);
         sampler.follow(&plan);
         let mut run = Run {
+            tenants: tenants::Tenants::start(&plan).await?,
             plan,
             progress,
             monitor,
@@ -288,6 +291,7 @@ impl Run {
             self.sampler.follow(&self.plan);
             prometheus::update_targets(&self.plan)?;
         }
+        self.tenants.open(&self.plan).await?;
         self.begin_downloads().await?;
         self.count_unexpected_releases(&format!("{name}-before")).await;
         self.silence_limit_ms = silence_limit_ms(step);
@@ -376,6 +380,7 @@ impl Run {
                 facts.stuck_web_clients = self.wait_for_web(facts.done_ms).await?;
             }
         }
+        self.verify_tenants(step, &mut effect).await;
         if let Some(flood) = flood {
             flood::stop(flood, &mut effect).await?;
         }
@@ -392,6 +397,7 @@ impl Run {
         // Unless all directors failed, do not wake idle connections here. They exchange data in the next step or at
         // the end of the run.
         self.wait_for_exchanges(open_at_ms, facts.repaired_ms, no_survivor).await?;
+        self.verify_tenants(step, &mut effect).await;
         facts.stuck_web_clients =
             facts.stuck_web_clients.max(self.wait_for_web(facts.repaired_ms).await?);
         (facts.guard_releases, facts.guard_releases_injected) =
@@ -412,6 +418,15 @@ impl Run {
         match repair_error {
             Some(reason) => bail!("{name}: {reason}"),
             None => Ok(()),
+        }
+    }
+
+    async fn verify_tenants(&mut self, step: StepName, effect: &mut Effect) {
+        let lost = if step == StepName::LoseMachine { &effect.failed[..] } else { &[] };
+        match self.tenants.verify(lost).await {
+            Some(Ok(note)) if !effect.notes.contains(&note) => effect.notes.push(note),
+            Some(Err(problem)) => effect.problems.push(problem),
+            _ => {}
         }
     }
 

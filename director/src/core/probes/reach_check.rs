@@ -7,7 +7,7 @@ use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
 use crate::core::packet::packet_meta::{self, Class, Segment};
 use crate::core::{BatchContext, Core, Release};
 use crate::drop_reason::DropReason;
-use crate::reach::ReachCheck;
+use crate::reach::{ReachCheck, is_check_port};
 use crate::rewrite::{Direction, Rewrite, own_lip};
 use crate::tables::ForwardingTables;
 use crate::wire::TcpFlags;
@@ -53,12 +53,20 @@ impl Core {
         segment: &BareSegment,
         backend: BackendId,
     ) -> Option<()> {
-        let (vip, port) = &segment.dst;
+        let ((lip, local_port), (vip, port)) = (&segment.src, &segment.dst);
+        let mut write = |dst_mac, src_mac| {
+            let (bytes, len) = bare_frame(segment, dst_mac, src_mac);
+            frame.resize(len).then_some(())?;
+            frame.packet_mut().iter_mut().zip(bytes).for_each(|(to, from)| *to = from);
+            Some(())
+        };
+        if is_check_port(*local_port) {
+            let hop = ctx.tables.hops_between(lip, vip).first()?;
+            return write(hop.dst_mac, hop.src_mac);
+        }
         let protocol = holdfast_schema::flow::Protocol::Tcp;
         let listener = ctx.tables.listener(vip, *port, protocol).filter(|l| l.mode.is_direct())?;
-        let (bytes, len) = bare_frame(segment, [0; 6], [0; 6]);
-        frame.resize(len).then_some(())?;
-        frame.packet_mut().iter_mut().zip(bytes).for_each(|(to, from)| *to = from);
+        write([0; 6], [0; 6])?;
         let Ok(Class::Flow(key, meta)) = packet_meta::classify(frame.packet()) else { return None };
         let direction = Direction {
             key,
@@ -75,7 +83,7 @@ impl Core {
         rewrite.apply(frame, &meta.packet(protocol)).ok()
     }
 
-    /// Handles a backend's reply to a health check. The reply's source is a VIP, and its destination is a LIP. The
+    /// Handles a backend's reply to a health check. The reply's destination is a LIP. The
     /// connection is reset even if the reply belongs to an earlier check, because a leftover connection on the backend
     /// would interfere with the next check.
     #[cold]

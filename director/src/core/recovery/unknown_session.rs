@@ -48,6 +48,14 @@ fn is_from_dsr_listener(ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
     key.protocol == Protocol::Tcp && listener.is_some_and(|listener| listener.mode.is_direct())
 }
 
+/// Whether a segment answers a [check](crate::reach) of a backend's own address.
+fn answers_check(ctx: &BatchContext<'_>, key: &FlowKey, segment: &Segment) -> bool {
+    crate::reach::is_check_port(key.dst_port)
+        && segment.flags.has(TcpFlags::ACK)
+        && (segment.flags.has(TcpFlags::SYN) || segment.flags.has(TcpFlags::RST))
+        && ctx.tables.is_lip(&key.dst)
+}
+
 impl Core {
     /// Whether the session was denied recently and has not been registered with this director since then.
     fn has_recent_denial(&self, ctx: &BatchContext<'_>, key: &FlowKey) -> bool {
@@ -91,7 +99,9 @@ impl Core {
             || ctx.tables.is_dnat_source(&key.src, key.src_port, key.protocol)
         {
             match &meta.content {
-                Content::Transport(segment) if is_from_dsr_listener(ctx, key) => {
+                Content::Transport(segment)
+                    if is_from_dsr_listener(ctx, key) || answers_check(ctx, key, segment) =>
+                {
                     self.handle_reach_reply(ctx, frame, key, segment)
                 }
                 Content::Transport(segment) if segment.flags.opens() => {

@@ -185,6 +185,28 @@ fn tc_program_leaves_foreign_frames_to_other_programs() {
     });
 }
 
+#[test]
+fn hop_by_hop_header_does_not_change_a_packets_queue_or_ticket() {
+    if !privileged() {
+        return;
+    }
+    let mut steering = Steering::for_test(16, 4_096);
+    let _socket = steering.add_idle_socket();
+    let source = (Addr::from(address(BACKEND, true)), 80, Protocol::Tcp);
+    steering.set_sources(&[source].into_iter().collect()).unwrap();
+    let program = steering.program_fd(AT_TC);
+    let mut plain = Vec::new();
+    packet(BACKEND, CLIENT, true).tcp(80, 40_000, 1, 512).ack(1).write(&mut plain, &[7]).unwrap();
+    let mut jumbo = [&plain[..54], &[6, 0, 0xc2, 4, 0, 1, 0, 0], &plain[54..]].concat();
+    jumbo[18..21].fill(0);
+    // The stamp begins with the port, the number of segments that have a ticket, and the queue.
+    let [plain, jumbo] = [plain, jumbo].map(|frame| {
+        let result = try_run(program.as_fd(), &frame, frame.len(), 1).unwrap();
+        (result.verdict, result.frame[..4].to_vec())
+    });
+    assert_eq!((plain.0, &jumbo), (TC_ACT_REDIRECT, &plain));
+}
+
 /// The mlx5 driver leaves the first buffer of a frame empty. `BPF_PROG_TEST_RUN` cannot reproduce that exactly, because
 /// it puts at least the Ethernet header into the first buffer.
 #[test]

@@ -12,12 +12,22 @@ pub(crate) fn xdp_link(program: BorrowedFd<'_>, interface: u32) -> io::Result<Ow
     create(program, interface, BPF_XDP, XDP_FLAGS_DRV_MODE)
 }
 
-/// Attaches a program to an interface's ingress hook, ahead of all other programs. Fails with `EINVAL` before Linux
+/// Attaches a program to an interface's tc hook, ahead of all other programs. Fails with `EINVAL` before Linux
 /// 6.6.
-pub(crate) fn tcx_link(program: BorrowedFd<'_>, interface: u32) -> io::Result<OwnedFd> {
+pub(crate) fn tcx_link(
+    program: BorrowedFd<'_>,
+    interface: u32,
+    is_egress: bool,
+) -> io::Result<OwnedFd> {
     const BPF_TCX_INGRESS: u32 = 46;
+    const BPF_TCX_EGRESS: u32 = 47;
     const BPF_F_BEFORE: u32 = 1 << 3;
-    create(program, interface, BPF_TCX_INGRESS, BPF_F_BEFORE)
+    create(
+        program,
+        interface,
+        if is_egress { BPF_TCX_EGRESS } else { BPF_TCX_INGRESS },
+        BPF_F_BEFORE,
+    )
 }
 
 /// The program stays attached as long as the returned descriptor, or a duplicate of it, is open.

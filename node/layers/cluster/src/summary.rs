@@ -40,6 +40,9 @@ pub struct Summary {
     pub announcement: Option<Announcement>,
     /// Whether the director is configured to announce routes at all.
     pub announces: bool,
+    /// In LAN mode, whether the other directors' probes show that the director cannot serve some address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_blocked: bool,
     /// The number of sessions that the director owns.
     pub owned: u64,
     /// The protection of the director's new sessions. Releases up to 0.5.0 do not send this field.
@@ -51,6 +54,9 @@ pub struct Summary {
     /// The VIPs that have a healthy backend according to the director's own checks.
     #[serde(default)]
     pub healthy_vips: BTreeSet<IpAddr>,
+    /// The VIPs with a healthy backend that clients cannot reach through the director.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub impaired_vips: BTreeSet<IpAddr>,
     /// The configuration revision of the director's forwarding tables.
     pub revision: u64,
     /// The health version of the director's forwarding tables.
@@ -128,6 +134,9 @@ impl Summary {
             return Some(format!("not ready ({})", self.not_ready.join(", ")));
         }
         match self.announcement {
+            _ if self.is_blocked => Some(
+                "it does not answer probes for a VIP or LIP (see `holdfast status`)".to_owned(),
+            ),
             Some(Announcement::Announced) => None,
             Some(other) => Some(announcement_problem(Some(other), self.lan).to_owned()),
             None if self.announces => Some(announcement_problem(None, self.lan).to_owned()),
@@ -196,9 +205,11 @@ impl Summaries {
         let now_ms = mono_ms();
         let received = self.received.lock();
         let fresh = received.values().filter(|(_, at_ms)| now_ms < at_ms + SUMMARY_LIFETIME_MS);
-        fresh
-            .into_iter()
-            .any(|(s, _)| s.unavailable_reason().is_none() && s.healthy_vips.contains(&vip))
+        fresh.into_iter().any(|(s, _)| {
+            s.unavailable_reason().is_none()
+                && s.healthy_vips.contains(&vip)
+                && !s.impaired_vips.contains(&vip)
+        })
     }
 }
 

@@ -11,6 +11,9 @@ const MIN_FREE_BYTES: u64 = 8 << 20;
 /// The free space below which `holdfast status` warns.
 const LOW_FREE_BYTES: u64 = 512 << 20;
 
+/// The part of the reserved blocks that ext4 keeps even from root.
+const KERNEL_RESERVE_BYTES: u64 = 16 << 20;
+
 /// The state of a file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Disk {
@@ -26,8 +29,14 @@ impl Disk {
         let stat = statvfs(path).ok()?;
         // A total of 0 inodes means that the file system has no fixed limit.
         let has_inodes = stat.files() == 0 || stat.files_available() > 0;
-        let free_bytes =
-            stat.blocks_available().saturating_mul(stat.fragment_size()) * u64::from(has_inodes);
+        let [available, free] = [stat.blocks_available(), stat.blocks_free()]
+            .map(|n| n.saturating_mul(stat.fragment_size()));
+        let for_root = if nix::unistd::geteuid().is_root() {
+            free.saturating_sub(KERNEL_RESERVE_BYTES)
+        } else {
+            0
+        };
+        let free_bytes = available.max(for_root) * u64::from(has_inodes);
         Some(Disk { free_bytes, is_read_only: stat.flags().contains(FsFlags::ST_RDONLY) })
     }
 

@@ -153,23 +153,6 @@ pub fn file_limit() -> usize {
     }
 }
 
-/// Takes an interface down, which removes its routes. Does not allocate. Errors are ignored.
-pub fn take_down(socket: &socket2::Socket, name: &str) {
-    // SAFETY: `ifreq` is plain old data, for which all zeroes is a valid value.
-    let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
-    let room = request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut();
-    room.zip(name.bytes()).for_each(|(to, from)| *to = from as libc::c_char);
-    request.ifr_ifru.ifru_flags = libc::IFF_NOARP as libc::c_short;
-    // SAFETY: the kernel only reads the request, and the interface name in it is NUL-terminated.
-    unsafe {
-        libc::ioctl(
-            std::os::fd::AsRawFd::as_raw_fd(socket),
-            libc::SIOCSIFFLAGS as _,
-            &raw const request,
-        )
-    };
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

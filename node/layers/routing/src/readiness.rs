@@ -117,8 +117,8 @@ impl Readiness {
         problems
     }
 
-    /// Updates the blackhole routes to match the configuration, and checks that the routing rule exists. `routing` is
-    /// notified after the kernel's routes or rules have changed.
+    /// Updates the blackhole routes to match the configuration, and restores the routing rule. `routing` is
+    /// notified whenever the kernel's routes or rules may have changed.
     pub async fn watch_rules(self: Arc<Self>, netlink: Netlink, routing: Arc<Notify>) {
         let node = &self.node;
         let Some(announce) = &node.spec.announce else { return };
@@ -132,6 +132,9 @@ impl Readiness {
                 );
                 if let Err(error) = rules.sync_blackholes(&netlink, &blackholes).await {
                     tracing::warn!(%error, "cannot update the blackhole routes");
+                }
+                if let Err(error) = rules.install(&netlink).await {
+                    tracing::debug!(%error, "cannot add the routing rule");
                 }
                 let problems = match rules.missing(&netlink, &blackholes).await {
                     Ok(missing) => missing,

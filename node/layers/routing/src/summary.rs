@@ -46,6 +46,7 @@ impl SummaryBuilder {
             announcement: announced.announcement,
             announces: node.spec.announce.is_some(),
             lan: node.spec.is_lan(),
+            is_blocked: self.announcer.lan.as_ref().is_some_and(|lan| lan.is_blocked()),
             connected: match node.spec.is_lan() {
                 true => {
                     node.network.borrow().connected.iter().copied().chain([lan_marker()]).collect()
@@ -62,6 +63,11 @@ impl SummaryBuilder {
             owned: forwarder.map_or(0, |f| f.sessions().stats().pass.owned_open),
             protection: node.store.protection(),
             unprotected_sessions: forwarder.map_or(0, |f| f.sessions().unprotected()),
+            impaired_vips: cluster
+                .iter()
+                .flat_map(|c| self.health.unreached(c))
+                .map(|u| u.vip)
+                .collect(),
             healthy_vips: cluster
                 .map_or_else(BTreeSet::new, |c| (*self.health.healthy_vips(&c)).clone()),
             revision: tables.as_ref().map_or(0, |t| t.revision),

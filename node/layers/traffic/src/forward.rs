@@ -149,7 +149,7 @@ impl Forwarder {
         let mut config = DirectorConfig::new(&spec.interface, me, incarnation)
             .with_max_sessions(spec.max_sessions);
         config.other_interfaces = spec.interfaces().skip(1).map(str::to_owned).collect();
-        config.local_link = spec.is_lan();
+        config.loops_back = spec.is_lan();
         config.workers = spec.workers;
         config.mode = spec.xdp_mode;
         config.fast_lane = spec.fast_lane;

@@ -82,6 +82,8 @@ fn messages() -> (Vec<Message>, summary::Message) {
         certificate_ends_s: None,
         lacks_storage_key: false,
         lan: false,
+        is_blocked: false,
+        impaired_vips: Default::default(),
         connected: Vec::new(),
         cookie_clock: None,
         lacks_claims: false,

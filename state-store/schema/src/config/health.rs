@@ -145,8 +145,8 @@ settings! {
         /// check, they send nothing and all examine the body.
         "steps" steps: Vec<CheckStep> => Kind::Tables(&STEP), only(&[Only::Is("type", &["tcp", "http", "https"])]),
             absent("none");
-        /// Whether to omit the second check of direct server return, which connects to the VIP from a LIP. Set it if the
-        /// backends accept only certain clients.
+        /// Whether to omit the second check, which connects from a LIP: to the VIP with direct server return, and to
+        /// a backend that a director reaches through its own kernel. Set it if the backends accept only certain clients.
         "skip-vip-check" skip_vip_check: bool => Kind::Bool;
         /// The backend, as `GROUP/BACKEND`, whose check replaces this check. The table then has no other keys, not even
         /// `type`.

@@ -60,10 +60,6 @@ fn vips_follow_interfaces_that_come_and_go() -> Result<()> {
         lab.add_group(other, "", &[server]).context("a change while a director lacks a subnet")?;
         connect(&lab, 2, &director.netns, host)?;
     }
-    for director in [d1, d2] {
-        run_in(&director.netns, "ip link delete hf-local")?;
-    }
-    eventually("the local link returns", TIMEOUT, || run_in(&d1.netns, "ip link show hf-local"))?;
     exchanges.into_iter().try_for_each(Exchange::finish)?;
     until("no warning remains", TIMEOUT, || {
         Ok(d1.cluster()?.outages.unwrap_or_default().is_empty())

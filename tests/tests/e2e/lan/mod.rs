@@ -4,6 +4,7 @@
 mod addresses;
 mod extra_interfaces;
 mod failover;
+mod filters;
 mod local_programs;
 mod survivor;
 mod traffic;

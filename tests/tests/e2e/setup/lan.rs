@@ -53,14 +53,13 @@ fn directors_serve_on_a_lan_and_doctor_finds_their_faults() -> Result<()> {
     assert_contains(&d2.expect(0, "holdfast doctor")?, "directors answer for 5 of 5");
 
     d2.ok("ip rule del iif eth1")?;
-    wait_for_faults(&d2, "", &["warning routes: the rule that keeps the kernel away"])?;
-    d1.ok("printf '\\x2c\\x01' | dd of=/run/clock conv=notrunc; ip link set eth1 mtu 1400")?;
     d2.ok("ethtool -K eth1 rx-gro-list on")?;
-    let expected = [
-        "warning clocks: the clock of d1 is 300 s ahead",
-        "problem mtu: directors differ in MTU",
-        "problem offloads: list GRO is enabled on eth1",
-    ];
+    eventually("the daemon restores its rule and the offload", TIMEOUT, || {
+        d2.ok("ip rule | grep 'iif eth1' && ethtool -k eth1 | grep 'rx-gro-list: off'")
+    })?;
+    d1.ok("printf '\\x2c\\x01' | dd of=/run/clock conv=notrunc; ip link set eth1 mtu 1400")?;
+    let expected =
+        ["warning clocks: the clock of d1 is 300 s ahead", "problem mtu: directors differ in MTU"];
     wait_for_faults(&d2, "", &expected)?;
     d2.expect(5, "holdfast doctor")?;
     d1.ok(BLOCK_PORT)?;

@@ -250,7 +250,9 @@ fn ensure_others_serve(api: &Api, member: &Member, force: Option<&str>) -> Resul
     if !other_active || announces_nothing(api, member) {
         return Ok(());
     }
-    let served = others::check_any_serves(&others::all_except(&api.node, &cluster, member.id));
+    let others = others::all_except(&api.node, &cluster, member.id);
+    let served = others::check_any_serves(&others)
+        .and_then(|()| others::check_unimpaired(&others, &others::describe(&api.node, member)));
     let refusal = require_serving_director(&member.name, served);
     if let (Err(error), Some(reason)) = (&refusal, force) {
         tracing::warn!(reason, message = error.0.message, "forcing a drain");

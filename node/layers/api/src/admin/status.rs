@@ -158,10 +158,12 @@ fn several_writers(cluster: &ClusterState, backends: &[BackendStatus]) -> Vec<St
 
 fn failing_links(node: &Node) -> Vec<String> {
     let Some(cluster) = node.cluster() else { return Vec::new() };
+    let effect =
+        if cluster.is_bare_pair() { "" } else { ", so other members relay their messages" };
     let describe = |(from, to)| {
         let (from, to) = (cluster.control_member(from)?, cluster.control_member(to)?);
         Some(format!(
-            "{} cannot reach {}, so other members relay their messages: allow UDP from {} to {}",
+            "{} cannot reach {}{effect}: allow UDP from {} to {}",
             from.name, to.name, from.address, to.address
         ))
     };

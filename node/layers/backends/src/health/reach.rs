@@ -1,12 +1,15 @@
 //! Runs an additional health check for backends that use direct server return. The check takes the same path as the
 //! clients' packets, and verifies that the backend decapsulates tunnelled packets and accepts packets for the VIP.
 //!
+//! A backend that this director reaches through its own kernel is checked likewise at its own address, because the
+//! machine's firewall treats forwarded packets differently from a health check.
+//!
 //! The backend's reply is addressed to one of this director's LIPs, which all directors announce. If the reply does not
 //! arrive here, this director asks the others whether they received it. Replies can be lost while routes change, so a
 //! result counts only if the announcements have been stable for a while.
 
 use std::collections::HashSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,14 +19,17 @@ use futures_util::stream::FuturesUnordered;
 use holdfast_admin::Announcement;
 use holdfast_director::reach::{ReachCheck, ReachResult};
 use holdfast_director::session::SessionTable;
+use holdfast_director::tables::Route;
 use holdfast_node_cluster::Node;
 use holdfast_node_cluster::node::Call;
 use holdfast_node_cluster::summary::Summary;
 use holdfast_node_os::clock::mono_ms;
 use holdfast_node_traffic::forward::{Forwarder, ForwarderCell};
-use holdfast_schema::cluster::{BackendId, MemberState};
-use holdfast_schema::config::ListenerSpec;
+use holdfast_schema::cluster::{BackendId, Member, MemberState};
+use holdfast_schema::config::{ListenerProtocol, ListenerSpec};
 use holdfast_schema::flow::Protocol;
+use holdfast_schema::prefix::Prefix;
+use holdfast_schema::session::ForwardingMode;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -42,6 +48,25 @@ pub struct Service {
     /// Whether the backend must accept connections at this port. A backend need not listen on every port of a range.
     /// Its reset then suffices, because a reset also proves that the backend has the VIP.
     pub must_accept: bool,
+}
+
+/// The address and port at which full-NAT TCP listeners reach a backend. `open_port` is the port to which the ordinary
+/// check connects.
+pub fn translated(
+    listeners: &[&ListenerSpec],
+    backend: SocketAddr,
+    open_port: Option<u16>,
+) -> Option<Service> {
+    let is_translated = |l: &&&ListenerSpec| {
+        l.mode == ForwardingMode::FullNat && l.protocol == ListenerProtocol::Tcp
+    };
+    let listener = listeners.iter().find(is_translated)?;
+    let of_listener = || match &listener.options.ports {
+        None => Some(listener.port),
+        Some(ports) => open_port.filter(|port| ports.contains(*port)).or(ports.only()),
+    };
+    let port = Some(backend.port()).filter(|port| *port != 0).or_else(of_listener)?;
+    Some(Service { vip: backend.ip(), port, must_accept: open_port == Some(port) })
 }
 
 /// The VIPs and ports of the TCP listeners that have a single `port`. They take precedence over listeners with `ports`.
@@ -185,16 +210,46 @@ impl Sender {
     }
 }
 
-/// Checks a backend at a VIP. Returns `None` if the check cannot be sent or its reply might not reach this director.
+/// Checks a backend at its own address, if clients' packets pass the kernel of this or another director. The result is that
+/// of [`check`].
+pub async fn check_translated(
+    sender: &Sender,
+    service: Service,
+    backend: BackendId,
+    timeout: Duration,
+) -> Option<Result<(), Failure>> {
+    let ip = service.vip;
+    let route = sender.forwarder.get()?.tables().route_to(&ip.into());
+    let is_on_director = || {
+        let is_host = |m: &Member| m.address.ip() == ip || m.connected.contains(&Prefix::host(ip));
+        sender.node.cluster().is_some_and(|cluster| cluster.members.values().any(is_host))
+    };
+    match route {
+        Route::Kernel(_) => check(sender, (service, true), backend, timeout).await,
+        Route::Unusable if sender.node.network.borrow().hops.needs_forwarding(ip) => {
+            let setting =
+                if ip.is_ipv4() { "net.ipv4.ip_forward" } else { "net.ipv6.conf.all.forwarding" };
+            let reason = format!(
+                "clients cannot reach it, because its route uses no data interface: set {setting}=1, or add that interface"
+            );
+            Some(Err(Failure::Backend(reason)))
+        }
+        _ if is_on_director() => check(sender, (service, true), backend, timeout).await,
+        _ => Some(Ok(())),
+    }
+}
+
+/// Checks a backend at a VIP, or with `is_translated` at its own address. Returns `None` if the check cannot be sent or its reply might not reach this director.
 pub async fn check(
     sender: &Sender,
-    Service { vip, port, must_accept }: Service,
+    (Service { vip, port, must_accept }, is_translated): (Service, bool),
     backend: BackendId,
     timeout: Duration,
 ) -> Option<Result<(), Failure>> {
     let forwarder = sender.receiving_forwarder()?;
     let table = forwarder.sessions();
-    let check = table.reach().begin((vip.into(), port), backend, rand::random())?;
+    let mut check = table.reach().begin((vip.into(), port), backend, rand::random())?;
+    check.is_translated = is_translated;
     let pending = PendingCheck { table, check };
     let started = Instant::now();
     // Send the check a second time after half of the timeout, in case the first packet is lost.
@@ -221,6 +276,12 @@ pub async fn check(
         }
     }
     sender.receiving_forwarder()?;
+    if is_translated {
+        let reason = format!(
+            "it does not answer along the clients' path: let the firewall of the director's machine pass or forward packets from the LIPs to {vip} port {port}"
+        );
+        return Some(Err(Failure::Backend(reason)));
+    }
     let reason = format!(
         "the backend does not answer for {vip} port {port} along the clients' path: check that holdfast-backend \
          runs there and has that VIP, and that the backend has a route to the LIPs"

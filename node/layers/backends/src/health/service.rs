@@ -20,7 +20,7 @@ use holdfast_schema::cluster::{
     BackendId, Choices, ClusterState, ControlCommand, DirectorId, ExtensionCommand, Group, GroupId,
     PROXY_GROUP,
 };
-use holdfast_schema::config::CheckType;
+use holdfast_schema::config::{CheckType, ListenerSpec};
 use holdfast_schema::format::Format;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -85,6 +85,17 @@ struct ServedVips {
     cluster: Arc<ClusterState>,
     generation: u64,
     vips: Arc<BTreeSet<IpAddr>>,
+    obstacles: BTreeMap<BackendId, String>,
+}
+
+/// A backend that gets a VIP's new connections, although they cannot reach it through this director.
+pub struct Unreached {
+    /// The listener's VIP.
+    pub vip: IpAddr,
+    /// The backend, as `GROUP/BACKEND`.
+    pub backend: String,
+    /// The reason, with its remedy.
+    pub reason: String,
 }
 
 impl Health {
@@ -239,8 +250,37 @@ impl Health {
         let vips: BTreeSet<IpAddr> =
             listeners.filter(|l| up(&l.spec.group)).map(|l| l.spec.vip).collect();
         let vips = Arc::new(vips);
-        *served = Some(ServedVips { cluster: cluster.clone(), generation, vips: vips.clone() });
+        let obstacles = self.runner.obstacles();
+        *served = Some(ServedVips {
+            cluster: cluster.clone(),
+            generation,
+            vips: vips.clone(),
+            obstacles,
+        });
         vips
+    }
+
+    /// The backends that are healthy in the cluster, but that clients cannot reach through this director.
+    pub fn unreached(&self, cluster: &Arc<ClusterState>) -> Vec<Unreached> {
+        self.healthy_vips(cluster);
+        let (served, current, mut unreached) = (self.served.lock(), self.current(), Vec::new());
+        let Some(ServedVips { obstacles, .. }) =
+            served.as_ref().filter(|s| !s.obstacles.is_empty())
+        else {
+            return unreached;
+        };
+        for ListenerSpec { vip, group, .. } in
+            cluster.listeners.values().map(|listener| &listener.spec)
+        {
+            let backends = cluster.groups.get(group).into_iter().flat_map(|group| &group.backends);
+            let in_use = backends
+                .filter(|(_, b)| !b.spec.draining && current.healthy.get(&b.id) == Some(&true));
+            unreached.extend(in_use.filter_map(|(name, backend)| {
+                let reason = obstacles.get(&backend.id)?.clone();
+                Some(Unreached { vip: *vip, backend: format!("{group}/{name}"), reason })
+            }));
+        }
+        unreached
     }
 
     /// Runs the checks and broadcasts their results. The leader also produces and broadcasts health versions.

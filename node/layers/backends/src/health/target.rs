@@ -39,6 +39,8 @@ pub struct Target {
     pub header: HeaderPolicy,
     /// The VIPs and ports of the direct-server-return listeners that use the backend.
     pub services: Arc<[Service]>,
+    /// The address and port at which full-NAT listeners use the backend.
+    pub translated: Option<Service>,
 }
 
 impl Target {
@@ -55,6 +57,7 @@ impl Target {
             identity: None,
             header: HeaderPolicy::Never,
             services: Arc::default(),
+            translated: None,
         }
     }
 
@@ -206,6 +209,12 @@ impl GroupTargets<'_> {
             authority: check.ca.as_deref().and_then(|ca| self.authorities.get(ca).cloned()),
             header,
             services: if check.skip_vip_check { Arc::default() } else { services.clone() },
+            translated: reach::translated(
+                self.listeners,
+                backend.address,
+                connects_to_backend.then_some(port),
+            )
+            .filter(|_| !check.skip_vip_check),
             health,
             dialogue,
         })

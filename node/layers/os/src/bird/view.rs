@@ -143,7 +143,8 @@ impl Exported {
         let (mut med, mut metric) = (None, None);
         let mut close = |current: Option<IpAddr>, med: Option<u32>, metric: Option<u32>| {
             if let Some(address) = current.filter(|address| sent.contains(address)) {
-                let value = med.or(metric).unwrap_or(0);
+                // The kernel's metric comes first, because a site's policy may add to the MED.
+                let value = metric.or(med).unwrap_or(0);
                 let slot = self.routes.entry(address).or_insert(value);
                 *slot = value.min(*slot);
             }
@@ -247,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn exported_routes_use_their_outgoing_med() {
+    fn exported_routes_use_their_kernel_metric() {
         let mut exported = Exported::default();
         announce(
             &mut exported,
@@ -256,8 +257,8 @@ mod tests {
              203.0.113.10/32      unicast [served4 10:00:00.000] * (10)\n \
              \tdev hf0\n\
              1008-\tType: inherit univ\n\
-             1012-\tKernel.metric: 100\n \
-             \tBGP.med: 300\n\
+             1012-\tKernel.metric: 300\n \
+             \tBGP.med: 350\n\
              1007-10.0.0.0/8           unicast [served4 10:00:00.000] * (10)\n \
              \tdev hf0\n \
              198.51.100.1/32      unicast [served4 10:00:00.000] * (10)\n\
@@ -271,8 +272,8 @@ mod tests {
             &mut from_bird_3,
             &reply(
                 "1007-203.0.113.10/32 unicast [served4 10:00:00.000] * (10)\n\
-             1012-\tkrt_metric: 100\n \
-             \tbgp_med: 300\n\
+             1012-\tkrt_metric: 300\n \
+             \tbgp_med: 350\n\
              0000 \n",
             ),
         );

@@ -195,18 +195,13 @@ pub fn run(args: &Arguments) -> Result<ReleaseReason, String> {
     let (reason, slot) = watch(page, pid_fd.as_fd(), &stdin, args.timeout_ms);
 
     // Release the routes first, then record the reason.
-    let socket = hold.release(page);
+    let _socket = hold.release(page);
     let now = mono_ns();
     page.reason.store(reason as u64, Ordering::Relaxed);
     page.detail.store(slot as u64, Ordering::Relaxed);
     page.released_ns.store(now, Ordering::Relaxed);
     page.state.store(GuardState::Released as u64, Ordering::Release);
     page.releases.fetch_add(1, Ordering::Release);
-    if let Some(socket) = &socket {
-        // Take the local veth link down, so that traffic from this machine reaches the directors that now hold the
-        // addresses.
-        sys::take_down(socket, holdfast_director::xdp::local_link::KERNEL_END);
-    }
     match reason {
         ReleaseReason::Command => {}
         ReleaseReason::WorkerSilent => {

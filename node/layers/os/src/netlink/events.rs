@@ -20,8 +20,8 @@ pub(super) enum Event {
     Route(Edit, KernelRoute),
     /// An interface address or a routing rule has changed. The routes of the main table are unaffected.
     Machine,
-    /// A route of another table has changed.
-    OtherTable,
+    /// A route of the table with this number has changed.
+    OtherTable(u32),
     /// Notifications were lost, or the kernel may have changed routes without sending a notification.
     Unknown,
 }
@@ -33,7 +33,7 @@ impl Event {
         let route = |edit, message| match KernelRoute::parse(message) {
             Some(route) if route.table == MAIN_TABLE => Event::Route(edit, route),
             Some(route) if route.table == LOCAL_TABLE => Event::Machine,
-            _ => Event::OtherTable,
+            other => Event::OtherTable(other.map_or(0, |route| route.table)),
         };
         Some(match message {
             Message::NewNeighbour(_) | Message::DelNeighbour(_) | Message::GetNeighbour(_) => {

@@ -42,6 +42,8 @@ pub struct RouteEntry {
     pub via: Vec<Via>,
     /// The reason why the route cannot be followed.
     pub unsupported: Option<Unsupported>,
+    /// Whether the lookup continues with the next rule.
+    pub throws: bool,
 }
 
 /// The kind of a notification about a route.
@@ -95,18 +97,38 @@ impl Fib {
         true
     }
 
+    /// Whether `other` has an IPv6 prefix that this table lacks.
+    pub fn lacks_ipv6_of(&self, other: &Fib) -> bool {
+        other
+            .routes
+            .keys()
+            .any(|prefix| prefix.address().is_ipv6() && !self.routes.contains_key(prefix))
+    }
+
+    /// Adds the prefixes that only `other` has.
+    pub fn complete_with(&mut self, other: Fib) {
+        other
+            .routes
+            .into_iter()
+            .for_each(|(prefix, routes)| _ = self.routes.entry(prefix).or_insert(routes));
+    }
+
     /// Whether a route leads through an interface.
     pub fn uses(&self, ifindex: u32) -> bool {
         self.routes.values().flatten().flat_map(|route| &route.via).any(|v| v.ifindex == ifindex)
     }
 
     /// Returns warnings about unsupported routes on the data interfaces. There is one warning for each kind of
-    /// `Unsupported`, and it names one route as an example.
-    pub fn warnings(&self, is_data: impl Fn(u32) -> bool) -> Vec<String> {
+    /// `Unsupported`, and it names one route as an example. In a family that the kernel `forwards`, only selectors count.
+    pub fn warnings(&self, is_data: impl Fn(u32) -> bool, forwards: [bool; 2]) -> Vec<String> {
         let mut examples = BTreeMap::new();
         for (prefix, routes) in self.routes.iter().rev() {
             let relevant = routes
                 .iter()
+                .filter(|r| {
+                    r.unsupported == Some(Unsupported::Selector)
+                        || !forwards[usize::from(prefix.address().is_ipv6())]
+                })
                 .filter(|r| r.via.is_empty() || r.via.iter().any(|v| is_data(v.ifindex)));
             examples.extend(relevant.filter_map(|route| Some((route.unsupported?, prefix))));
         }
@@ -115,7 +137,9 @@ impl Fib {
                 Unsupported::Selector => {
                     "it depends on the source or the type of service, and is ignored"
                 }
-                Unsupported::Encapsulation => "it encapsulates packets, which are dropped instead",
+                Unsupported::Encapsulation => {
+                    "it encapsulates packets, which are dropped unless the kernel forwards"
+                }
                 Unsupported::HiddenHops => {
                     "its packets are dropped unless `net.ipv4.nexthop_compat_mode` is 1"
                 }

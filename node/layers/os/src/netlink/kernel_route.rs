@@ -58,6 +58,7 @@ impl KernelRoute {
             _ => return None,
         };
         let (mut table, mut entry) = (u32::from(header.table), RouteEntry::default());
+        entry.throws = header.kind == RouteType::Throw;
         let is_unicast = header.kind == RouteType::Unicast;
         let via = |ifindex, weight, is_dead| Via { ifindex, gateway: None, weight, is_dead };
         for attribute in &message.attributes {

@@ -10,8 +10,8 @@ mod events;
 pub mod fib;
 pub mod hops;
 mod kernel_route;
-mod local_link;
 pub mod network;
+pub mod policy;
 pub mod resolver;
 pub mod routes;
 pub mod rules;
@@ -166,6 +166,12 @@ impl Netlink {
     /// an empty change of `lo`, which blocks until the kernel releases its lock for network changes.
     async fn settle(&self) {
         let _ = self.handle.link().set(LinkUnspec::new_with_index(1).build()).execute().await;
+    }
+
+    /// Removes the veth pair that releases up to 0.5.0 create in LAN mode, and its routes with it.
+    pub async fn remove_local_link(&self) -> Result<(), NetlinkError> {
+        let Ok(old) = self.link("hf-local").await else { return Ok(()) };
+        self.handle.link().del(old.index).execute().await.map_err(request_error("remove hf-local"))
     }
 
     /// The neighbours on these interfaces.

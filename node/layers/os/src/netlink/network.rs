@@ -9,7 +9,7 @@ use holdfast_schema::prefix::Prefix;
 use tokio::sync::watch;
 
 use super::hops::{Condition, Hops, Link};
-use super::rules::PolicyRule;
+use super::policy::PolicyRule;
 
 /// The watcher's snapshot of the network.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -42,6 +42,7 @@ pub struct ResolutionRequests {
     /// Addresses that workers have sent packets to.
     pub requests: Arc<NeighbourRequests>,
     pub(super) backends: watch::Sender<BTreeSet<IpAddr>>,
+    pub(super) sources: watch::Sender<BTreeSet<IpAddr>>,
     pub(super) sessions: watch::Sender<RouterSessions>,
 }
 
@@ -54,6 +55,11 @@ impl ResolutionRequests {
     /// Sets the backends' addresses. Backends are resolved even if no packets are sent to them.
     pub fn set_backends(&self, backends: BTreeSet<IpAddr>) {
         publish(&self.backends, backends);
+    }
+
+    /// Sets the VIPs and LIPs, whose routing rules the director follows.
+    pub fn set_sources(&self, sources: BTreeSet<IpAddr>) {
+        publish(&self.sources, sources);
     }
 
     /// Sets the state of the BGP sessions.
@@ -128,12 +134,15 @@ impl Network {
             && families.all(|family| self.has_default_route(family))
     }
 
-    /// Returns warnings about unsupported routes. Also warns if a policy rule matches one of `sources`, because the
-    /// director ignores policy rules when it forwards.
+    /// Returns warnings about unsupported routes. Also warns if a policy rule that the director cannot follow matches
+    /// one of `sources`.
     pub fn warnings(&self, sources: &[IpAddr]) -> Vec<String> {
-        let rule = self.rules.iter().find(|rule| sources.iter().any(|ip| rule.from.contains(*ip)));
+        let rule = self
+            .rules
+            .iter()
+            .find(|rule| rule.table.is_none() && sources.iter().any(|ip| rule.from.contains(*ip)));
         let rule = rule.map(|PolicyRule { priority, .. }| {
-            format!("routing rule {priority} cannot be followed: forwarded packets use only the main table")
+            format!("routing rule {priority} cannot be followed: directors follow only rules that select a table by address")
         });
         self.unfollowed.iter().cloned().chain(rule).collect()
     }

@@ -4,7 +4,8 @@
 //! MAC address. The resolver therefore *tracks* neighbours: it has the kernel resolve them, and then periodically has
 //! the kernel *probe* them, that is, verify their MAC addresses by unicast. Backends are always tracked. Clients are
 //! tracked only on request and within [`Limits`], because their addresses can be forged. A client that has not answered
-//! yet is *pending*.
+//! yet is *pending*. A client beyond the limit is a *guest*: it is verified when it has traffic, and otherwise left to the
+//! kernel's cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +22,9 @@ const ANSWER_TIMEOUT_MS: u64 = 4_000;
 /// program's forwarding of established sessions until each session has been added to the program again.
 const CLEANUP_INTERVAL_MS: u64 = 60_000;
 
+/// How long a request waits until fewer clients are pending. After that, the client's next packet must repeat it.
+const WAITING_MS: u64 = 1_000;
+
 /// The maximum number of resolutions and probes that may be started at once. Each request uses up one unit of this
 /// allowance, and one unit is restored per millisecond.
 const MAX_BURST_REQUESTS: u64 = 256;
@@ -30,15 +34,17 @@ const MAX_BURST_REQUESTS: u64 = 256;
 pub struct Limits {
     /// The maximum number of clients, including those that have not answered yet.
     pub clients: usize,
+    /// The maximum number of guests, and of requests that wait until fewer clients are pending.
+    pub guests: usize,
     /// The maximum number of clients that have not answered yet.
     pub pending: usize,
 }
 
 impl Limits {
-    /// Returns limits under which clients use at most a quarter of a kernel neighbour table that has `entries` entries.
+    /// Returns limits under which tracked clients use at most a quarter of a kernel neighbour table that has `entries` entries.
     pub fn for_table_size(entries: usize) -> Limits {
-        let clients = (entries / 4).clamp(4, 1_024);
-        Limits { clients, pending: (clients / 4).min(64) }
+        let clients = (entries / 4).clamp(4, 4_096);
+        Limits { clients, guests: entries, pending: (clients / 4).min(64) }
     }
 }
 
@@ -56,6 +62,7 @@ pub enum Action {
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     backend: bool,
+    is_guest: bool,
     /// The last known MAC address. The address is kept here because the kernel may evict its own entry at any time.
     mac: Option<[u8; 6]>,
     added_ms: u64,
@@ -68,7 +75,14 @@ struct Entry {
 
 impl Entry {
     fn new(backend: bool, now_ms: u64) -> Entry {
-        Entry { backend, mac: None, added_ms: now_ms, missing_ms: Some(now_ms), due_ms: now_ms }
+        Entry {
+            backend,
+            is_guest: false,
+            mac: None,
+            added_ms: now_ms,
+            missing_ms: Some(now_ms),
+            due_ms: now_ms,
+        }
     }
 
     fn is_pending(&self) -> bool {
@@ -84,8 +98,9 @@ impl Entry {
 #[derive(Clone, Copy, Default, Debug)]
 struct Usage {
     clients: usize,
+    guests: usize,
     pending: usize,
-    /// Whether a request to track a client has been refused for lack of room since the last cleanup.
+    /// Whether a guest has answered since the last cleanup. Forged source addresses never do, so they evict no client.
     overflowed: bool,
 }
 
@@ -94,6 +109,8 @@ struct Usage {
 pub struct Resolver {
     limits: Limits,
     entries: BTreeMap<NeighbourKey, Entry>,
+    /// The requests that wait until fewer clients are pending, with their times.
+    waiting: BTreeMap<NeighbourKey, u64>,
     /// The usage for IPv4 at index 0, and for IPv6 at index 1.
     usage: [Usage; 2],
     allowance: u64,
@@ -113,6 +130,7 @@ impl Resolver {
         Resolver {
             limits,
             entries: BTreeMap::new(),
+            waiting: BTreeMap::new(),
             usage: Default::default(),
             allowance: MAX_BURST_REQUESTS,
             stepped_ms: 0,
@@ -135,7 +153,8 @@ impl Resolver {
             stays
         });
         for key in backends {
-            self.entries.entry(*key).or_insert(Entry::new(true, now_ms)).backend = true;
+            let entry = self.entries.entry(*key).or_insert(Entry::new(true, now_ms));
+            (entry.backend, entry.is_guest) = (true, false);
         }
         self.recount();
     }
@@ -149,18 +168,19 @@ impl Resolver {
     /// Starts to track a client if there is room. If there is no room, the client's next packet repeats the request.
     pub fn request(&mut self, key: NeighbourKey, now_ms: u64) {
         let usage = &mut self.usage[family(&key)];
-        if self.entries.contains_key(&key) || usage.pending >= self.limits.pending {
+        let is_guest = usage.clients >= self.limits.clients;
+        if self.entries.contains_key(&key) || is_guest && usage.guests >= self.limits.guests {
             return;
         }
-        if usage.clients >= self.limits.clients {
-            // Record the overflow, which leads to evictions, only if no client is pending. Forged source addresses
-            // never get beyond pending, so they cannot cause an eviction by themselves.
-            usage.overflowed |= usage.pending == 0;
+        if usage.pending >= self.limits.pending {
+            if self.waiting.len() < self.limits.guests {
+                self.waiting.insert(key, now_ms);
+            }
             return;
         }
-        usage.clients += 1;
+        *(if is_guest { &mut usage.guests } else { &mut usage.clients }) += 1;
         usage.pending += 1;
-        self.entries.insert(key, Entry::new(false, now_ms));
+        self.entries.insert(key, Entry { is_guest, ..Entry::new(false, now_ms) });
         self.due_ms = self.due_ms.min(now_ms);
     }
 
@@ -179,6 +199,12 @@ impl Resolver {
         if now_ms >= self.cleanup_ms {
             self.cleanup_ms = now_ms + CLEANUP_INTERVAL_MS;
             self.clean_up(now_ms);
+        }
+        self.recount();
+        for (key, since_ms) in std::mem::take(&mut self.waiting) {
+            if now_ms < since_ms + WAITING_MS {
+                self.request(key, since_ms);
+            }
         }
         self.allowance =
             MAX_BURST_REQUESTS.min(self.allowance + now_ms.saturating_sub(self.stepped_ms));
@@ -203,7 +229,7 @@ impl Resolver {
 
     /// The MAC address of each backend and each resolved client.
     pub fn tracked(&self) -> BTreeMap<NeighbourKey, Option<[u8; 6]>> {
-        let known = self.entries.iter().filter(|(_, entry)| !entry.is_pending());
+        let known = self.entries.iter().filter(|(_, entry)| !entry.is_pending() && !entry.is_guest);
         known.map(|(key, entry)| (*key, entry.mac)).collect()
     }
 
@@ -216,6 +242,14 @@ impl Resolver {
         self.entries.retain(|key, entry| {
             let cached = kernel.get(key);
             match (cached.and_then(|neighbour| neighbour.mac), entry.missing_ms) {
+                // A guest is forgotten after its one verification.
+                _ if entry.is_guest
+                    && entry.mac.is_some()
+                    && now_ms >= entry.due_ms.max(entry.added_ms + ANSWER_TIMEOUT_MS) =>
+                {
+                    self.usage[family(key)].overflowed = true;
+                    return false;
+                }
                 (Some(mac), _) => (entry.mac, entry.missing_ms) = (Some(mac), None),
                 // A probe failed, or the kernel evicted the entry.
                 (None, None) => (entry.missing_ms, entry.due_ms) = (Some(now_ms), now_ms),
@@ -242,7 +276,10 @@ impl Resolver {
             if !std::mem::take(&mut usage.overflowed) {
                 continue;
             }
-            let clients = self.entries.iter().filter(|(key, e)| family(key) == index && !e.backend);
+            let clients = self
+                .entries
+                .iter()
+                .filter(|(key, e)| family(key) == index && !e.backend && !e.is_guest);
             let mut clients: Vec<(u64, NeighbourKey)> =
                 clients.map(|(key, e)| (e.added_ms, *key)).collect();
             clients.sort();
@@ -254,10 +291,10 @@ impl Resolver {
     }
 
     fn recount(&mut self) {
-        self.usage = self.usage.map(|usage| Usage { clients: 0, pending: 0, ..usage });
+        self.usage = self.usage.map(|usage| Usage { clients: 0, guests: 0, pending: 0, ..usage });
         for (key, entry) in self.entries.iter().filter(|(_, entry)| !entry.backend) {
             let usage = &mut self.usage[family(key)];
-            usage.clients += 1;
+            *(if entry.is_guest { &mut usage.guests } else { &mut usage.clients }) += 1;
             usage.pending += usize::from(entry.is_pending());
         }
         self.due_ms = self.entries.values().map(|entry| entry.due_ms).min().unwrap_or(u64::MAX);
@@ -274,7 +311,7 @@ mod tests {
 
     use super::*;
 
-    const LIMITS: Limits = Limits { clients: 16, pending: 4 };
+    const LIMITS: Limits = Limits { clients: 16, guests: 64, pending: 4 };
     const TICK_MS: u64 = 20;
 
     fn key(host: u64) -> NeighbourKey {
@@ -361,7 +398,7 @@ mod tests {
         link.sent = 0;
         link.run(3 * CLEANUP_INTERVAL_MS, |link| {
             forged.by_ref().take(20).for_each(|host| link.request(host));
-            assert!(link.kernel.len() <= 1 + LIMITS.clients, "{}", link.kernel.len());
+            assert!(link.kernel.len() <= before.len() + LIMITS.pending, "{}", link.kernel.len());
             assert_eq!(link.resolver.tracked(), before);
         });
         let max_requests =
@@ -377,6 +414,20 @@ mod tests {
         assert_eq!((link.resolver.tracked().len(), link.mac(18)), (1 + LIMITS.clients, None));
         link.run(CLEANUP_INTERVAL_MS, |link| link.request(18));
         assert_eq!([1, 2, 17, 18].map(|host| link.mac(host).is_some()), [true, false, true, true]);
+    }
+
+    #[test]
+    fn clients_beyond_the_limit_are_resolved_but_not_kept_alive() {
+        let mut link = Link::with(1..=60);
+        (1..=60).for_each(|host| link.request(host));
+        link.run(WAITING_MS, |_| ());
+        assert_eq!((link.kernel.len(), link.resolver.tracked().len()), (60, LIMITS.clients));
+        link.run(2 * PROBE_INTERVAL_MS, |_| ());
+        link.sent = 0;
+        link.machines.insert(key(60), [99; 6]);
+        link.run(PROBE_INTERVAL_MS, |link| link.request(60));
+        assert_eq!(link.kernel[&key(60)].mac, Some([99; 6]));
+        assert!(link.sent <= LIMITS.clients + 4, "{} requests", link.sent);
     }
 
     #[test]

@@ -1,9 +1,8 @@
 //! Manages the routing rule and the blackhole routes. Together they make the kernel drop any packet for a VIP or a LIP
 //! that reaches the kernel instead of the daemon.
 //!
-//! The rule and the routes outlive the daemon, because they are needed while the daemon is not running. The rule is
-//! installed outside the daemon (see deploy/, or `holdfastd --install-rules`), and the daemon does not become ready
-//! without the rule. The blackhole routes depend on the configuration, so the daemon maintains them itself.
+//! The rule and the routes outlive the daemon, because they are needed while the daemon is not running. The daemon
+//! restores both, and `holdfastd --install-rules` installs them before its start.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,12 +15,11 @@ use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
 use super::cover::{cover, is_covered};
-use super::kernel_route::{LOCAL_TABLE, MAIN_TABLE};
 use super::{KernelRoute, Netlink, NetlinkError, blackhole, errno, request_error};
 
 /// Priority of the main table's rule. Holdfast's rule must come earlier, because the main table has a route for every
 /// destination.
-const MAIN_TABLE_RULE: u32 = 32_766;
+pub(super) const MAIN_TABLE_RULE: u32 = 32_766;
 
 /// The `rtm_protocol` value that marks Holdfast's routes and distinguishes them from an operator's routes.
 const HOLDFAST_PROTOCOL: RouteProtocol = RouteProtocol::Other(72);
@@ -67,52 +65,6 @@ fn is_required_rule(rule: &RuleMessage, interface: &str, table: u32) -> bool {
         && found_interface == Some(interface)
 }
 
-/// A routing rule that takes precedence over the main table. Directors do not follow it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PolicyRule {
-    /// The rule's priority.
-    pub priority: u32,
-    /// The sources to which the rule applies.
-    pub from: Prefix,
-}
-
-impl PolicyRule {
-    /// Returns `None` for the default rules, and for those that cannot apply to a packet that the director sends.
-    fn parse(rule: &RuleMessage, mut source: IpAddr) -> Option<PolicyRule> {
-        use RuleAttribute as A;
-        let (mut priority, mut table) = (0, 0);
-        for attribute in &rule.attributes {
-            match attribute {
-                A::Priority(number) => priority = *number,
-                A::Table(number) => table = *number,
-                A::Source(ip) => source = *ip,
-                A::Iifname(_) | A::Oifname(_) | A::FwMark(_) | A::L3MDev(_) | A::UidRange(_) => {
-                    return None;
-                }
-                _ => {}
-            }
-        }
-        let from = Prefix::containing(source, rule.header.src_len);
-        (priority < MAIN_TABLE_RULE && ![MAIN_TABLE, LOCAL_TABLE].contains(&table))
-            .then_some(PolicyRule { priority, from })
-    }
-}
-
-impl Netlink {
-    /// Lists the policy rules. An address family that the kernel does not support is skipped.
-    pub(super) async fn policy_rules(&self) -> Vec<PolicyRule> {
-        let (_dump_lock, mut rules) = (self.dumping.lock().await, Vec::new());
-        for (version, any) in [(IpVersion::V4, [0u8; 4].into()), (IpVersion::V6, [0u8; 16].into())]
-        {
-            let mut dump = self.handle.rule().get(version).execute();
-            while let Ok(Some(rule)) = dump.try_next().await {
-                rules.extend(PolicyRule::parse(&rule, any));
-            }
-        }
-        rules
-    }
-}
-
 /// The smallest set of blackhole prefixes that covers exactly these addresses.
 pub fn blackhole_prefixes(vips: &[IpAddr], lips: impl Iterator<Item = IpAddr>) -> BTreeSet<Prefix> {
     cover(&vips.iter().copied().chain(lips).collect())
@@ -140,7 +92,7 @@ impl Rules {
             for interface in interfaces {
                 if !self.has_rule(netlink, interface, version.clone()).await? {
                     missing.push(format!(
-                        "the rule that keeps the kernel away from VIP and LIP packets is missing: run \
+                        "the rule that keeps the kernel away from VIP and LIP packets is missing and cannot be added: run \
                          `ip{flag} rule add iif {interface} lookup {table}` (or holdfastd --install-rules)"
                     ));
                 }
@@ -181,7 +133,7 @@ impl Rules {
         Ok(routes.into_iter().filter(KernelRoute::is_blackhole).collect())
     }
 
-    /// Adds the rules that are missing. This method is used by `holdfastd --install-rules`.
+    /// Adds the rules that are missing.
     pub async fn install(&self, netlink: &Netlink) -> Result<(), NetlinkError> {
         for interface in &self.interfaces {
             self.install_rule(netlink, interface).await?;

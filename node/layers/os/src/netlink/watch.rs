@@ -8,16 +8,16 @@ use std::task::Wake;
 use std::time::Duration;
 
 use holdfast_director::tables::NeighbourRequests;
-use holdfast_director::xdp::local_link::WORKER_END;
 use tokio::net::UnixDatagram;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::events::{Event, Events};
-use super::fib::Fib;
+use super::fib::{Edit, Fib};
 use super::hops::{Condition, Inputs, Link, NeighbourKey};
 use super::kernel_route::{LOCAL_TABLE, MAIN_TABLE};
 use super::network::{Network, ResolutionRequests, RouterSessions, publish};
+use super::policy::Policy;
 use super::resolver::{Action, Limits, Resolver};
 use super::{Netlink, NetlinkError};
 use crate::clock::{mono_ms, until_next_tick};
@@ -36,6 +36,13 @@ const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// The interval at which gateways are resolved again while they do not answer.
 const GATEWAY_RETRY_MS: u64 = 2_000;
 
+/// The interval at which everything is read again, because notifications and dumps can be incomplete.
+const RECONCILE_MS: u64 = 60_000;
+
+/// If an IPv6 route is deleted during a dump, Linux can skip other routes. A deletion that is reported this soon after a
+/// dump may have happened during it, and the dump is then repeated after twice this time.
+const DUMP_OVERLAP_MS: u64 = 1_000;
+
 /// The pause after the kernel's state could not be read.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -49,12 +56,12 @@ impl Wake for RequestSignal {
     }
 }
 
-/// Starts the watcher. `routing` is notified after the kernel's routes or rules have changed. The first `uplinks`
+/// Starts the watcher. `routing` is notified after the kernel's routes or rules have changed, and once a minute. The first `uplinks`
 /// interfaces are treated as uplinks that can replace each other, even if one of them is down at the start.
 pub async fn start(
     netlink: Netlink,
     (interfaces, uplinks): (Vec<String>, usize),
-    has_local_link: bool,
+    is_lan: bool,
     routing: Arc<Notify>,
 ) -> anyhow::Result<watch::Receiver<Arc<Network>>> {
     let (signal, workers) = UnixDatagram::pair()?;
@@ -66,15 +73,18 @@ pub async fn start(
     let mut watcher = Watcher {
         netlink,
         events: Events::subscribe()?,
-        has_local_link,
         uplinks,
         fib: Fib::default(),
-        inputs: Inputs::default(),
+        policy: Policy::default(),
+        inputs: Inputs { is_lan, ..Inputs::default() },
+        dumped_ms: 0,
+        reconcile_ms: u64::MAX,
         computed: None,
         stale: Stale { machine: true, table: true, ..Stale::default() },
         retry_ms: u64::MAX,
         resolver: Resolver::new(Limits::for_table_size(neighbour_table_size())),
         backends: demand.backends.subscribe(),
+        sources: demand.sources.subscribe(),
         sessions: demand.sessions.subscribe(),
         network: Network { links, demand, ..Network::default() },
         sender,
@@ -112,7 +122,7 @@ struct Stale {
     backends: bool,
     /// The routes that are derived from the copy of the main table.
     routes: bool,
-    /// The interfaces, addresses and rules.
+    /// The interfaces, addresses and rules, and the tables that the rules select.
     machine: bool,
     /// The copy of the main table.
     table: bool,
@@ -121,9 +131,12 @@ struct Stale {
 struct Watcher {
     netlink: Netlink,
     events: Events,
-    has_local_link: bool,
     uplinks: usize,
     fib: Fib,
+    policy: Policy,
+    /// The times at which the main table was last read, and is read next.
+    dumped_ms: u64,
+    reconcile_ms: u64,
     inputs: Inputs,
     /// The inputs from which the next hops in `network` were last computed.
     computed: Option<Inputs>,
@@ -132,6 +145,7 @@ struct Watcher {
     retry_ms: u64,
     resolver: Resolver,
     backends: watch::Receiver<BTreeSet<IpAddr>>,
+    sources: watch::Receiver<BTreeSet<IpAddr>>,
     sessions: watch::Receiver<RouterSessions>,
     network: Network,
     sender: watch::Sender<Arc<Network>>,
@@ -142,7 +156,7 @@ struct Watcher {
 
 impl Watcher {
     fn due_ms(&self) -> u64 {
-        self.resolver.due_ms().min(self.retry_ms)
+        self.resolver.due_ms().min(self.retry_ms).min(self.reconcile_ms)
     }
 
     /// Waits for notifications, requests or a deadline.
@@ -155,6 +169,7 @@ impl Watcher {
             tokio::select! {
                 events = self.events.receive() => events.into_iter().for_each(|e| self.record(e)),
                 Ok(()) = self.backends.changed() => self.stale.backends = true,
+                Ok(()) = self.sources.changed() => self.stale.machine = true,
                 Ok(()) = self.sessions.changed() => self.stale.neighbours = true,
                 Ok(_) = self.signal.recv(&mut []) => delay = until_next_tick(REQUEST_INTERVAL),
                 () = tokio::time::sleep_until(until) => break,
@@ -178,17 +193,27 @@ impl Watcher {
                 (stale.machine, stale.table) = (true, stale.table || self.fib.uses(index))
             }
             Event::Route(edit, route) => {
+                if edit == Edit::Delete
+                    && route.prefix.address().is_ipv6()
+                    && mono_ms() < self.dumped_ms + DUMP_OVERLAP_MS
+                {
+                    self.reconcile_ms = self.dumped_ms + 2 * DUMP_OVERLAP_MS;
+                }
                 stale.routes = true;
                 stale.table |= !self.fib.apply(edit, route.prefix, route.entry);
             }
             Event::Machine => stale.machine = true,
-            Event::OtherTable => self.routing.notify_one(),
+            Event::OtherTable(table) if self.policy.tables.contains_key(&table) => {
+                stale.machine = true
+            }
+            Event::OtherTable(_) => self.routing.notify_one(),
             Event::Unknown => (stale.machine, stale.table) = (true, true),
         }
     }
 
     /// Rereads from the kernel everything that is marked in `stale`, and publishes the result.
     async fn update(&mut self) -> Result<(), NetlinkError> {
+        self.stale.table |= mono_ms() >= self.reconcile_ms;
         let stale = self.stale;
         if stale == Stale::default() && mono_ms() < self.due_ms() {
             return Ok(());
@@ -207,18 +232,29 @@ impl Watcher {
             // Update the next hops first, so that flows leave a failed link without waiting for a large table to be
             // read.
             self.update_hops().await?;
-            let mut fib = Fib::default();
-            self.netlink
-                .visit_routes(MAIN_TABLE, |route| fib.insert(route.prefix, route.entry))
-                .await?;
+            let mut fib = self.read_table(MAIN_TABLE).await?;
+            if fib.lacks_ipv6_of(&self.fib) {
+                // The dump may have skipped these routes, so they are removed only if a second dump lacks them too.
+                fib.complete_with(self.read_table(MAIN_TABLE).await?);
+            }
+            (self.dumped_ms, self.reconcile_ms) = (mono_ms(), mono_ms() + RECONCILE_MS);
             fib.own_addresses = std::mem::take(&mut self.fib.own_addresses);
             self.fib = fib;
         }
         let has_new_routes = stale.machine || stale.table || stale.routes;
         if has_new_routes {
-            self.inputs.routes = Arc::new(self.fib.routes());
-            self.network.unfollowed =
-                self.fib.warnings(|index| self.inputs.links.iter().any(|l| l.index == index));
+            let Inputs { links, routes, by_source, forwards, .. } = &mut self.inputs;
+            let (main, is_data) =
+                (self.fib.routes(), |index| links.iter().any(|link| link.index == index));
+            let of_class = |class| Arc::new(self.policy.routes(&main, class, is_data));
+            *routes = of_class(None);
+            *by_source = self
+                .policy
+                .classes()
+                .into_iter()
+                .map(|class| (class, of_class(Some(class))))
+                .collect();
+            self.network.unfollowed = self.fib.warnings(is_data, *forwards);
         }
         if has_new_routes || stale.backends {
             let locate = |ip| self.inputs.locate(ip);
@@ -231,6 +267,12 @@ impl Watcher {
         Ok(())
     }
 
+    async fn read_table(&self, table: u32) -> Result<Fib, NetlinkError> {
+        let mut fib = Fib::default();
+        self.netlink.visit_routes(table, |route| fib.insert(route.prefix, route.entry)).await?;
+        Ok(fib)
+    }
+
     async fn read_machine(&mut self) -> Result<(), NetlinkError> {
         for (name, link) in &mut self.network.links {
             *link = match self.netlink.link(name).await {
@@ -239,14 +281,22 @@ impl Watcher {
             };
         }
         self.inputs.links = self.network.links.iter().map(|(_, link)| *link).collect();
-        if self.has_local_link {
-            self.inputs.local_mtu =
-                self.netlink.link(WORKER_END).await.ok().map(|link| link.mtu as u16);
+        if let Some((name, _)) = self.network.links.get(usize::from(self.inputs.first_port())) {
+            let is_on = |path| {
+                std::fs::read(format!("/proc/sys/net/{path}/forwarding"))
+                    .is_ok_and(|text| !text.starts_with(b"0"))
+            };
+            self.inputs.forwards = [format!("ipv4/conf/{name}"), "ipv6/conf/all".into()].map(is_on);
         }
         let local = self.netlink.routes(LOCAL_TABLE).await?;
         self.fib.own_addresses = local.iter().filter_map(|route| route.own_address()).collect();
         self.network.connected = self.netlink.connected(&[]).await?;
         self.network.rules = self.netlink.policy_rules().await;
+        let mut policy = Policy::new(&self.network.rules, &self.sources.borrow());
+        for (table, routes) in &mut policy.tables {
+            *routes = self.read_table(*table).await?.routes();
+        }
+        self.policy = policy;
         Ok(())
     }
 

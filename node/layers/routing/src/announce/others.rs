@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use holdfast_node_cluster::Node;
 use holdfast_node_cluster::summary::Summary;
-use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState};
+use holdfast_schema::cluster::{ClusterState, DirectorId, Member, MemberState};
 
 /// This director's information about another director.
 #[derive(Clone, Debug)]
@@ -44,19 +44,21 @@ impl OtherDirector {
 
 /// Returns information about all directors except `excluded`.
 pub fn all_except(node: &Node, cluster: &ClusterState, excluded: DirectorId) -> Vec<OtherDirector> {
-    let peers = node.store.peers();
-    let others = cluster.members.values().filter(|m| m.id != excluded);
-    others
-        .map(|m| OtherDirector {
-            name: m.name.clone(),
-            state: m.state,
-            up: !m.down && peers.iter().find(|p| p.id == m.id).is_none_or(|p| p.up),
-            summary: match node.me() == Some(m.id) {
-                true => Some(node.summaries.own.load_full()),
-                false => node.summaries.get(m.id),
-            },
-        })
-        .collect()
+    cluster.members.values().filter(|m| m.id != excluded).map(|m| describe(node, m)).collect()
+}
+
+/// Returns information about one director.
+pub fn describe(node: &Node, member: &Member) -> OtherDirector {
+    OtherDirector {
+        name: member.name.clone(),
+        state: member.state,
+        up: !member.down
+            && node.store.peers().iter().find(|p| p.id == member.id).is_none_or(|p| p.up),
+        summary: match node.me() == Some(member.id) {
+            true => Some(node.summaries.own.load_full()),
+            false => node.summaries.get(member.id),
+        },
+    }
 }
 
 /// Checks that at least one of the directors can serve. The error explains why each of them cannot.
@@ -71,6 +73,18 @@ pub fn check_any_serves(others: &[OtherDirector]) -> Result<(), String> {
         "there are no other directors".to_owned()
     } else {
         reasons.join("; ")
+    })
+}
+
+/// Checks that the directors that can serve do not all fail the clients of a VIP, unless `leaving` fails them too.
+pub fn check_unimpaired(others: &[OtherDirector], leaving: &OtherDirector) -> Result<(), String> {
+    let impaired = |other: &OtherDirector| {
+        other.summary.as_ref().map(|s| s.impaired_vips.clone()).unwrap_or_default()
+    };
+    let serving = others.iter().filter(|other| other.unavailable_reason().is_none());
+    let common = serving.map(impaired).reduce(|a, b| &a & &b).unwrap_or_default();
+    common.difference(&impaired(leaving)).next().map_or(Ok(()), |vip| {
+        Err(format!("the other directors cannot reach all backends of {vip}"))
     })
 }
 

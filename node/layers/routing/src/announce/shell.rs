@@ -188,11 +188,13 @@ pub async fn run(
 
 impl Shell {
     /// Returns the VIPs that this director should not announce. A VIP is withheld if this director has reached none of
-    /// the VIP's backends for a while, but another ready director can reach at least one of them.
+    /// the VIP's backends for a while, or clients cannot reach one of them through it, but another ready director serves the VIP.
     fn withheld(&mut self, cluster: &Arc<ClusterState>, now_ms: u64) -> BTreeSet<IpAddr> {
         let (vips, served) = (cluster.vips(), self.readiness.health.healthy_vips(cluster));
-        let mut withheld =
-            self.unserved.observe(vips.into_iter().filter(|vip| !served.contains(vip)), now_ms);
+        let impaired =
+            self.readiness.health.unreached(cluster).into_iter().map(|backend| backend.vip);
+        let unserved = vips.into_iter().filter(|vip| !served.contains(vip)).chain(impaired);
+        let mut withheld = self.unserved.observe(unserved, now_ms);
         withheld.retain(|vip| self.node.summaries.any_serves(*vip));
         withheld
     }
@@ -441,13 +443,17 @@ impl Shell {
             let mut routes = DesiredRoutes::new();
             if let (Some(cluster), Some(me)) = (self.node.cluster(), self.node.me()) {
                 routes = demoted(self.routes(desired, &cluster, me, withheld), self.lacking);
-                lan.demote_without_lips(&mut routes, &cluster, me);
+                lan.demote_unusable(&mut routes, &cluster, me);
                 if !self.address_groups.as_ref().is_some_and(|(of, _)| Arc::ptr_eq(of, &cluster)) {
                     self.address_groups =
                         Some((cluster.clone(), AddressGroup::partition(cluster.all_listeners())));
                 }
                 let (view, now_ms) = (lan.view(), mono_ms());
-                if desired.vips != Level::Normal || !view.is_usable() || self.lacking > 0 {
+                if desired.vips != Level::Normal
+                    || !view.is_usable()
+                    || self.lacking > 0
+                    || lan.is_blocked()
+                {
                     self.unusable_ms = now_ms;
                 }
                 let groups = self.address_groups.as_ref().map_or(&[][..], |(_, groups)| groups);

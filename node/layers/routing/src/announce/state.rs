@@ -49,7 +49,7 @@ pub struct AnnouncerStatus {
 pub struct Announcer {
     pub(super) node: Arc<Node>,
     pub(super) forwarder: ForwarderCell,
-    pub(super) lan: Option<Arc<Lan>>,
+    pub(crate) lan: Option<Arc<Lan>>,
     /// Descriptors inherited from the previous process.
     pub fd_store: FdStorage,
     /// The guard. `None` if this director is not configured to announce routes.

@@ -34,7 +34,7 @@ pub enum Handover {
 impl Handover {
     /// Whether a router still depends on this director's routes.
     pub fn is_pending(&self) -> bool {
-        matches!(self, Handover::Vips(_) | Handover::Lips(_))
+        matches!(self, Handover::Vips(_) | Handover::Lips(_) | Handover::Lost(_))
     }
 }
 

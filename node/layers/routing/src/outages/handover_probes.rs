@@ -56,9 +56,9 @@ fn probe(node: &Node, sender: &watch::Sender<Handover>) -> io::Result<()> {
             let evidence = Evidence::new(me.0 as u16, &routers, &addresses.0, &addresses.1);
             (addresses, evidence, rand::random())
         });
-        let (answered, _) =
+        let received =
             prober.exchange((&evidence.probes, *token), evidence.due(), Instant::now() + ROUND);
-        let state = evidence.record(&answered, &routers);
+        let state = evidence.record(&received.answered, &routers);
         if sender.send_replace(state.clone()) != state {
             node.notify();
         }

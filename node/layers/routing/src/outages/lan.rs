@@ -63,7 +63,7 @@ impl Outages {
                     "exchanges no heartbeats on the LAN with {}, which is running",
                     list(&unheard)
                 ),
-                "connect the data interfaces of all directors to one LAN, and allow broadcasts of EtherType 0x88b5",
+                "connect the data interfaces of all directors to one LAN, and allow broadcasts of EtherType 0x88b5, or UDP to the port after that of `peer-address`",
             );
         }
         let outside =

@@ -4,7 +4,7 @@
 //! Any director can [merge](report::merge) the reports into a list of the cluster's outages. All delays are measured in
 //! rounds instead of elapsed time, so a director that was stalled does not mistake its own pause for an outage.
 //!
-//! [`delivery`], [`drops`], [`redirects`], [`sessions`], [`unanswered`], [`syn_floods`], [`unprotected`],
+//! [`delivery`], [`drops`], [`peers`], [`redirects`], [`sessions`], [`unanswered`], [`syn_floods`], [`unprotected`],
 //! `cookie_failures` and [`report`] make the decisions and do no I/O. [`packet`] encodes the ICMP probes that test
 //! delivery through the routers, `socket` sends the probes, and [`watch`] is the thread that runs the rounds.
 
@@ -15,6 +15,8 @@ pub mod handover;
 pub mod handover_probes;
 mod lan;
 pub mod packet;
+mod peer_paths;
+pub mod peers;
 pub mod redirects;
 pub mod report;
 pub mod resources;

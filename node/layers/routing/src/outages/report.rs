@@ -60,6 +60,9 @@ pub struct Report {
     pub syns: Syns,
     /// The recent effects of floods on second copies.
     pub floods: FloodEffects,
+    /// In LAN mode, the addresses at which other directors do not answer. `None` if the director sends no probes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unanswered_paths: Option<BTreeSet<super::peers::Path>>,
     /// The director's routers.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub routers: Vec<RouterStatus>,

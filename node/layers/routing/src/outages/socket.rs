@@ -4,7 +4,7 @@
 //! directors' subnet would redirect the probes to another director, and later probes would no longer pass through the
 //! router.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
@@ -40,7 +40,18 @@ const SNAP_LEN: usize = 128;
 /// Sends and receives probes, with one packet socket for each address family.
 pub struct Prober {
     sockets: [Socket; 2],
-    links: BTreeMap<String, LinkAddr>,
+    pub(super) links: BTreeMap<String, LinkAddr>,
+}
+
+/// The frames that arrived during an exchange.
+#[derive(Default)]
+pub struct Received {
+    /// The responding director for the index of each answered probe.
+    pub answered: BTreeMap<usize, u16>,
+    /// The ICMP redirects.
+    pub redirects: Vec<Redirect>,
+    /// For each probe or answer, the sender's MAC address, the address family, and whether it is an echo reply.
+    pub senders: BTreeSet<([u8; 6], usize, bool)>,
 }
 
 /// Builds a socket filter that accepts only redirects and frames with the probes' magic number, so that other traffic
@@ -166,25 +177,26 @@ impl Prober {
         Ok(routers)
     }
 
-    /// Sends the probes whose indexes are in `due`, and waits until `deadline`. Returns a map and the ICMP redirects
-    /// that arrived. The map gives the responding director for the index of each answered probe. Late replies to an
+    /// Sends the probes whose indexes are in `due`, and waits until `deadline`. Late replies to an
     /// earlier call count too, if that call used the same `first_token`.
     pub fn exchange(
         &self,
         (probes, first_token): (&[Probe], u64),
         due: impl IntoIterator<Item = usize>,
         deadline: Instant,
-    ) -> (BTreeMap<usize, u16>, Vec<Redirect>) {
-        let (mut answered, mut redirects) = (BTreeMap::new(), Vec::new());
+    ) -> Received {
+        let mut received = Received::default();
+        let Received { answered, redirects, senders } = &mut received;
         let mut receive = || {
             let mut frame = [0; SNAP_LEN];
-            for mut socket in &self.sockets {
+            for (family, mut socket) in self.sockets.iter().enumerate() {
                 for _ in 0..MAX_FRAMES {
                     let Ok(length) = socket.read(&mut frame) else { break };
                     redirects.extend(packet::redirect(&frame[..length]));
                     let Some((token, is_reply, responder)) = packet::token(&frame[..length]) else {
                         continue;
                     };
+                    senders.extend(frame[6..].first_chunk().map(|mac| (*mac, family, is_reply)));
                     let index = token.wrapping_sub(first_token) as usize;
                     if probes.get(index).is_some_and(|probe| probe.accepts(is_reply)) {
                         answered.insert(index, responder);
@@ -201,7 +213,7 @@ impl Prober {
         }
         std::thread::sleep(deadline.saturating_duration_since(Instant::now()).max(BURST_PAUSE));
         receive();
-        (answered, redirects)
+        received
     }
 
     /// Sends one probe. A probe that cannot be sent counts as lost. A send failure causes no false outage, because lost

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use holdfast_admin::{Announcement, LeadingDrop, Outage, OutageKind, SynDefence, Unprotected};
 use holdfast_director::core::{Count, DropReason};
 use holdfast_director::counter_slots::{PairTotals, Sender, Totals};
-use holdfast_node_backends::health::service::Health;
+use holdfast_node_backends::health::service::{Health, Unreached};
 use holdfast_node_cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
 use holdfast_node_cluster::{Node, Shutdown, broadcast};
 use holdfast_node_os::bird::BirdWatch;
@@ -34,12 +34,14 @@ use serde::{Deserialize, Serialize};
 use super::cookie_failures::{self, CookieFailures};
 use super::delivery::{OUTAGE_LOSSES, Probe, Targets, Test, Traffic, family};
 use super::drops::{Drops, Sample};
+use super::peer_paths;
+use super::peers::{self, PeerProbes};
 use super::redirects::Redirects;
 use super::report::{self, Finding, Merged, MtuAge, Report};
 use super::resources::{self, Shortages};
 use super::routers::Paths;
 use super::sessions::Sessions;
-use super::socket::Prober;
+use super::socket::{Prober, Received};
 use super::syn_floods::{self, Syns};
 use super::unanswered::{Counts, Pair, Rule, Tracker};
 use super::unprotected::{self, RecentRise, Reported};
@@ -159,6 +161,11 @@ pub fn run(outages: &Outages) {
             }
             watch.log(merged.outages);
             watch.probe(me, deadline);
+            if let (Some(lan), Some(forwarder), Some(prober), Some(results)) =
+                (&outages.lan, outages.forwarder.get(), &mut watch.prober, &mut watch.peers)
+            {
+                peer_paths::probe((node, lan, &forwarder.tables()), prober, results, deadline);
+            }
         }
         std::thread::sleep(deadline.saturating_duration_since(Instant::now()));
     }
@@ -184,6 +191,8 @@ struct Watch {
     sessions: Sessions,
     tracker: Tracker,
     lan: super::lan::Outages,
+    /// `None` while this director has no working LAN to probe the others from.
+    peers: Option<PeerProbes>,
     /// The other directors that reported in the last round.
     reporters: Vec<DirectorId>,
     logged: Vec<Outage>,
@@ -261,10 +270,26 @@ impl Watch {
         report
             .findings
             .extend(faults.map(|fault| Finding::new(OutageKind::Interface, fault, remedy)));
+        let unreached =
+            node.cluster().filter(|_| active).map(|cluster| outages.health.unreached(&cluster));
+        report.findings.extend(unreached.iter().flatten().next().map(
+            |Unreached { backend, reason, .. }| {
+                let message = format!(
+                    "connections through this director cannot reach backend {backend}: {reason}"
+                );
+                Finding::new(
+                    OutageKind::ListenerUnanswered,
+                    message,
+                    "correct that on this machine; other directors are preferred meanwhile",
+                )
+            },
+        ));
         // On a LAN, no router stands between the hosts and the directors.
-        if outages.lan.is_none() {
-            self.check_delivery(&context, &traffic, &mut report);
-        } else if active {
+        match &outages.lan {
+            None => self.check_delivery(&context, &traffic, &mut report),
+            Some(lan) => self.check_peers(&context, lan, &mut report),
+        }
+        if outages.lan.is_some() && active {
             let silent = network.hops.gateways.iter().filter(|(_, gateway)| !gateway.is_resolved());
             report.warnings.extend(silent.map(|((_, ip), _)| {
                 format!("the gateway {ip} does not answer, so only hosts on the LAN are served")
@@ -294,6 +319,21 @@ impl Watch {
         }
         report.mtu_is_new = self.mtu_age.record(report.mtu);
         report
+    }
+
+    /// Reports the results of this director's probes on the LAN, and applies those of the other directors.
+    fn check_peers(&mut self, context: &RoundContext<'_>, lan: &Lan, report: &mut Report) {
+        self.peers = (lan.view().is_usable() && self.prober.is_some())
+            .then(|| self.peers.take().unwrap_or_default());
+        report.unanswered_paths = self.peers.as_ref().map(PeerProbes::unanswered);
+        let others = context.others.iter();
+        let reports =
+            others.filter_map(|(id, other)| Some((*id, other.unanswered_paths.as_ref()?)));
+        let unknown = PeerProbes::default();
+        let blocked =
+            self.peers.as_ref().unwrap_or(&unknown).blocked(context.me, &Vec::from_iter(reports));
+        report.findings.extend(peers::finding(&blocked));
+        lan.set_blocked(blocked);
     }
 
     /// Examines BGP and BFD.
@@ -518,7 +558,7 @@ impl Watch {
     fn probe(&mut self, me: DirectorId, deadline: Instant) {
         let (Some(prober), Some(targets)) = (&self.prober, &self.targets) else { return };
         let probes = self.paths.plan(targets);
-        let (answered, redirects) =
+        let Received { answered, redirects, .. } =
             prober.exchange((&probes, rand::random()), 0..probes.len(), deadline);
         self.redirects.record(targets, &redirects);
         let is_lip = |index: usize| matches!(probes[index].test, Test::Address(ip) if targets.lips.contains(&ip));

@@ -60,7 +60,7 @@ pub fn build(
         cluster,
         (me, spec.max_persistence_entries),
         (health, &Leases::new()),
-        NextHops::from_routes(hops.table.clone(), None),
+        hops.index(None),
         previous,
     )
 }
@@ -167,7 +167,7 @@ pub async fn run(
                     && i.leases.0 == inputs.leases.0
                     && i.network.links == inputs.network.links
                     && (Arc::ptr_eq(&i.network.hops, &inputs.network.hops)
-                        || i.network.hops.table == inputs.network.hops.table)
+                        || i.network.hops.routes_like(&inputs.network.hops))
                     && (Arc::ptr_eq(&i.health, &inputs.health) || i.health == inputs.health)
             });
             if !built.as_ref().is_some_and(|(c, _)| Arc::ptr_eq(c, &cluster)) {
@@ -176,6 +176,9 @@ pub async fn run(
                 let gateways = inputs.network.hops.gateways.keys().filter(|_| lan.is_some());
                 let backends = backends.map(|backend| backend.spec.address.ip());
                 demand.set_backends(backends.chain(gateways.map(|(_, ip)| *ip)).collect());
+                demand.set_sources(
+                    cluster.vips().into_iter().chain(cluster.lips.keys().copied()).collect(),
+                );
             }
             if built.as_ref().is_some_and(|(_, old)| old.network.links != inputs.network.links) {
                 forwarder.get().inspect(|forwarder| forwarder.check_interfaces());
@@ -207,8 +210,7 @@ async fn install(
     let work = tokio::task::spawn_blocking(move || {
         let Some(forwarder) = forwarder.get() else { return false };
         let previous = forwarder.tables();
-        let requests = inputs.network.demand.requests.clone();
-        let hops = NextHops::from_routes(inputs.network.hops.table.iter().cloned(), Some(requests));
+        let hops = inputs.network.hops.index(Some(&inputs.network.demand.requests));
         let usable = without_lips(&cluster, &inputs.conflicting_lips);
         let tables = build_with(
             &usable,

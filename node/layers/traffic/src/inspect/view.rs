@@ -193,6 +193,7 @@ fn hop(tables: &ForwardingTables, to: String, address: IpAddr) -> ViewedHop {
     let route = tables.route_to(&address.into());
     let kind = match route {
         Route::Unusable => "no route",
+        Route::Kernel(_) => "this machine's kernel",
         Route::Gateway(_) => "gateway",
         Route::Neighbour(_) => "neighbour",
         Route::Cached(_) => "unconfirmed neighbour",

@@ -5,15 +5,16 @@
 //! [`heartbeat`] and [`frames`] encode the frames. These modules do no I/O.
 //!
 //! [`responder`] is the thread that sends and receives the frames. [`service`] supplies it with [`Settings`], and
-//! [`kernel`] maintains the kernel's state. [`report`] describes the resulting [`view`] to the operator.
+//! [`multicast`] joins the groups. [`fallback`] repeats heartbeats by UDP. [`report`] describes the resulting [`view`] to the operator.
 
 pub mod address;
 pub mod assign;
+pub mod fallback;
 pub mod frames;
 pub mod heartbeat;
-pub mod kernel;
 pub mod linked;
 pub mod machine;
+pub mod multicast;
 pub mod peers;
 pub mod preference;
 pub mod report;
@@ -22,6 +23,7 @@ pub mod second_link;
 pub mod service;
 pub mod view;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -33,7 +35,7 @@ use holdfast_node_cluster::Node;
 use holdfast_node_os::clock::mono_ms;
 use holdfast_node_os::interface::Interface;
 use holdfast_node_os::netlink::routes::DesiredRoutes;
-use holdfast_node_os::netlink::routes::METRIC_WORSE;
+use holdfast_node_os::netlink::routes::{METRIC_DRAINING, METRIC_WORSE};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use view::View;
@@ -52,6 +54,24 @@ pub struct Settings {
     pub interfaces: Vec<Interface>,
     /// For each interface, the hosts whose replies show that its link works.
     pub neighbours: Vec<Vec<IpAddr>>,
+    /// The other directors.
+    pub peers: BTreeMap<DirectorId, PeerMachine>,
+}
+
+/// The machine of another director.
+#[derive(Clone, PartialEq, Debug)]
+pub struct PeerMachine {
+    /// Its addresses, beginning with its peer address.
+    pub addresses: Vec<IpAddr>,
+    /// The port of its [`fallback`] socket.
+    pub port: u16,
+}
+
+impl PeerMachine {
+    /// Its addresses in the subnets of an interface.
+    pub fn addresses_on(&self, interface: &Interface) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().copied().filter(|ip| interface.source_for(*ip).is_some())
+    }
 }
 
 impl Settings {
@@ -86,6 +106,7 @@ pub struct Lan {
     settings: ArcSwapOption<Settings>,
     offers: ArcSwap<DesiredRoutes>,
     view: ArcSwap<View>,
+    blocked: ArcSwap<BTreeSet<IpAddr>>,
     /// Wakes the thread after a change of the settings or the offers.
     wake: EventFd,
     events: [AtomicU64; Event::ALL.len()],
@@ -103,6 +124,7 @@ impl Lan {
             settings: ArcSwapOption::empty(),
             offers: ArcSwap::default(),
             view: ArcSwap::default(),
+            blocked: ArcSwap::default(),
             wake: EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)?,
             events: Default::default(),
             detached_ms: AtomicU64::new(0),
@@ -118,9 +140,22 @@ impl Lan {
         }
     }
 
-    /// Lowers the preference of the VIPs if all LIPs of one address family of this director are in conflict, because
-    /// the director then cannot open full-NAT sessions.
-    pub fn demote_without_lips(
+    /// Records the addresses at which the other directors' probes get no answer from this director.
+    pub fn set_blocked(&self, blocked: BTreeSet<IpAddr>) {
+        if **self.blocked.load() != blocked {
+            self.blocked.store(Arc::new(blocked));
+            self.node.notify();
+        }
+    }
+
+    /// Whether this director cannot serve some address.
+    pub fn is_blocked(&self) -> bool {
+        !self.blocked.load().is_empty()
+    }
+
+    /// Makes this director the last resort for its blocked addresses. Also lowers the preference of the VIPs if one of its
+    /// LIPs is blocked, or if all its LIPs of one address family are in conflict, because its full-NAT sessions then fail.
+    pub fn demote_unusable(
         &self,
         routes: &mut DesiredRoutes,
         cluster: &ClusterState,
@@ -131,7 +166,13 @@ impl Lan {
             let mut own = cluster.lips_of(me).filter(|own| own.is_ipv4() == lip.is_ipv4());
             cluster.lips_of(me).any(|own| own == *lip) && own.all(|own| conflicts.contains(&own))
         };
-        if conflicts.iter().any(lacks_family) {
+        let blocked = self.blocked.load();
+        for ip in blocked.iter() {
+            routes.entry(*ip).and_modify(|metric| *metric += METRIC_DRAINING);
+        }
+        if conflicts.iter().any(lacks_family)
+            || cluster.lips_of(me).any(|lip| blocked.contains(&lip))
+        {
             for (_, metric) in routes.iter_mut().filter(|(ip, _)| !cluster.lips.contains_key(ip)) {
                 *metric = METRIC_WORSE.max(*metric);
             }

@@ -4,7 +4,7 @@
 //! does not make the other directors take over.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -23,6 +23,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{LinkAddr, recvfrom, setsockopt, sockopt};
 use socket2::{SockFilter, Socket};
 
+use super::fallback::{self, Copies};
 use super::frames::{self, ADVERTISEMENT, ICMP_V6, Message, SOLICITATION, TYPE_ARP};
 use super::heartbeat::{self, Rejection};
 use super::machine::{Arrival, Machine, Output};
@@ -39,6 +40,8 @@ const BATCH: usize = 64;
 /// The size of the sockets' buffers, which hold the largest table.
 const BUFFER_BYTES: usize = 2 << 20;
 
+const MAX_FRAME: usize = 1_514;
+
 /// A decision that is older than this is not carried out, because the thread was suspended after making it.
 const STALE_MS: u64 = 250;
 
@@ -51,7 +54,7 @@ const RESOLUTION_POLL_MS: u64 = 2;
 const FIRST_REPLY_MS: u64 = 1_000;
 
 /// The maximum number of waiting answers. Further requests are answered at once.
-const MAX_WAITING: usize = 64;
+const MAX_WAITING: usize = 1_024;
 
 /// The number of known hosts that an urgent link check sends to, in addition to the host that was last received.
 const LINK_CHECK_HOSTS: usize = 3;
@@ -61,11 +64,13 @@ pub struct Sockets {
     heartbeats: Socket,
     arp: Socket,
     discovery: Socket,
+    /// The socket for [`fallback`], unless its port is in use.
+    copies: Option<UdpSocket>,
 }
 
 impl Sockets {
     /// Opens the sockets. Needs `CAP_NET_RAW`.
-    pub fn open() -> io::Result<Sockets> {
+    pub fn open(peer_address: SocketAddr) -> io::Result<Sockets> {
         const LOAD_BYTE: u16 = (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16;
         const EQUALS: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
         const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
@@ -83,13 +88,16 @@ impl Sockets {
         // The default sizes suffice for a few thousand addresses, so a failure is ignored.
         let _ = setsockopt(&heartbeats, sockopt::RcvBufForce, &BUFFER_BYTES);
         let _ = setsockopt(&heartbeats, sockopt::SndBufForce, &BUFFER_BYTES);
-        Ok(Sockets { heartbeats, arp: packet_socket(TYPE_ARP)?, discovery })
+        let copies = fallback::open(peer_address).inspect_err(|error| {
+            tracing::warn!(%error, port = fallback::port(peer_address), "cannot open the UDP port for heartbeats");
+        });
+        Ok(Sockets { heartbeats, arp: packet_socket(TYPE_ARP)?, discovery, copies: copies.ok() })
     }
 }
 
 /// Passes the waiting frames of the data interfaces to `handle`. Returns whether more frames may be waiting.
 fn drain(socket: &Socket, settings: &Settings, mut handle: impl FnMut(usize, &[u8])) -> bool {
-    let mut frame = [0; 1_514];
+    let mut frame = [0; MAX_FRAME];
     for _ in 0..BATCH {
         let Ok((length, from)) = recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut frame) else {
             return false;
@@ -112,6 +120,7 @@ struct Responder<'n> {
     page: &'static SharedPage,
     sockets: &'n Sockets,
     machine: Machine,
+    copies: Copies,
     /// The initial term. The term increases by one each time the guard withdraws this director's addresses.
     first_term: u64,
     /// The term and the offers that the machine has.
@@ -134,6 +143,7 @@ pub fn run(lan: &Lan, page: &'static SharedPage, forwarder: &ForwarderCell, sock
         page,
         sockets,
         machine: Machine::default(),
+        copies: Copies::default(),
         // Derive the first term from the wall clock. Terms then increase across restarts even if the boot
         // count cannot be written to disk.
         first_term: SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64),
@@ -154,15 +164,22 @@ pub fn run(lan: &Lan, page: &'static SharedPage, forwarder: &ForwarderCell, sock
         let is_new = configured.as_ref().is_none_or(|old| !Arc::ptr_eq(old, &settings));
         if is_new {
             responder.machine.configure(settings.config.clone());
+            if let Some(Err(error)) =
+                sockets.copies.as_ref().map(|socket| fallback::confine(socket, &settings))
+            {
+                tracing::debug!(%error, "cannot bind the UDP socket for heartbeats to its interface");
+            }
             configured = Some(settings.clone());
         }
         if responder.update_offers() || is_new {
             responder.page.set_farewell(&settings.key.seal(&responder.machine.farewell()));
         }
         let pause_ms = responder.step(&settings);
-        let Sockets { heartbeats, arp, discovery } = sockets;
-        let mut fds = [heartbeats.as_fd(), arp.as_fd(), discovery.as_fd(), lan.wake.as_fd()]
-            .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+        let Sockets { heartbeats, arp, discovery, copies } = sockets;
+        let copies = copies.as_ref().map_or(heartbeats.as_fd(), AsFd::as_fd);
+        let mut fds =
+            [heartbeats.as_fd(), copies, arp.as_fd(), discovery.as_fd(), lan.wake.as_fd()]
+                .map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         // An interrupted wait only makes the next step early.
         let _ = poll(&mut fds, PollTimeout::from(pause_ms as u16));
     }
@@ -216,20 +233,22 @@ impl Responder<'_> {
     }
 
     fn receive(&mut self, settings: &Settings, now_ms: u64) -> bool {
-        let Sockets { heartbeats, arp, discovery } = self.sockets;
+        let Sockets { heartbeats, arp, discovery, copies } = self.sockets;
         let mut flooded = drain(heartbeats, settings, |_, frame| {
-            let accepted = settings.key.open(frame).map(|h| self.machine.on_heartbeat(h, now_ms));
-            if let Some(sender) =
-                settings.key.claimed_sender(frame).filter(|id| !settings.config.others.contains(id))
-            {
-                self.lan.node.store.note_former_member(sender);
-            }
-            self.lan.count(match accepted {
-                Ok(true) => Event::HeartbeatReceived,
-                Err(Rejection::OtherCluster) => Event::HeartbeatOtherCluster,
-                Ok(false) | Err(Rejection::Invalid) => Event::HeartbeatRejected,
-            });
+            self.on_heartbeat(settings, frame, None, now_ms)
         });
+        if let Some(socket) = copies {
+            let (mut datagram, mut count) = ([0; 1 + MAX_FRAME], 0);
+            while count < BATCH
+                && let Ok(length) = socket.recv(&mut datagram)
+            {
+                if let [request, frame @ ..] = &datagram[..length] {
+                    self.on_heartbeat(settings, frame, Some(*request != 0), now_ms);
+                }
+                count += 1;
+            }
+            flooded |= count == BATCH;
+        }
         for socket in [arp, discovery] {
             flooded |= drain(socket, settings, |index, frame| {
                 if let Some(message) = frames::parse(frame) {
@@ -238,6 +257,32 @@ impl Responder<'_> {
             });
         }
         flooded
+    }
+
+    /// `request` is `None` for a frame from the LAN, and otherwise the request of its [`fallback`] datagram.
+    fn on_heartbeat(
+        &mut self,
+        settings: &Settings,
+        frame: &[u8],
+        request: Option<bool>,
+        now_ms: u64,
+    ) {
+        let accepted = settings.key.open(frame).map(|heartbeat| {
+            self.copies.on_heartbeat(heartbeat.from, request, now_ms);
+            self.machine.on_heartbeat(heartbeat, now_ms)
+        });
+        if let Some(sender) =
+            settings.key.claimed_sender(frame).filter(|id| !settings.config.others.contains(id))
+        {
+            self.lan.node.store.note_former_member(sender);
+        }
+        self.lan.count(match accepted {
+            Ok(true) => Event::HeartbeatReceived,
+            // The frame itself has arrived before its copy.
+            Ok(false) if request.is_some() => return,
+            Err(Rejection::OtherCluster) => Event::HeartbeatOtherCluster,
+            Ok(false) | Err(Rejection::Invalid) => Event::HeartbeatRejected,
+        });
     }
 
     fn on_message(&mut self, settings: &Settings, index: usize, message: Message, now_ms: u64) {
@@ -250,6 +295,10 @@ impl Responder<'_> {
         };
         self.machine.on_message(&message, arrival, now_ms);
         if settings.config.macs.contains(&message.mac) {
+            // The BPF programs return this machine's own requests. One without a sender is a probe of this thread.
+            if message.sender.is_some_and(|sender| !addresses.contains_key(&sender)) {
+                self.answer(settings, &message, false);
+            }
             return;
         }
         let host = message.sender.filter(|host| on_link(host) && !addresses.contains_key(host));
@@ -304,7 +353,11 @@ impl Responder<'_> {
         let Some(first) = settings.interfaces.first() else { return };
         match output {
             Output::Heartbeat(heartbeat) => {
-                self.send(first, &settings.key.seal(&heartbeat), Some(Event::HeartbeatSent));
+                let frame = settings.key.seal(&heartbeat);
+                self.send(first, &frame, Some(Event::HeartbeatSent));
+                if let Some(socket) = &self.sockets.copies {
+                    self.copies.send(socket, settings, &frame, mono_ms());
+                }
             }
             Output::Announce(address, form) => {
                 let Some(interface) = settings.interface_of(address) else { return };

@@ -11,20 +11,19 @@ use holdfast_config::NodeSpec;
 use holdfast_node_cluster::Shutdown;
 use holdfast_node_os::clock::{mono_ms, next_tick};
 use holdfast_node_os::interface::Interface;
-use holdfast_node_os::netlink::Netlink;
 use holdfast_node_os::netlink::network::Network;
-use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::cluster::{ClusterState, DirectorId, Member};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use nix::ifaddrs::getifaddrs;
 
 use super::frames::mac_text;
 use super::heartbeat::Key;
-use super::kernel::Kernel;
 use super::linked::Linked;
 use super::machine::Config;
+use super::multicast::Memberships;
 use super::view::View;
-use super::{Lan, Settings};
+use super::{Lan, PeerMachine, Settings, fallback};
 
 /// Polling interval.
 const TICK: Duration = Duration::from_millis(100);
@@ -92,7 +91,21 @@ fn settings(
     };
     let key =
         Key::derive(&cluster.cluster_id, &cluster.bucket_key, cluster.authentication_secret());
-    Some(Settings { config, key, interfaces, neighbours })
+    let machine = |member: &Member| {
+        let hosts =
+            member.connected.iter().filter(|prefix| **prefix == Prefix::host(prefix.address()));
+        let addresses = [member.address.ip()].into_iter().chain(hosts.map(Prefix::address));
+        let is_global = |ip: &IpAddr| !matches!(ip, IpAddr::V6(v6) if v6.is_unicast_link_local());
+        (
+            member.id,
+            PeerMachine {
+                addresses: addresses.filter(is_global).collect(),
+                port: fallback::port(member.address),
+            },
+        )
+    };
+    let peers = cluster.members.values().filter(|member| member.id != me).map(machine).collect();
+    Some(Settings { config, key, interfaces, neighbours, peers })
 }
 
 /// Reads the data interfaces. If a required interface has disappeared, its last known state is used. An extra interface
@@ -114,10 +127,10 @@ fn read_interfaces(
 }
 
 /// Runs until the daemon withdraws its addresses to shut down.
-pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
+pub async fn run(lan: Arc<Lan>) {
     let node = &lan.node;
     let (mut cluster_changed, mut network_changed) = (node.store.cluster(), node.network.clone());
-    let (mut kernel, mut logged) = (Kernel::new(node.spec.interfaces()), lan.view());
+    let (mut memberships, mut logged) = (Memberships::default(), lan.view());
     let mut linked = Linked::default();
     let (mut refresh_ms, mut last_contact) = (0, (BTreeSet::new(), false, false));
     while !node.has_begun(Shutdown::Withdrawing) {
@@ -141,7 +154,7 @@ pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
             let new =
                 settings(&cluster, (me, incarnation), &node.spec, &network, interfaces, contact);
             if let Some(new) = new.filter(|new| old.as_deref() != Some(new)) {
-                kernel.join_groups(&new);
+                memberships.join_groups(&new);
                 lan.settings.store(Some(Arc::new(new)));
                 lan.wake();
             }
@@ -151,8 +164,6 @@ pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
             for (director, address) in &view.peer_addresses {
                 node.store.suggest_address(*director, *address);
             }
-            let held = view.held_by(me).collect();
-            kernel.set_routes(&netlink, &settings, held).await;
             if !Arc::ptr_eq(&view, &logged) {
                 log_changes(&lan, &logged, &view, me);
                 logged = view;
@@ -168,9 +179,6 @@ pub async fn run(lan: Arc<Lan>, netlink: Netlink) {
             }
             () = next_tick(TICK) => {}
         }
-    }
-    if let Some(settings) = lan.settings() {
-        kernel.set_routes(&netlink, &settings, Vec::new()).await;
     }
 }
 

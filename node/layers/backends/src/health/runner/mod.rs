@@ -286,10 +286,15 @@ impl Runner {
     ) -> Result<(), Failure> {
         let mut answers = Vec::new();
         if let Some(sender) = self.sender.get() {
-            let checks = target.services.iter().map(|at| reach::check(sender, *at, id, timeout));
+            let checks =
+                target.services.iter().map(|at| reach::check(sender, (*at, false), id, timeout));
             answers = futures_util::future::join_all(checks).await.into_iter().flatten().collect();
+            // A group with a full-NAT listener has no `services`.
+            if let Some(service) = target.translated {
+                answers.extend(reach::check_translated(sender, service, id, timeout).await);
+            }
         }
-        let all_checked = answers.len() == target.services.len();
+        let all_checked = answers.len() >= target.services.len();
         // A failure counts only if every VIP was checked, because the backend may answer at a VIP that was not checked.
         let reachability = reach::classify(answers).filter(|reachability| {
             all_checked || matches!(reachability, Reachability::Reachable(_))
@@ -366,6 +371,12 @@ impl Runner {
             Some((*id, tracked.inherit(backends.get(&tracked.id)?.local())))
         });
         backends.iter().map(|(id, state)| (*id, state.local())).chain(inherited).collect()
+    }
+
+    /// The backends of full-NAT listeners that clients cannot reach through this director, each with the reason.
+    pub fn obstacles(&self) -> BTreeMap<BackendId, String> {
+        let backends = self.backends.lock();
+        backends.iter().filter_map(|(id, state)| Some((*id, state.obstacle()?.clone()))).collect()
     }
 
     /// The health report for the other directors.

@@ -92,6 +92,14 @@ impl BackendState {
         self.target().is_some_and(|target| self.partial_failures >= target.health.fall.max(1))
     }
 
+    /// The reason why the backend is unhealthy, if it is that clients' packets do not reach its own address.
+    pub(super) fn obstacle(&self) -> Option<&String> {
+        let is_translated = self.target()?.translated.is_some();
+        self.reason
+            .as_ref()
+            .filter(|_| is_translated && self.unreachable && self.healthy() == Some(false))
+    }
+
     pub(super) fn is_uncheckable(&self) -> bool {
         self.uncheckable
     }
@@ -103,7 +111,7 @@ impl BackendState {
 
     /// Replaces the backend's task, but keeps its health state.
     pub(super) fn start_checks(&mut self, target: Arc<Target>, task: AbortHandle) {
-        self.unreachable &= !target.services.is_empty();
+        self.unreachable &= !target.services.is_empty() || target.translated.is_some();
         (self.reason, self.warning, self.check_warning) = (None, None, None);
         self.checks = Some(Checks { target, task });
     }

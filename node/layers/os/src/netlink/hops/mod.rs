@@ -7,11 +7,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use holdfast_director::port;
-use holdfast_director::tables::Route;
-use holdfast_director::xdp::local_link::MAC;
+use holdfast_director::tables::{NeighbourRequests, NextHops, Route};
 use holdfast_schema::prefix::Prefix;
 
-use super::fib::{RouteEntry, Routes, Via};
+use super::fib::{RouteEntry, Routes, Unsupported, Via};
 
 /// A data interface.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -50,11 +49,38 @@ pub use holdfast_director::tables::NextHop as Hop;
 pub struct Hops {
     /// The prefixes and how to reach each of them, sorted with the longest prefix first.
     pub table: Vec<(Prefix, Route)>,
+    /// The tables that replace `table` for the sources in a prefix. The first match applies.
+    pub by_source: Vec<(Prefix, Vec<(Prefix, Route)>)>,
+    /// The prefixes that are unusable only because the kernel does not forward.
+    unforwarded: BTreeSet<Prefix>,
     /// The gateways on the data interfaces.
     pub gateways: BTreeMap<NeighbourKey, Gateway>,
 }
 
 impl Hops {
+    /// Builds the workers' table. Its lookups add unresolved addresses to `requests`.
+    pub fn index(&self, requests: Option<&Arc<NeighbourRequests>>) -> NextHops {
+        let index = |table: &[(Prefix, Route)]| {
+            NextHops::from_routes(table.iter().cloned(), requests.cloned())
+        };
+        index(&self.table).with_source_tables(
+            self.by_source.iter().map(|(sources, table)| (*sources, index(table))).collect(),
+        )
+    }
+
+    /// Whether an address would be reachable if the kernel forwarded packets.
+    pub fn needs_forwarding(&self, to: IpAddr) -> bool {
+        self.table
+            .iter()
+            .find(|(prefix, _)| prefix.contains(to))
+            .is_some_and(|(prefix, _)| self.unforwarded.contains(prefix))
+    }
+
+    /// Whether the workers' table would be the same.
+    pub fn routes_like(&self, other: &Hops) -> bool {
+        self.table == other.table && self.by_source == other.by_source
+    }
+
     /// Returns the route with the longest prefix that matches the address.
     pub fn route(&self, to: IpAddr) -> Route {
         let found = self.table.iter().find(|(prefix, _)| prefix.contains(to));
@@ -112,8 +138,12 @@ pub struct Inputs {
     pub links: Vec<Link>,
     /// The routes.
     pub routes: Arc<Routes>,
-    /// The MTU of the local link, if there is one.
-    pub local_mtu: Option<u16>,
+    /// The routes that replace `routes` for the sources in a prefix. The first match applies.
+    pub by_source: Vec<(Prefix, Arc<Routes>)>,
+    /// Whether the director is in LAN mode.
+    pub is_lan: bool,
+    /// For IPv4 and for IPv6, whether the kernel forwards the packets that arrive on [`Inputs::first_port`].
+    pub forwards: [bool; 2],
     /// The MAC addresses in the kernel's neighbour cache, and whether each is static.
     pub cached: BTreeMap<NeighbourKey, ([u8; 6], bool)>,
     /// The neighbours that the [`Resolver`](super::resolver::Resolver) keeps up to date. An entry without a MAC address is an
@@ -175,10 +205,63 @@ impl Inputs {
 
     /// Computes the next hops. `previous` has the last known MAC addresses of the gateways.
     pub fn compute(&self, previous: &Hops) -> Hops {
-        let (mut gateways, mut routed) = (BTreeMap::new(), BTreeMap::new());
+        let mut gateways = BTreeMap::new();
+        let table = self.table(previous, &mut gateways);
+        let by_source = self.by_source.iter().map(|(sources, routes)| {
+            let inputs = Inputs { routes: routes.clone(), ..self.clone() };
+            (*sources, inputs.table(previous, &mut gateways))
+        });
+        let unforwarded =
+            self.routes.all.iter().filter(|(prefix, routes)| {
+                self.needs_kernel(routes) && !self.forwards_to(**prefix)
+            });
+        Hops {
+            table,
+            by_source: by_source.collect(),
+            unforwarded: unforwarded.map(|(prefix, _)| *prefix).collect(),
+            gateways,
+        }
+    }
+
+    /// The port at which the kernel receives packets that belong to no particular interface.
+    pub fn first_port(&self) -> u8 {
+        self.links.iter().position(|link| link.up).unwrap_or(0) as u8
+    }
+
+    /// The route that passes packets to the kernel, as if they had arrived on `port`.
+    fn kernel_at(&self, port: u8) -> Route {
+        self.links.get(usize::from(port)).filter(|link| link.up).map_or(Route::Unusable, |link| {
+            let mtu = link.mtu.min(u16::MAX.into()) as u16;
+            Route::Kernel(Hop {
+                src_mac: port::alias(port::kernel_at(port)),
+                dst_mac: link.mac,
+                mtu,
+            })
+        })
+    }
+
+    /// Whether only the kernel can follow a prefix's routes.
+    fn needs_kernel(&self, routes: &[RouteEntry]) -> bool {
+        let leads_on = |best: &RouteEntry| {
+            !best.via.is_empty() || best.unsupported == Some(Unsupported::HiddenHops)
+        };
+        routes.first().is_some_and(leads_on) && self.exits(routes).is_empty()
+    }
+
+    fn forwards_to(&self, prefix: Prefix) -> bool {
+        self.forwards[usize::from(prefix.address().is_ipv6())]
+    }
+
+    /// Computes the table of `self.routes`, and adds its gateways to `gateways`.
+    fn table(
+        &self,
+        previous: &Hops,
+        gateways: &mut BTreeMap<NeighbourKey, Gateway>,
+    ) -> Vec<(Prefix, Route)> {
+        let mut routed = BTreeMap::new();
         let mut sets: BTreeSet<Arc<[Hop]>> = BTreeSet::new();
         for (prefix, routes) in &self.routes.all {
-            let hops = self.through_gateways(*prefix, routes, previous, &mut gateways);
+            let hops = self.through_gateways(*prefix, routes, previous, gateways);
             if !hops.is_empty() {
                 let shared = sets.get(&hops[..]).cloned().unwrap_or_else(|| hops.into());
                 sets.insert(shared.clone());
@@ -187,12 +270,17 @@ impl Inputs {
         }
         let towards = |prefix| self.routes.covering(prefix).filter_map(|(p, _)| routed.get(p));
         let mut table = BTreeMap::new();
-        // Without a local link, packets for this machine's own addresses go to the router, which sends them back.
-        let local =
-            self.local_mtu.map(|mtu| Hop { src_mac: port::alias(port::LOCAL), dst_mac: MAC, mtu });
         for own in self.routes.own_addresses.iter().copied().map(Prefix::host) {
-            let routed = towards(own).next().cloned().map_or(Route::Unusable, Route::Gateway);
-            table.insert(own, local.map_or(routed, Route::Neighbour));
+            // With BGP, the router sends these packets back. On a LAN, they enter where those of other directors do.
+            let routed = towards(own).next().filter(|_| !self.is_lan).cloned().map(Route::Gateway);
+            let exit = self
+                .routes
+                .covering(own)
+                .find_map(|(_, routes)| Some(self.exits(routes).first()?.port));
+            table.insert(
+                own,
+                routed.unwrap_or_else(|| self.kernel_at(exit.unwrap_or(self.first_port()))),
+            );
         }
         let tracked = self.tracked.iter().map(|(key, mac)| (key, *mac, true));
         let cached = (self.cached.iter()).map(|(key, (mac, is_static))| {
@@ -215,14 +303,18 @@ impl Inputs {
                 Some(Route::OnLink(hops.find(|hop| hop.port() == exit.port).copied()))
             };
             let route = routed.get(prefix).cloned().map(Route::Gateway).or_else(on_link);
-            table.entry(*prefix).or_insert(route.unwrap_or(Route::Unusable));
+            let by_kernel = || {
+                (self.needs_kernel(routes) && self.forwards_to(*prefix))
+                    .then(|| self.kernel_at(self.first_port()))
+            };
+            table.entry(*prefix).or_insert(route.or_else(by_kernel).unwrap_or(Route::Unusable));
         }
         // Always add an IPv4 default entry. The workers look up IPv4 addresses in their IPv4-mapped form, so `::/0`
         // would otherwise match them.
         table.entry(Prefix::containing(Ipv4Addr::UNSPECIFIED.into(), 0)).or_insert(Route::Unusable);
         let mut table = Vec::from_iter(table);
         table.sort_by_key(|(prefix, _)| (std::cmp::Reverse(prefix.length()), *prefix));
-        Hops { table, gateways }
+        table
     }
 
     fn gateway(&self, key: NeighbourKey, link: &Link, previous: &Hops) -> Gateway {

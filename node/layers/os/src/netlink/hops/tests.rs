@@ -123,6 +123,38 @@ fn equal_gateways_share_the_smallest_mtu() {
 }
 
 #[test]
+fn kernel_gets_what_only_it_can_reach() {
+    let mut fib = fib(&[
+        "10.0.1.0/24 0 %1",
+        "10.0.2.0/24 0 %2",
+        "172.17.0.0/16 0 %3",
+        "172.18.0.0/16 0",
+        "fd00::/64 0 %3",
+    ]);
+    fib.own_addresses.extend(["10.0.2.2", "172.17.0.1"].map(|ip| ip.parse::<IpAddr>().unwrap()));
+    let inputs = Inputs {
+        routes: Arc::new(fib.routes()),
+        is_lan: true,
+        forwards: [true, false],
+        ..inputs(&[], &[])
+    };
+    let hops = inputs.compute(&Hops::default());
+    for (ip, port, case) in [
+        ("10.0.2.2", Some(1), "this machine, in a data interface's subnet"),
+        ("172.17.0.1", Some(0), "this machine, on another interface"),
+        ("172.17.0.2", Some(0), "a container"),
+        ("172.18.0.2", None, "a blackhole"),
+        ("fd00::2", None, "a family without forwarding"),
+    ] {
+        assert_eq!(
+            hops.route(ip.parse().unwrap()).hop().map(|hop| hop.port()),
+            port.map(port::kernel_at),
+            "{case}"
+        );
+    }
+}
+
+#[test]
 fn routes_like_the_default_route_change_nothing() {
     let default = "0.0.0.0/0 32 10.0.0.1%1";
     assert_eq!(fib(&[default, "10.9.0.0/24 32 10.0.0.1%1"]).routes(), fib(&[default]).routes());

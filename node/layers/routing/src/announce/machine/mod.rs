@@ -511,15 +511,17 @@ impl Machine {
     /// The ICMP errors from this loop would abort new connections.
     fn must_yield(&self, inputs: &Inputs) -> bool {
         let within = |ms| self.changed_within(inputs.now_ms, ms);
-        matches!(inputs.handover, Handover::Vips(_))
-            && match self.last_desired.vips {
-                Level::Normal => true,
-                Level::Yielding if inputs.quiet_clients_ms < QUIET_MS => {
-                    within(ROUTER_REACTION_TIMEOUT_MS)
-                }
-                Level::Yielding => within(QUIET_MS),
-                _ => false,
+        match (&inputs.handover, self.last_desired.vips) {
+            // The probes may be caught in that loop.
+            (Handover::Lost(_), _) => true,
+            (Handover::Vips(_), Level::Normal) => true,
+            // Clients in this rack never leave at this level, so half of the time is kept for the next level.
+            (Handover::Vips(_), Level::Yielding) if inputs.quiet_clients_ms < QUIET_MS => {
+                within(ROUTER_REACTION_TIMEOUT_MS.max(self.convergence_ms / 2))
             }
+            (Handover::Vips(_), Level::Yielding) => within(QUIET_MS),
+            _ => false,
+        }
     }
 
     fn finish(&mut self, inputs: &Inputs, mut out: Outputs, mut desired: DesiredLevels) -> Outputs {

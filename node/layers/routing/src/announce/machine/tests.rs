@@ -771,6 +771,21 @@ fn vips_yield_before_they_become_the_last_resort() {
 }
 
 #[test]
+fn stop_yields_while_clients_arrive_and_after_lost_probes() {
+    let mut world = World::serving();
+    world.machine.convergence_ms = 90_000;
+    (world.inputs.is_stopping, world.inputs.handover) = (true, Handover::Vips("a VIP".into()));
+    world.run(40_000);
+    assert_eq!(world.tick().desired.vips, Level::Yielding);
+    world.run(10_000);
+    assert_eq!(world.tick().desired.vips, Level::Draining);
+    world.inputs.handover = Handover::Lost("a loop".into());
+    world.run(10_000);
+    let out = world.tick();
+    assert_eq!((out.desired.vips, out.may_stop), (Level::Yielding, false));
+}
+
+#[test]
 fn vips_yield_before_they_enter_service() {
     let mut world = World::new(MemberState::Active);
     world.machine.is_routed = true;

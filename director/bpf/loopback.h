@@ -1,0 +1,48 @@
+/* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
+/*
+ * In LAN mode, a machine may hold an address that its own kernel sends to. A switch returns no frame to the port that it
+ * came from, so these functions select the frames that the director returns instead (docs/internals/hooks.md).
+ */
+#ifndef HOLDFAST_LOOPBACK_H
+#define HOLDFAST_LOOPBACK_H
+
+#include "classify.h"
+
+#define ETHERTYPE_ARP 0x0806
+#define NEIGHBOUR_ADVERTISEMENT 136
+
+/* The offsets of addresses in frames. */
+#define ARP_SENDER (LINK_LEN + 14)
+#define ARP_TARGET (LINK_LEN + 24)
+#define DISCOVERY_TARGET (LINK_LEN + 48)
+
+static __always_inline int is_own_mac(struct context *ctx, const __u16 *mac)
+{
+	return ctx->port << 16 == read_mac(mac) << 16;
+}
+
+/* Whether the address of `length` bytes at this offset is a VIP or a LIP. */
+static __always_inline int is_steered(struct context *ctx, __u64 at, const int length)
+{
+	struct address address = { { 0, 0, hf_htonl(0xffff) } };
+	__u32 *kind;
+
+	if (!read_at(ctx, at, address.words + 4 - length / 4, length))
+		return 0;
+	kind = bpf_map_lookup_elem(&addresses, &address);
+	return kind && *kind != OWN;
+}
+
+/* Whether a frame requests or announces the MAC address of a VIP or a LIP. */
+static __always_inline int resolves_steered(struct context *ctx, __u16 ether_type)
+{
+	__u8 protocol, type;
+
+	if (ether_type == hf_htons(ETHERTYPE_ARP))
+		return is_steered(ctx, ARP_TARGET, 4) || is_steered(ctx, ARP_SENDER, 4);
+	return ether_type == hf_htons(ETHERTYPE_IPV6) && read_at(ctx, LINK_LEN + 6, &protocol, 1) && protocol == ICMPV6 &&
+	       read_at(ctx, LINK_LEN + sizeof(struct ipv6), &type, 1) &&
+	       (type == NEIGHBOUR_SOLICITATION || type == NEIGHBOUR_ADVERTISEMENT) && is_steered(ctx, DISCOVERY_TARGET, 16);
+}
+
+#endif

@@ -1,0 +1,48 @@
+//! Tests a LAN whose switch filters the directors' frames, as hypervisors do.
+
+use holdfast_tests::prelude::*;
+
+use super::{lab, wait_for_holders, wait_until_steady};
+
+/// Replaces the rules of the switch.
+fn filter(lab: &Lab, rules: &str) -> Result<()> {
+    let chain = format!("chain rules {{\ntype filter hook forward priority 0\n{rules}\n}}");
+    let script =
+        format!("nft 'add table bridge t; flush table bridge t; table bridge t {{\n{chain}\n}}'");
+    run_in(lab.switch.as_ref().context("the lab has no bridge")?, &script).map(drop)
+}
+
+#[test]
+fn blocked_director_yields_and_heartbeats_pass_as_udp() -> Result<()> {
+    let lab = lab(&[])?;
+    let (cluster, [d1, d2]) = (Cluster::of(&lab), [&lab.directors[0], &lab.directors[1]]);
+    let holders = wait_until_steady(&lab, &cluster)?;
+    let moves = cluster.total("holdfast_route_changes_total", &[])?;
+    filter(
+        &lab,
+        "ether type != { ip, ip6, arp } drop; icmp type echo-reply drop; icmpv6 type echo-request drop",
+    )?;
+    let received = || d1.metric("holdfast_lan_events_total", &["heartbeat_received"]);
+    let before = received()?;
+    until("heartbeats arrive for ten seconds", TIMEOUT, || Ok(received()? >= before + 100.0))?;
+    assert!(!d1.text("status")?.contains("cannot serve"), "a filter for ICMP blocks no client");
+    assert_eq!(wait_for_holders(&lab, &[], &["d1", "d2"])?, holders);
+    assert_eq!(cluster.total("holdfast_route_changes_total", &[])?, moves);
+
+    filter(
+        &lab,
+        &format!(
+            "iifname d2 ip saddr != {} drop; iifname d2 ip6 saddr {{ fd00:75::/64, fd00:4c::/64 }} drop",
+            d2.addr
+        ),
+    )?;
+    wait_for_holders(&lab, &[], &["d1"])?;
+    wait_for_text(&["cannot serve", "port security"], TIMEOUT, || d1.text("status"))?;
+    wait_for_text(&["does not answer probes"], TIMEOUT, || {
+        Ok(d1.attempt("node drain d1")?.stderr)
+    })?;
+    filter(&lab, "")?;
+    wait_for_holders(&lab, &[], &["d1", "d2"])?;
+    drop(cluster);
+    lab.down()
+}
