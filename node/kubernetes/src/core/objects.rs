@@ -195,8 +195,8 @@ pub struct Node {
     pub labels: BTreeMap<String, String>,
     pub is_ready: bool,
     pub is_cordoned: bool,
-    /// Whether the node is about to be deleted.
-    pub is_leaving: bool,
+    /// Whether the node is about to be deleted, or reports that it cannot reach the pods.
+    pub is_last_resort: bool,
     /// Whether the node's labels exclude it from load balancing. This field is set in `options.rs`.
     pub is_excluded: bool,
 }
@@ -215,16 +215,19 @@ impl From<serde_json::Value> for Node {
                 .filter(|ip| holdfast_schema::config::is_unicast(*ip))
                 .collect()
         };
+        let has_condition = |kind: &str| {
+            list("/status/conditions").any(|item| item["type"] == kind && item["status"] == "True")
+        };
         let metadata = &node["metadata"];
         Node {
             name: metadata["name"].as_str().unwrap_or_default().to_owned(),
             internal: addresses("InternalIP"),
             external: addresses("ExternalIP"),
             labels: Deserialize::deserialize(&metadata["labels"]).unwrap_or_default(),
-            is_ready: list("/status/conditions")
-                .any(|item| item["type"] == "Ready" && item["status"] == "True"),
+            is_ready: has_condition("Ready"),
             is_cordoned: node["spec"]["unschedulable"] == true,
-            is_leaving: metadata["deletionTimestamp"].is_string()
+            is_last_resort: metadata["deletionTimestamp"].is_string()
+                || has_condition("NetworkUnavailable")
                 || list("/spec/taints")
                     .any(|taint| taint["key"] == "ToBeDeletedByClusterAutoscaler"),
             is_excluded: false,

@@ -112,7 +112,7 @@ impl Options {
         node.is_excluded = labels.get(Node::EXCLUDED).is_some_and(is_set)
             && !self.ignore_exclusion_label
             || !self.node_selector.iter().all(|term| term.matches(&labels));
-        node.is_leaving |= std::mem::take(&mut node.is_cordoned) && self.drain_cordoned;
+        node.is_last_resort |= std::mem::take(&mut node.is_cordoned) && self.drain_cordoned;
         match self.node_address_type {
             Some(AddressType::InternalIP) => node.external.clear(),
             Some(AddressType::ExternalIP) => node.internal.clear(),

@@ -12,6 +12,7 @@ pub mod pool;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::time::Instant;
 
 use holdfast_admin::{OwnerDocument, ServiceDocument};
 use holdfast_schema::prefix::Prefix;
@@ -34,6 +35,10 @@ pub struct Claimant<'a> {
     pub running: Option<&'a ServiceDocument>,
     /// The result of the previous allocation, which Holdfast may not have applied yet.
     pub previous: &'a [IpAddr],
+    /// The time at which the controller saw the Service's sharing key change.
+    pub key_changed_at: Option<Instant>,
+    /// Whether that change is so recent that the keys of the Service's partners may be about to change too.
+    pub awaits_partners: bool,
 }
 
 impl Claimant<'_> {
@@ -156,9 +161,20 @@ impl Allocator<'_> {
             return Ok(None);
         }
         let pool = self.requested_pool(claim)?;
+        // A new address would replace the published one for good, although the grant may lack it only by mistake.
+        let published = family.first(&claimant.published).filter(|vip| !self.is_granted(*vip));
+        if let (Some(vip), None, None) = (published, current, pool) {
+            return Err(format!(
+                "its status has {vip}, which is not a usable address in the pool of owner {0}; keep that address with \
+                 `holdfast owner set {0} --vip-pool OLD,NEW`, or get another one with {PREFIX}vips or by clearing the status",
+                self.grant.name
+            ));
+        }
         let is_in_pool = current.is_some_and(|vip| pool.is_none_or(|pool| pool.contains(vip)));
         if is_in_pool
-            && (claimant.running.is_none() || claimant.running_key() == claim.key.as_ref())
+            && (claimant.running.is_none()
+                || claimant.running_key() == claim.key.as_ref()
+                || current.is_some_and(|vip| self.outstays_partners(index, vip)))
         {
             return Ok(None);
         }
@@ -183,6 +199,17 @@ impl Allocator<'_> {
                 .map_or_else(|| self.free(claim, family, pool), |vip| Ok(Some(vip))),
             found => Ok(found),
         }
+    }
+
+    /// Whether a Service stays on an address that it shares with a Service whose key differs. Services are edited one at
+    /// a time, so the last one that was edited leaves, and only if the others do not follow its edit.
+    fn outstays_partners(&self, index: usize, vip: IpAddr) -> bool {
+        let own = &self.claimants[index];
+        let partners = self.holders[&vip].iter().filter(|n| **n != index);
+        partners.map(|n| &self.claimants[*n]).any(|other| {
+            !own.claim.has_key_of(other.claim)
+                && (own.awaits_partners || own.key_changed_at < other.key_changed_at)
+        })
     }
 
     /// The addresses of the Services with the same sharing key, including Services of other classes and clusters.

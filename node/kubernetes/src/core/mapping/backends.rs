@@ -24,8 +24,8 @@ use crate::core::scope::shorten;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
     Ready,
-    /// The node is about to be deleted.
-    Leaving,
+    /// The node is about to be deleted, or its network is unavailable.
+    LastResort,
     /// The pods are terminating, but still serving.
     Terminating,
     /// The node has no serving pod. If a pod starts there, the health check detects it without the controller's help.
@@ -45,16 +45,16 @@ impl State {
     }
 
     fn of_node(node: &Node) -> State {
-        match (node.is_excluded, node.is_leaving) {
+        match (node.is_excluded, node.is_last_resort) {
             (true, _) => State::Draining,
-            (_, true) => State::Leaving,
+            (_, true) => State::LastResort,
             _ => State::Ready,
         }
     }
 
     fn backend(self, name: &str, address: SocketAddr) -> BackendSpec {
         BackendSpec {
-            backup: matches!(self, State::Leaving | State::Terminating | State::Spare),
+            backup: matches!(self, State::LastResort | State::Terminating | State::Spare),
             priority: if self == State::Spare {
                 u16::MAX
             } else {
@@ -305,7 +305,7 @@ fn check_overrides(inputs: &Inputs<'_>, health: &HealthSpec, pods: State) -> Fie
         // Override `fall` only to restart the health check, so that the node must pass a new check before it serves
         // again. Adding or removing any override restarts the check at once.
         State::Spare | State::Draining => Some(("fall", Value::Number(1))),
-        State::Ready | State::Leaving => None,
+        State::Ready | State::LastResort => None,
     };
     field.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
 }

@@ -29,7 +29,7 @@ pub fn choose<'n>(
     hosts: &BTreeSet<&str>,
 ) -> Vec<&'n Node> {
     let size = quota(inputs).min(MAX_NODES);
-    let is_fit = |node: &Node| node.is_ready && !node.is_leaving && !node.is_excluded;
+    let is_fit = |node: &Node| node.is_ready && !node.is_last_resort && !node.is_excluded;
     // Nodes with pods come first. The hash spreads the Services over the other nodes.
     let rank = |node: &&Node| {
         let mut hasher = DefaultHasher::new();

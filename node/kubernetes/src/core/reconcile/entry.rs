@@ -50,6 +50,9 @@ pub struct Entry {
     pub running: Option<ServiceDocument>,
     /// The addresses that the Service requests. The claim has no address families if the Service should not be served.
     pub claim: AddressClaim,
+    /// Whether the claim's sharing key has changed since the last allocation, and the time of its last change.
+    pub has_new_key: bool,
+    pub key_changed_at: Option<Instant>,
     pub assignment: Assignment,
     /// The time of the last successful change. A list of Holdfast's services that was requested before this time may
     /// not include the change.
@@ -96,6 +99,7 @@ impl Entry {
             .map(|s| s.as_ref().map(|s| s.published()).unwrap_or_default());
         let is_expected = old == new
             || old.is_empty() && new.iter().all(|vip| self.assignment.vips.contains(vip));
+        self.has_new_key |= self.service.is_some() && claim.key != self.claim.key;
         self.service = service;
         std::mem::replace(&mut self.claim, claim) != self.claim || !is_expected
     }

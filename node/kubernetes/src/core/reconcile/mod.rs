@@ -14,7 +14,7 @@ mod search;
 mod slices;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use holdfast_admin::{OwnerDocument, ServiceDocument};
 
@@ -34,6 +34,8 @@ use super::scope::{Scope, service_name, shorten};
 const MAX_REQUESTS: usize = 6;
 /// The maximum number of dry runs in progress. They do not count towards `MAX_REQUESTS`.
 const MAX_TRIALS: usize = 4;
+/// How long a Service with a new sharing key waits for its partners to get that key, before it leaves their address.
+const PARTNER_DELAY: Duration = Duration::from_secs(30);
 
 /// The numbers of Services by their state.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
@@ -65,6 +67,8 @@ pub struct Reconciler {
     waiting: Queue,
     trials: usize,
     needs_allocation: bool,
+    /// The next time at which a Service stops waiting for its partners.
+    allocate_at: Option<Instant>,
     /// Whether Holdfast has refused a service while the owner is close to its limit on backends.
     is_crowded: bool,
     /// The reason why the services cannot be listed.
@@ -90,6 +94,7 @@ impl Reconciler {
             waiting: Queue::default(),
             trials: 0,
             needs_allocation: true,
+            allocate_at: None,
             is_crowded: false,
             outage: None,
             timers: BTreeSet::new(),
@@ -259,8 +264,14 @@ impl Reconciler {
         self.outage = reason;
     }
 
-    fn allocate(&mut self) {
+    fn allocate(&mut self, now: Instant) {
         let Some((grant, _)) = &self.grant else { return };
+        for entry in self.entries.values_mut().filter(|entry| entry.has_new_key) {
+            (entry.has_new_key, entry.key_changed_at) = (false, Some(now));
+        }
+        let waits_until =
+            |entry: &Entry| Some(entry.key_changed_at? + PARTNER_DELAY).filter(|at| *at > now);
+        self.allocate_at = self.entries.values().filter_map(waits_until).min();
         let mut claimants = Vec::from_iter(
             self.entries.iter().filter(|(_, entry)| !entry.claim.families.is_empty()).filter_map(
                 |(name, entry)| {
@@ -272,6 +283,8 @@ impl Reconciler {
                         published,
                         running,
                         previous: &entry.assignment.vips,
+                        key_changed_at: entry.key_changed_at,
+                        awaits_partners: waits_until(entry).is_some(),
                     };
                     running.is_none_or(|running| self.scope.owns(running)).then_some(claimant)
                 },
@@ -304,13 +317,14 @@ impl Reconciler {
     /// Returns the requests to send now, each with the name of its service. The caller must pass each request's outcome
     /// to [`Reconciler::finish`].
     pub fn actions(&mut self, now: Instant) -> Vec<(String, Action)> {
-        while self.deadline().is_some_and(|at| at <= now)
+        self.needs_allocation |= self.allocate_at.take_if(|at| *at <= now).is_some();
+        while self.timers.first().is_some_and(|(at, _)| *at <= now)
             && let Some((_, name)) = self.timers.pop_first()
         {
             self.ordinary.push(&name);
         }
         if self.is_current() && std::mem::take(&mut self.needs_allocation) {
-            self.allocate();
+            self.allocate(now);
         }
         let mut actions = Vec::new();
         while let Some(name) = self.next_name() {
@@ -429,7 +443,7 @@ impl Reconciler {
 
     /// The time at which [`Reconciler::actions`] must be called even without an update.
     pub fn deadline(&self) -> Option<Instant> {
-        self.timers.first().map(|(at, _)| *at)
+        self.timers.first().map(|(at, _)| *at).into_iter().chain(self.allocate_at).min()
     }
 
     /// Returns the error of a failed change. Failures from before the last accepted change are ignored.

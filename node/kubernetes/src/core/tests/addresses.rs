@@ -47,7 +47,7 @@ fn services_that_precede_the_controller_get_the_right_addresses() {
     let cilium = "lbipam.cilium.io/sharing-key=k lbipam.cilium.io/sharing-cross-namespace";
     for (flags, services, expected) in [
         ("", "; vips=@1; had=@2; vips=@2", "3 1 2 -"),
-        ("", "had=@7; had=@7; had=192.0.2.1", "7 1 2"),
+        ("", "had=@7; had=@7; had=192.0.2.77; had=192.0.2.2 vips=@9", "7 1 77 9"),
         ("", "had=@7 sharing-key=k; had=@8 sharing-key=k; had=@9 sharing-key=k port=25", "7 8 9"),
         ("", "sharing-key=k; sharing-key=k; sharing-key=k port=81", "1 - 1"),
         (
@@ -113,6 +113,38 @@ fn partners_change_their_key_one_by_one() {
         (["a", "b", "c"].map(|name| address(&world, name)), world.warnings()),
         ([Some(5); 3], vec![])
     );
+}
+
+#[test]
+fn renamed_key_moves_only_a_service_that_is_not_followed() {
+    let mut world = World::new();
+    world.declare("a", service("sharing-key=old"));
+    world.declare("b", service("sharing-key=old port=81"));
+    world.settle();
+    for (name, key, seconds, addresses) in
+        [("a", "new", 5, [1, 1]), ("b", "new", 60, [1, 1]), ("b", "own", 60, [1, 2])]
+    {
+        world.patch(Kind::Service, name, service(&format!("sharing-key={key}")));
+        world.wait(seconds);
+        assert_eq!(
+            ["a", "b"].map(|name| address(&world, name)),
+            addresses.map(Some),
+            "{name} {key}"
+        );
+    }
+    assert!(world.warnings().contains(&Reason::AddressChanged));
+}
+
+#[test]
+fn published_address_outside_the_grant_waits_for_it() {
+    let mut world = World::new();
+    world.declare("a", service("had=192.0.2.7"));
+    world.settle();
+    assert_eq!((world.owner.services.len(), world.warnings()), (0, vec![Reason::Refused]));
+    world.owner.vip_pool.extend(prefixes("192.0.2.0/24"));
+    world.list_services();
+    world.wait(2);
+    assert_eq!(world.owner.services[0].vips[0].to_string(), "192.0.2.7");
 }
 
 #[test]

@@ -73,6 +73,17 @@ fn leaving_nodes_remain_the_last_resort() {
 }
 
 #[test]
+fn node_without_network_is_the_last_resort() {
+    let mut world = World::with(json!({}));
+    world.pods("n2");
+    for (status, backends) in [("True", "n1:backup0 n2 n3"), ("False", "n1 n2 n3")] {
+        let conditions = json!([{ "type": "NetworkUnavailable", "status": status }]);
+        world.patch(Kind::Node, "n1", json!({ "status": { "conditions": conditions } }));
+        assert_eq!(world.backends(), backends);
+    }
+}
+
+#[test]
 fn cordoned_ready_pod_precedes_terminating_pod() {
     let mut world = World::with(local());
     world.pods("n1 n2:terminating");
