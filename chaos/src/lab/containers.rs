@@ -11,7 +11,7 @@ pub const PUBLISHED_PORT: u16 = 9100;
 
 /// The namespace of a director's container.
 pub fn netns(plan: &Plan, director: Machine) -> String {
-    format!("{}t", plan.netns(director))
+    format!("hf-{}-{}", plan.run, director.name().replace('d', "t"))
 }
 
 /// Creates a director's container, and the machine's rules.

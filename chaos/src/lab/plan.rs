@@ -317,7 +317,7 @@ pub fn new_run_id() -> String {
 /// Extracts the run ID from a namespace name. Returns `None` if the namespace does not belong to a lab.
 pub fn run_id_from_netns(name: &str) -> Option<&str> {
     let (run, machine) = name.strip_prefix("hf-")?.split_once('-')?;
-    let machine_ok = machine.starts_with(['r', 's', 'd', 'c', 'b'])
+    let machine_ok = machine.starts_with(['r', 's', 'd', 'c', 'b', 't'])
         && machine.len() > 1
         && machine[1..].bytes().all(|b| b.is_ascii_digit());
     let run_ok = run.len() == 5
