@@ -25,7 +25,9 @@ static __always_inline void inspect_jumbo(struct context *ctx, struct pass_info 
 	key = (struct flow_key){ WORD32(ip + 20), WORD32(ip + IP_LEN(1) - 4), WORD32(ip + JUMBO_LEN), LIVE | IS_V6 };
 	hash = flow_hash(hash_prefixes((void *)ip), &key, TCP);
 	set_shape(ctx, hash, JUMBO_LEN + (((struct tcp_fields *)(ip + JUMBO_LEN))->offset >> 4) * 4);
-	pass->needs_ticket = setup.enabled;
+	if (!setup.enabled)
+		return;
+	pass->needs_ticket = 1;
 	group = bpf_map_lookup_elem(&lines, &(__u32){ hash >> 4 & setup.mask });
 	if (group && (index = find_entry(group, hash, &key)) < GROUP)
 		pass->entry = entry_at(group, index);
