@@ -265,7 +265,7 @@ fn firewall_commands_open_every_port() {
     assert_eq!(commands(None), "");
     assert_eq!(
         commands(Some(FirewallManager::Ufw)),
-        "ufw allow 7400/udp; ufw allow 7400/tcp; ufw allow 7080/tcp; ufw allow 7081/tcp"
+        "ufw allow 7400/udp; ufw allow 7400/tcp; ufw allow 7401/udp; ufw allow 7080/tcp; ufw allow 7081/tcp"
     );
     assert!(
         commands(Some(FirewallManager::Firewalld))

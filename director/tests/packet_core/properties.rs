@@ -83,6 +83,12 @@ proptest! {
             prop_assert_eq!(lab.process_one(&echoed.bytes()).0, Verdict::Drop(DropReason::OtherBackend));
             return Ok(());
         }
+        // A SYN-ACK passes only if it acknowledges the session's SYN.
+        if let L4::Tcp { flags, ack, .. } = packet.l4 && flags & (SYN | ACK) == SYN | ACK && ack != next {
+            prop_assume!(ack.wrapping_sub(next) > 9_000);
+            prop_assert_eq!(lab.process_one(&echoed.bytes()).0, Verdict::Drop(DropReason::OtherBackend));
+            return Ok(());
+        }
         let back = lab.sent(&echoed.bytes());
         prop_assert_eq!(back, echoed.forwarded(packet.dst, packet.src).bytes());
     }

@@ -412,7 +412,8 @@ mod tests {
         link.resolver.set_backends(&[key(1)].into(), 0);
         link.run(500, |link| (2..=18).for_each(|host| link.request(host)));
         assert_eq!((link.resolver.tracked().len(), link.mac(18)), (1 + LIMITS.clients, None));
-        link.run(CLEANUP_INTERVAL_MS, |link| link.request(18));
+        // The waiting client is tracked once its verification as a guest has ended.
+        link.run(CLEANUP_INTERVAL_MS + 2 * PROBE_INTERVAL_MS, |link| link.request(18));
         assert_eq!([1, 2, 17, 18].map(|host| link.mac(host).is_some()), [true, false, true, true]);
     }
 

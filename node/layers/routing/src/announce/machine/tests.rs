@@ -700,8 +700,10 @@ fn waiting_drain() -> World {
         (Handover::Vips("a VIP".into()), DesiredLevels { vips: Level::Draining, ..FULL }),
         (Handover::Lips("a LIP".into()), LOWEST),
     ] {
+        // The VIPs yield for half of the convergence time, because clients still arrive.
+        let ms = if matches!(handover, Handover::Vips(_)) { 50_000 } else { 30_000 };
         world.inputs.handover = handover;
-        world.run(30_000);
+        world.run(ms);
         assert_eq!(world.tick().desired, expected);
     }
     world
