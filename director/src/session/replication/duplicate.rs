@@ -367,6 +367,8 @@ impl SessionTable {
         if self.free(slot, version, wait) {
             count(&self.duplicates.adopted);
             if reply.protocol == Protocol::Tcp && reply != other.reply {
+                // A SYN-ACK that is still on its way must not fetch the session back from a witness.
+                self.evicted.insert(&(reply, isn.wrapping_add(1)));
                 self.reset_backend(HalfOpenReset {
                     reply,
                     seq: isn.wrapping_add(1),
