@@ -299,16 +299,18 @@ fn sessions_of_partitioned_director_are_not_reported_as_nonexistent() {
 /// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn expired_connection_ends_only_when_both_ends_are_idle() {
-    let plan = |seed| {
+    let plan = |seed, cut| {
         let plan = Plan::scheduled(seed, 2, 150, 2_000..24_000)
             .before_commits()
-            .during(4_000..23_000, Partition(vec![2]))
+            .during(4_000..23_000, Partition(vec![cut]))
             .during(8_000..8_000, Fault::Rehash);
         Plan { idle_timeout_ms: 4_000, resets_unknown: true, ..plan }
     };
-    schedule(plan).reach(&[CoveragePoint::BackendResetInPlace]);
+    schedule(|seed| plan(seed, 2)).reach(&[CoveragePoint::BackendResetInPlace]);
     // Lose the probes of overdue sessions, whose replies would keep these sessions from expiring.
-    schedule(|seed| plan(seed).during(9_000..23_000, Fault::DataLinkDown(2)))
+    let with_lost_probes =
+        |cut| schedule(|seed| plan(seed, cut).during(9_000..23_000, Fault::DataLinkDown(cut))).0;
+    Passed([1, 2].into_iter().flat_map(with_lost_probes).collect())
         .reach(&[CoveragePoint::ResumedAfterIdleProbe, CoveragePoint::BackendResetInPlace]);
 }
 
