@@ -171,7 +171,9 @@ release: cargo $(if $(HOLDFAST_BIN_DIR),,build-shipped) ## Build the Debian and 
 	@deploy/release.sh "$(BIN)" "$(TARGET_DIR)/dist"
 
 .PHONY: image
-image: cargo $(if $(HOLDFAST_BIN_DIR),,build-kubernetes) ## Build the Kubernetes controller's container image, as target/holdfast-kubernetes.tar
+image: cargo $(if $(HOLDFAST_BIN_DIR),,build-shipped) ## Build the container images target/holdfast.tar and, with only the controller, target/holdfast-kubernetes.tar
+	@deploy/packages.sh image
+	@deploy/image.sh "$(BIN)/holdfastd" "$(TARGET_DIR)/holdfast.tar"
 	@deploy/image.sh "$(BIN)/holdfast-kubernetes" "$(TARGET_DIR)/holdfast-kubernetes.tar"
 
 .PHONY: demo

@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
-# Packs the Kubernetes controller into a container image, with the shared libraries that it uses on this machine. The
-# archive is an OCI image layout, and also has the manifest that `docker load` reads.
+# Packs programs into a container image, with the shared libraries that they use on this machine. The archive is an OCI
+# image layout, and also has the manifest that `docker load` reads.
 #
 # Usage: deploy/image.sh PROGRAM ARCHIVE.tar
 #
-# The image's name is localhost/holdfast-kubernetes:VERSION. The same program and libraries yield the same archive.
+# If PROGRAM is holdfast-kubernetes, the image localhost/holdfast-kubernetes:VERSION has only the controller. If it is
+# holdfastd, the image localhost/holdfast:VERSION also has the programs beside it. HOLDFAST_KUBERNETES_BIN is the path of
+# the controller, if it is elsewhere. The same programs and libraries yield the same archive.
 set -euo pipefail
 usage='usage: deploy/image.sh PROGRAM ARCHIVE.tar'
 program=$(realpath -m "${1:?$usage}")
@@ -13,9 +15,20 @@ root=$(realpath "$(dirname "$0")/..")
 fail() { echo "error: $*" >&2; exit 1; }
 
 [ -x "$program" ] || fail "$program is missing; \`make build' builds it"
-[[ $("$program" --version) =~ ^holdfast-kubernetes\ ([0-9.]+)\ \((.+)\)$ ]] || fail "$program is not holdfast-kubernetes"
-version=${BASH_REMATCH[1]} commit=${BASH_REMATCH[2]//[^A-Za-z0-9.+-]/.}
-name=localhost/holdfast-kubernetes:$version
+[[ $("$program" --version) =~ ^(holdfastd|holdfast-kubernetes)\ ([0-9.]+)\ \((.+)\)$ ]] ||
+    fail "$program is neither holdfastd nor holdfast-kubernetes"
+entry=${BASH_REMATCH[1]} version=${BASH_REMATCH[2]} commit=${BASH_REMATCH[3]//[^A-Za-z0-9.+-]/.}
+name=localhost/${entry%d}:$version
+# The user is a number, because a kubelet cannot verify `runAsNonRoot` for a name.
+user=65532:65532 others=() tools=() data=()
+if [ "$entry" = holdfastd ]; then
+    user=0:0 data=(/etc/ssl/certs/ca-certificates.crt)
+    others=("${program%/*}"/holdfast{,-guard,-proxy} "$(realpath -m "${HOLDFAST_KUBERNETES_BIN:-${program%/*}/holdfast-kubernetes}")")
+    # `holdfast doctor` runs these tools.
+    for tool in ip ethtool; do
+        tools+=("$(PATH=$PATH:/usr/sbin:/sbin type -P "$tool")") || fail "$tool is not installed"
+    done
+fi
 time=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct "$commit" -- 2>/dev/null || stat -c %Y "$program")}
 case $(uname -m) in
     x86_64) architecture=amd64 ;;
@@ -27,19 +40,30 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 trap 'exit 130' INT TERM
 cd "$work"
-notices=files/usr/share/doc/holdfast-kubernetes
+notices=files/usr/share/doc/${entry%d}
 mkdir -p files/{etc,usr/bin} "$notices" layout/blobs/sha256
 
 # Keep the symbols for backtraces and profiles.
-strip --strip-debug -o files/usr/bin/holdfast-kubernetes "$program"
-# The image has no cache of the dynamic linker, so the libraries must come from the default folders.
-for library in $(env -u LD_LIBRARY_PATH -u LD_PRELOAD ldd "$program" | grep -oP '\s\K/\S+'); do
-    install -D "$library" "files$library"
+strip --strip-debug -o "files/usr/bin/$entry" "$program"
+for other in "${others[@]}" "${tools[@]}"; do
+    strip --strip-debug -o "files/usr/bin/${other##*/}" "$other"
 done
+# The image has no cache of the dynamic linker, so the libraries must come from the default folders.
+mapfile -t libraries < <(env -u LD_LIBRARY_PATH -u LD_PRELOAD ldd files/usr/bin/* | grep -oP '\s\K/\S+' | sort -u)
+for file in "${libraries[@]}" "${data[@]}"; do
+    install -D "$file" "files$file"
+done
+if [ "$entry" = holdfastd ]; then
+    mkdir -p files/{dev,proc,sys,run,var/lib/holdfast}
+    printf '%s\n' root:x:0:0::/: nobody:x:65534:65534::/: >files/etc/passwd
+fi
 echo 'hosts: files dns' >files/etc/nsswitch.conf
 cp "$root/LICENSE" "$notices"
 "$root/deploy/notices.sh" >"$notices/third-party-notices"
-for file in /usr/share/doc/{libc6,libgcc-s1}/copyright /usr/share/common-licenses/{LGPL-2.1,GPL-3}; do
+packages=$(for file in "${libraries[@]}" "${tools[@]}"; do dpkg-query --search "*bin/${file##*/}" "*/lib*/${file##*/}" 2>/dev/null || true; done)
+# shellcheck disable=SC2046 # names of packages
+for file in $(printf '/usr/share/doc/%s/copyright\n' $(cut -d: -f1 <<<"$packages") ${data:+ca-certificates}) \
+    /usr/share/common-licenses/{LGPL-2.1,GPL-2,GPL-3}; do
     [ ! -e "$file" ] || install -D -m 644 "$file" "files$file"
 done
 
@@ -55,15 +79,14 @@ store() {
 
 pack files >layer
 gzip --keep --no-name layer
-# The user is a number, because a kubelet cannot verify `runAsNonRoot` for a name.
 cat >config <<END
 {
   "created": "$(date -u -d "@$time" +%FT%TZ)",
   "architecture": "$architecture",
   "os": "linux",
   "config": {
-    "User": "65532:65532",
-    "Entrypoint": ["/usr/bin/holdfast-kubernetes"],
+    "User": "$user",
+    "Entrypoint": ["/usr/bin/$entry"],
     "Labels": {"org.opencontainers.image.version": "$version", "org.opencontainers.image.revision": "$commit"}
   },
   "rootfs": {"type": "layers", "diff_ids": ["sha256:$(digest layer)"]},

@@ -5,6 +5,7 @@
 #   lab      compile Holdfast and run a lab
 #   fabric   the same for a lab with FRR
 #   deb      build the Debian packages from existing binaries
+#   image    build the container images from existing binaries
 #   release  build all packages from existing binaries
 #   watch    show a lab in dashboards
 #   test     run the tests (the default)
@@ -67,9 +68,12 @@ test|testssl.sh|testssl|scans an HTTPS listener in an optional test
 release|rpm|rpmbuild|builds the RPM packages
 test|rpmlint|rpmlint|checks the RPM packages in the tests
 test|lintian|lintian|checks the Debian packages in the tests
+test|runc|runc|runs the container image in the tests
 test|umoci|umoci|unpacks the container image in the tests
 test|jq|jq|reads the manifests of the container image in the tests
-test|ca-certificates|/etc/ssl/certs/ca-certificates.crt|provides the default CAs of TLS clients
+image|ca-certificates|/etc/ssl/certs/ca-certificates.crt|provides the default CAs of TLS clients
+image|iproute2|ip|is a part of the container image
+image|ethtool|ethtool|is a part of the container image
 test|openssl|openssl|generates RSA keys in the tests
 test|chromium|chromium|opens the web console, the HTML report and an HTTPS site in the tests
 test|npm|npm|installs the linter and the type checker for the JavaScript of the web console
@@ -90,11 +94,12 @@ case "${1:-test}" in
     fabric) wanted=' build lab fabric ' ;;
     deb) wanted=' deb ' ;;
     watch) wanted=' watch ' ;;
-    test) wanted=' build lab fabric deb release test ' ;;
-    bench) wanted=' build lab fabric deb release test bench kernels ' ;;
-    release) wanted=' deb release ' ;;
+    test) wanted=' build lab fabric deb image release test ' ;;
+    bench) wanted=' build lab fabric deb image release test bench kernels ' ;;
+    image) wanted=' image ' ;;
+    release) wanted=' deb image release ' ;;
     kernels) wanted=' build lab fabric deb kernels ' ;;
-    *) echo "usage: $0 [build | lab | fabric | deb | release | watch | test | bench | kernels]" >&2; exit 2 ;;
+    *) echo "usage: $0 [build | lab | fabric | deb | image | release | watch | test | bench | kernels]" >&2; exit 2 ;;
 esac
 
 present() {

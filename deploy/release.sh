@@ -14,6 +14,7 @@ mkdir "$out"
 "$here/deb.sh" "$bin" "$out"
 "$here/rpm/build.sh" "$out" "$out"
 "$here/dist.sh" "$bin" "$out/holdfast-$version-$(uname -m).tar.gz"
+"$here/image.sh" "$bin/holdfastd" "$out/holdfast-image-$version-$(uname -m).tar"
 "$here/image.sh" "${HOLDFAST_KUBERNETES_BIN:-$bin/holdfast-kubernetes}" "$out/holdfast-kubernetes-$version-$(uname -m).tar"
 (cd "$here/.." && SYFT_CHECK_FOR_APP_UPDATE=false SYFT_FILE_METADATA_SELECTION=none "$syft" scan --quiet file:Cargo.lock \
     --source-name holdfast --source-version "$version" --output cyclonedx-json) >"$out/holdfast-$version.cdx.json"

@@ -59,7 +59,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         tracing::info!("metrics at http://{}/metrics", listener.local_addr()?);
         let health = health.clone();
         let scrape = move || metrics(&pins, started, &health).map_err(|e| format!("{e:#}"));
-        tokio::spawn(serve_metrics(listener, scrape));
+        tokio::spawn(serve_metrics(listener, scrape, |_| None));
     }
     // Ignore errors, because the daemon may be running without systemd.
     let _ = sd_notify::notify(&[NotifyState::Ready]);

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http_body_util::Full;
+pub use hyper::StatusCode;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
@@ -105,17 +106,19 @@ pub async fn serve<F: Future<Output = Page> + Send + 'static>(
     let _ = timeout(Duration::from_millis(500), finished).await;
 }
 
-/// Serves `/metrics` indefinitely. `scrape` runs on a thread that may block.
+/// Serves `/metrics` indefinitely. `scrape` runs on a thread that may block. `other` returns the pages at other paths.
 pub async fn serve_metrics(
     listener: TcpListener,
     scrape: impl Fn() -> Result<String, String> + Clone + Send + 'static,
+    other: impl Fn(&str) -> Option<Page> + Clone + Send + 'static,
 ) {
     let permits = Arc::new(Semaphore::new(MAX_SCRAPES));
     let page = move |path: &str| {
         let (found, permits, scrape) = (path == "/metrics", permits.clone(), scrape.clone());
+        let other = other(path);
         async move {
             if !found {
-                return Page::Text(StatusCode::NOT_FOUND, String::new());
+                return other.unwrap_or(Page::Text(StatusCode::NOT_FOUND, String::new()));
             }
             let Ok(permit) = permits.try_acquire_owned() else {
                 return Page::Text(StatusCode::SERVICE_UNAVAILABLE, "too many scrapes\n".into());
@@ -172,7 +175,7 @@ mod tests {
     #[tokio::test]
     async fn new_connection_at_limit_evicts_oldest_connection() {
         let (address, listener) = bind().await;
-        tokio::spawn(serve_metrics(listener, || Ok("here".into())));
+        tokio::spawn(serve_metrics(listener, || Ok("here".into()), |_| None));
         let mut silent = Vec::new();
         for _ in 0..SCRAPE_LIMITS.connections {
             silent.push(TcpStream::connect(address).await.unwrap());
@@ -184,7 +187,7 @@ mod tests {
     #[tokio::test]
     async fn failures_have_their_status() {
         let (address, listener) = bind().await;
-        tokio::spawn(serve_metrics(listener, || Err("no maps".into())));
+        tokio::spawn(serve_metrics(listener, || Err("no maps".into()), |_| None));
         for (line, status) in [("GET /metrics", 500), ("GET /", 404), ("POST /metrics", 405)] {
             let response = request(address, line).await;
             assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");

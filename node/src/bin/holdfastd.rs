@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::{Parser, ValueEnum};
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, ValueEnum};
 use holdfast_config::{NodeSpec, TextError, decode, parse_node};
 use holdfast_manual::Section;
-use holdfast_node::daemon::{self, install};
+use holdfast_node::daemon::{self, install, peers};
 use holdfast_node_api::metrics;
 use holdfast_node_backends::health::program::launcher;
 use holdfast_node_os::fd_store::FdStorage;
@@ -21,12 +22,13 @@ use holdfast_state_store::StoreError;
     name = "holdfastd",
     version = holdfast_version::version!(),
     about,
-    after_help = "Logging: HOLDFAST_LOG=debug (or as in RUST_LOG).\nExit codes: 0 ok, 1 error, 2 usage, \
+    after_help = "With HOLDFAST_PEERS=ADDRESS,... and HOLDFAST_SECRET, directors form a cluster by themselves.\n\
+                  Logging: HOLDFAST_LOG=debug (or as in RUST_LOG).\nExit codes: 0 ok, 1 error, 2 usage, \
                   3 the director was removed, or its data directory is lost or is a copy."
 )]
 struct Arguments {
-    /// The node file (`kind = "node"`).
-    #[arg(long, value_name = "FILE", required_unless_present_any = ["print_metrics_reference", "tie_breaker"])]
+    /// The node file (`kind = "node"`). It is optional if HOLDFAST_PEERS is set.
+    #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Run as the tie-breaker of two directors, with this data directory. A tie-breaker needs no node file and no
     /// privileges.
@@ -97,10 +99,22 @@ fn run(args: Arguments) -> anyhow::Result<()> {
         start_logging(args.log_format);
         return daemon::tie_breaker::run(data_dir, args.peer_address, token);
     }
-    let path = args.config.unwrap_or_default();
-    let spec = read_config(&path)?;
+    let peers = peers::from_environment()?;
+    let spec = match (&args.config, &peers) {
+        (Some(path), _) => read_config(path)?,
+        (None, Some(peers)) => parse_node(&peers::node_file(peers)?, "HOLDFAST_NODE")?,
+        (None, None) => Arguments::command()
+            .error(ErrorKind::MissingRequiredArgument, "--config or HOLDFAST_PEERS is required")
+            .exit(),
+    };
+    let is_listed = peers.as_ref().is_none_or(|peers| peers.addresses.contains(&spec.peer_address));
+    anyhow::ensure!(is_listed, "HOLDFAST_PEERS lacks the `peer-address` {}", spec.peer_address);
+    anyhow::ensure!(
+        peers.is_none() || token.is_none(),
+        "a join token cannot be used with HOLDFAST_PEERS"
+    );
     if args.check {
-        println!("{}: no errors", path.display());
+        println!("{}: no errors", args.config.unwrap_or("HOLDFAST_NODE".into()).display());
         return Ok(());
     }
     start_logging(args.log_format);
@@ -128,7 +142,7 @@ fn run(args: Arguments) -> anyhow::Result<()> {
     if let Err(error) = sys::raise_file_limit() {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
-    let result = runtime.block_on(daemon::run(spec, token, fd_store));
+    let result = runtime.block_on(daemon::run(spec, token, peers, fd_store));
     // A hung blocking task must not prevent the process from exiting.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     result

@@ -6,6 +6,8 @@ mod forwarder;
 mod inbox;
 pub mod install;
 pub mod log_filter;
+pub mod peers;
+mod probes;
 mod shutdown;
 pub mod tie_breaker;
 
@@ -13,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{LocalBoxFuture, OptionFuture};
 use holdfast_config::NodeSpec;
 use holdfast_node_api::{admin, events, metrics};
 use holdfast_node_backends::{discovery, facts};
@@ -27,7 +29,7 @@ use holdfast_node_routing::{announce, outages, tables};
 use holdfast_node_traffic::sessions::misses::Misses;
 use holdfast_node_traffic::sessions::{sweep, young};
 use holdfast_node_traffic::{forward, lan, ports, precautions, quarantine};
-use holdfast_state_store::Phase;
+use holdfast_state_store::{Peers, Phase};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -42,14 +44,16 @@ use self::shutdown::Running;
 pub fn run(
     spec: NodeSpec,
     token: Option<String>,
+    peers: Option<Peers>,
     fd_store: FdStorage,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    Box::pin(run_tasks(spec, token, fd_store))
+    Box::pin(run_tasks(spec, token, peers, fd_store))
 }
 
 async fn run_tasks(
     spec: NodeSpec,
     token: Option<String>,
+    peers: Option<Peers>,
     fd_store: FdStorage,
 ) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
@@ -58,6 +62,7 @@ async fn run_tasks(
     let (fail, mut failures) = mpsc::channel::<anyhow::Error>(4);
     let tasks = Arc::new(Tasks { daemon: assemble(spec, fd_store).await?, fail });
     let (api, mut running) = (&tasks.daemon.features.api, Running::default());
+    let gather = OptionFuture::from(peers.map(|peers| api.node.store.gather(peers)));
     // From here on every exit goes through the orderly shutdown, even during startup or a join. Without that shutdown,
     // the next start would be treated as a start after a crash.
     let result = tokio::select! {
@@ -69,6 +74,7 @@ async fn run_tasks(
         cause = api.node.store.failed() => Err(anyhow::Error::msg(cause)),
         removal = api.node.store.removed() => Err(removal.into()),
         () = disk_recovered(&api.node) => Err(anyhow::anyhow!("the disk can be written again; restarting to rejoin the cluster")),
+        Some(Err(error)) = gather => Err(error.into()),
         Err(error) = tasks.serve(token, &mut running) => Err(error),
     };
     shutdown::stop(api, running, result.is_ok()).await;
@@ -176,9 +182,10 @@ impl Tasks {
             let listener = tokio::net::TcpListener::bind(address)
                 .await
                 .with_context(|| format!("metrics address {address}"))?;
-            let api = api.clone();
+            let (node, api) = (api.node.clone(), api.clone());
+            let probe = move |path: &str| probes::page(&node, path);
             let scrape = move || Ok(metrics::collect::scrape(&api).text());
-            tokio::spawn(holdfast_common::server::serve_metrics(listener, scrape));
+            tokio::spawn(holdfast_common::server::serve_metrics(listener, scrape, probe));
         }
         if let Some(address) = spec.backends_address {
             let listener = facts::bind(address)

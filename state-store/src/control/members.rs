@@ -15,8 +15,11 @@ use super::{CommandResult, lips, refuse, validate};
 /// Maximum number of members in a cluster.
 pub const MAX_MEMBERS: usize = 256;
 
-/// The number of removed members that the cluster keeps notifying.
+/// The number of removed members that the cluster remembers.
 const MAX_FORMER_MEMBERS: usize = 16;
+
+/// The reason of a removal after which the member's machine may join again by itself.
+pub const REPLACED: &str = "its machine has returned with an empty disk";
 
 /// A director that joins.
 pub(super) struct NewMember<'a> {
@@ -369,9 +372,9 @@ fn check_last_serving(cluster: &ClusterState, director: DirectorId) -> Option<Re
 pub(super) fn remove(
     cluster: &mut ClusterState,
     director: DirectorId,
-    force: bool,
+    reason: Option<&str>,
 ) -> Result<bool, Refusal> {
-    let member = find(cluster, director)?;
+    let (member, force) = (find(cluster, director)?, reason.is_some());
     if cluster.members.keys().eq([&director]) {
         return refuse(
             RefusalCode::Precondition,
@@ -393,11 +396,21 @@ pub(super) fn remove(
     match objection {
         Some(refusal) if !force => Err(refusal),
         objection => {
-            if cluster.format >= Format::ELEVENTH && (force || member.down) {
-                let Member { id, name, address, key_fingerprint, .. } = member.clone();
-                let former = &mut cluster.extensions.former;
-                former.drain(..(former.len() + 1).saturating_sub(MAX_FORMER_MEMBERS));
-                former.push(FormerMember { id, name, address, key_fingerprint });
+            let Member { id, name, address, key_fingerprint, down, .. } = member.clone();
+            let former = &mut cluster.extensions.former;
+            if reason == Some(REPLACED) {
+                former.retain(|earlier| earlier.address != address);
+            } else if cluster.format >= Format::ELEVENTH {
+                if former.len() >= MAX_FORMER_MEMBERS {
+                    former.remove(former.iter().position(|f| f.is_informed).unwrap_or(0));
+                }
+                former.push(FormerMember {
+                    id,
+                    name,
+                    address,
+                    key_fingerprint,
+                    is_informed: !force && !down,
+                });
             }
             lips::quarantine(cluster, director);
             cluster.members.remove(&director);

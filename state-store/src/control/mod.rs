@@ -48,7 +48,7 @@ use crate::codec::wire::{ControlEntry, Proposal};
 pub use certificates::{MAX_CERTIFICATE_BYTES, MAX_CERTIFICATES};
 pub use configure::require_revision;
 pub use discovery::provisional;
-pub use members::{MAX_MEMBERS, check_tie_breaker};
+pub use members::{MAX_MEMBERS, REPLACED, check_tie_breaker};
 pub use tokens::{Admission, MAX_SLOTS, admit};
 pub use validate::{check as check_spec, objection};
 
@@ -270,7 +270,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
         }
         ControlCommand::Remove { director, force } => {
             let name = members::name(cluster, *director);
-            let forced = members::remove(cluster, *director, force.is_some())?;
+            let forced = members::remove(cluster, *director, force.as_deref())?;
             if let (true, Some(reason)) = (forced, force) {
                 record_forced(record, &format!("remove {name}"), reason);
             }

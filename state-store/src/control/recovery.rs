@@ -241,7 +241,7 @@ pub fn recover(
     for director in lost.iter().filter(|id| **id != me) {
         // One of the entries just applied may already have removed this director.
         if record.cluster.control_member(*director).is_some() {
-            members::remove(&mut record.cluster, *director, true)?;
+            members::remove(&mut record.cluster, *director, Some(reason))?;
         }
     }
     let cluster = &mut record.cluster;

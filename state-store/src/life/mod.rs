@@ -4,6 +4,7 @@
 //! [`Life::deadline`]. They carry out the returned [`Action`]s, and report each result as an event.
 
 mod audit;
+pub mod gather;
 mod merge;
 mod protocol;
 mod start;

@@ -69,6 +69,7 @@ mod registry;
 mod relay;
 mod request;
 mod seal;
+pub mod shared_secret;
 mod snapshot;
 mod successor;
 pub(crate) mod tls;

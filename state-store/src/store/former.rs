@@ -24,9 +24,9 @@ fn statement(cluster: &ClusterState, removed: &Fingerprint) -> Vec<u8> {
     [b"holdfast removal ", cluster.cluster_id.as_bytes(), removed].concat()
 }
 
-/// The former members whose address no member has.
+/// The former members that need a notice, and whose address no member has.
 fn unreplaced(cluster: &ClusterState) -> impl Iterator<Item = &FormerMember> {
-    let former = cluster.extensions.former.iter();
+    let former = cluster.extensions.former.iter().filter(|former| !former.is_informed);
     former.filter(|former| cluster.control_members().all(|member| member.address != former.address))
 }
 
@@ -36,7 +36,7 @@ pub(super) async fn run(
     mut states: watch::Receiver<Option<std::sync::Arc<ClusterState>>>,
 ) {
     let has_former = |state: &Option<std::sync::Arc<ClusterState>>| {
-        state.as_ref().is_some_and(|s| !s.extensions.former.is_empty())
+        state.as_ref().is_some_and(|s| unreplaced(s).next().is_some())
     };
     while let Ok(Some(cluster)) = states.wait_for(has_former).await.map(|state| state.clone()) {
         let Some((_, me)) =

@@ -124,7 +124,12 @@ impl Process {
         if now_ms >= self.notice_ms && self.without != Some(Without::RemovalNotices) {
             self.notice_ms = now_ms + NOTICE_INTERVAL_MS;
             self.out.extend(
-                cluster.extensions.former.iter().map(|former| (former.id, Packet::Removed)),
+                cluster
+                    .extensions
+                    .former
+                    .iter()
+                    .filter(|former| !former.is_informed)
+                    .map(|former| (former.id, Packet::Removed)),
             );
         }
         if !self.store.is_tie_breaker() {

@@ -68,6 +68,9 @@ pub struct FormerMember {
     pub address: SocketAddr,
     /// The SHA-256 hash of its public key.
     pub key_fingerprint: [u8; 32],
+    /// Whether it was running and drained, and so needs no notice of its removal.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_informed: bool,
 }
 
 /// The keys that all directors share, after the original ones were stolen.

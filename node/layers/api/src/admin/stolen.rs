@@ -157,7 +157,7 @@ fn to_do(cluster: &ClusterState, unconfirmed: &[String]) -> Vec<String> {
         format!("reconnect or stop proxy {name}: it refuses connections until it receives the new configuration")
     }));
     steps.extend([
-        "replace the secrets in that machine's own files: BGP passwords, and the credentials of notifications and check programs",
+        "replace the secrets in that machine's own files: BGP passwords, HOLDFAST_SECRET, and the credentials of notifications and check programs",
         "issue new certificates for the backends that fetch facts, with `holdfast cluster backend-certificate`",
         "make a new backup, and destroy the older ones",
     ].map(str::to_owned));

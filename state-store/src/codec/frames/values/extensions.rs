@@ -32,6 +32,7 @@ impl Samples {
                 name: "gone".to_owned(),
                 address: socket(27),
                 key_fingerprint: [28; 32],
+                is_informed: false,
             })),
             secret: (self.0 >= 11).then(secret),
             tie_breaker: self.members().pop().map(|member| Member { id: DirectorId(16), ..member }),

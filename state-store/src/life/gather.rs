@@ -1,0 +1,268 @@
+//! Decides how machines with the same list of peers form one cluster, before they are members. This module does no I/O.
+//!
+//! A machine with an empty disk asks each peer in turn, and joins as soon as a member gives it a token. The peer with
+//! the lowest address creates the cluster if all others give the same *epoch* in two successive rounds. An epoch changes
+//! with each start and each attempt to join. All peers were therefore empty at one moment between the rounds, which a
+//! single round could not show while a cluster passes from one disk to another.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::format::Format;
+use serde::{Deserialize, Serialize};
+
+/// The request of a machine with an empty disk.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Ask {
+    /// The name under which it wants to join.
+    pub name: String,
+    /// Its peer address.
+    pub address: SocketAddr,
+}
+
+/// A peer's reply.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Reply {
+    /// The peer has no cluster either.
+    Empty {
+        /// The peer's epoch.
+        epoch: u64,
+        /// The peer's own list.
+        peers: BTreeSet<SocketAddr>,
+    },
+    /// The peer is a member, and has issued this join token.
+    Token(String),
+    /// The peer has not replied, or cannot admit the machine now, for this reason.
+    Wait(String),
+}
+
+/// The next step of a machine with an empty disk.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Step {
+    /// Create the cluster.
+    Found,
+    /// Join with this token, and call [`Gathering::end_attempt`] if that fails.
+    Join(String),
+    /// Ask the peers again later, for this reason.
+    Wait(String),
+}
+
+/// The state of a process that is not a member yet.
+pub struct Gathering {
+    me: SocketAddr,
+    peers: BTreeSet<SocketAddr>,
+    epoch: u64,
+    /// Whether this process is creating or joining a cluster.
+    is_attempting: bool,
+    /// The other peers' epochs in the last round, if all of them were empty.
+    epochs: Option<Vec<u64>>,
+}
+
+impl Gathering {
+    /// `peers` includes `me`. `epoch` is a random number.
+    pub fn new(me: SocketAddr, peers: BTreeSet<SocketAddr>, epoch: u64) -> Gathering {
+        Gathering { me, peers, epoch, is_attempting: false, epochs: None }
+    }
+
+    /// The peers to ask in a round. The round ends early with a token, because a second token would replace it.
+    pub fn others(&self) -> Vec<SocketAddr> {
+        self.peers.iter().copied().filter(|peer| *peer != self.me).collect()
+    }
+
+    /// The reply to another machine's request.
+    pub fn reply(&self) -> Reply {
+        match self.is_attempting {
+            true => Reply::Wait("it is joining".to_owned()),
+            false => Reply::Empty { epoch: self.epoch, peers: self.peers.clone() },
+        }
+    }
+
+    /// Evaluates the replies of one round, which are in the order of [`Gathering::others`].
+    pub fn step(&mut self, replies: Vec<Reply>) -> Step {
+        let (before, mut epochs, mut reasons) = (self.epochs.take(), Vec::new(), Vec::new());
+        for (peer, reply) in self.others().into_iter().zip(replies) {
+            match reply {
+                Reply::Token(token) => return self.attempt(Step::Join(token)),
+                Reply::Empty { epoch, peers } if peers == self.peers => epochs.push(epoch),
+                Reply::Empty { .. } => reasons.push(format!("{peer} has another list of peers")),
+                Reply::Wait(reason) => reasons.push(format!("{peer}: {reason}")),
+            }
+        }
+        match self.peers.first() {
+            _ if epochs.len() + 1 < self.peers.len() => Step::Wait(reasons.join("; ")),
+            Some(first) if *first != self.me => Step::Wait(format!("{first} creates the cluster")),
+            _ if before.as_ref() == Some(&epochs) => self.attempt(Step::Found),
+            _ => {
+                self.epochs = Some(epochs);
+                Step::Wait("no peer has a cluster; confirming that".to_owned())
+            }
+        }
+    }
+
+    fn attempt(&mut self, step: Step) -> Step {
+        (self.is_attempting, self.epoch) = (true, self.epoch.wrapping_add(1));
+        step
+    }
+
+    /// Notes that the attempt to join has failed.
+    pub fn end_attempt(&mut self) {
+        self.is_attempting = false;
+    }
+}
+
+/// What a member does for a machine with an empty disk.
+#[derive(Clone, PartialEq, Debug)]
+pub enum Welcome {
+    /// Issue a token.
+    Invite,
+    /// Remove the machine's former member, and then issue a token.
+    Replace(DirectorId),
+    /// Take over from the machine's former member, which had the only vote of the pair.
+    TakeOver,
+    /// Reply with this reason.
+    Refuse(String),
+}
+
+/// How well a member knows the cluster's state.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum Knowledge {
+    /// A majority has just confirmed it.
+    Confirmed,
+    /// The list has no peers but the members, and this process has been in contact with all of them.
+    Recent,
+    /// The cluster may have changed or grown without this member.
+    Doubtful,
+}
+
+/// Decides on a request that a member has received at the Unix time `now_s`.
+pub fn welcome(cluster: &ClusterState, knowledge: Knowledge, ask: &Ask, now_s: u64) -> Welcome {
+    let Ask { name, address } = ask;
+    let is_invited = cluster.tokens.get(name).is_some_and(|slot| slot.expires_at_s > now_s);
+    let was_removed = cluster.extensions.former.iter().any(|former| former.address == *address);
+    let refusal = match cluster.control_members().find(|member| member.address == *address) {
+        _ if cluster.format < Format::ELEVENTH => {
+            "the cluster records no removals yet; run `holdfast cluster switch-format`".to_owned()
+        }
+        _ if cluster.member_named(name).is_some_and(|member| member.address != *address) => {
+            format!("another member has the name {name}")
+        }
+        Some(_) if knowledge == Knowledge::Recent && cluster.is_bare_pair() => {
+            return Welcome::TakeOver;
+        }
+        _ if knowledge != Knowledge::Confirmed => {
+            "it has no majority; see `holdfast status` there".to_owned()
+        }
+        // A request can be late, so it does not prove that the member at its address has lost its disk.
+        Some(member) if member.down => return Welcome::Replace(member.id),
+        Some(member) => format!("its former member {} is not declared down yet", member.name),
+        None if was_removed && !is_invited => {
+            format!(
+                "an operator has removed this machine; `holdfast node add {name}` admits it again"
+            )
+        }
+        None => return Welcome::Invite,
+    };
+    Welcome::Refuse(refusal)
+}
+
+#[cfg(test)]
+mod tests {
+    use rand::rngs::StdRng;
+    use rand::{Rng, SeedableRng};
+
+    use super::*;
+
+    struct Machine {
+        /// The cluster on its disk.
+        disk: Option<u32>,
+        process: Option<Gathering>,
+        replies: Vec<Reply>,
+        /// The cluster that has admitted it, before it has stored that.
+        admitted: Option<u32>,
+        token: Option<u32>,
+    }
+
+    fn address(index: usize) -> SocketAddr {
+        ([192, 0, 2, index as u8], 7_400).into()
+    }
+
+    /// Lets a machine take one step, which asks at most one peer.
+    fn advance(all: &mut [Machine], index: usize, new_cluster: u32) {
+        let reply_of = |machine: &Machine| match (&machine.process, machine.disk) {
+            (None, _) => Reply::Wait("silent".to_owned()),
+            (Some(_), Some(cluster)) => Reply::Token(cluster.to_string()),
+            (Some(process), None) => process.reply(),
+        };
+        let next = (0..all.len()).filter(|other| *other != index).nth(all[index].replies.len());
+        let reply = next.map(|other| reply_of(&all[other]));
+        let running =
+            Vec::from_iter(all.iter().filter(|m| m.process.is_some()).flat_map(|m| m.disk));
+        let Machine { disk: disk @ None, process: Some(process), replies, admitted, token } =
+            &mut all[index]
+        else {
+            return;
+        };
+        match (admitted.take(), token.take(), reply) {
+            (Some(cluster), ..) => *disk = Some(cluster),
+            (_, Some(cluster), _) if running.contains(&cluster) => *admitted = Some(cluster),
+            (_, Some(_), _) => process.end_attempt(),
+            (.., Some(reply)) if !matches!(replies.last(), Some(Reply::Token(_))) => {
+                replies.push(reply)
+            }
+            _ => match process.step(std::mem::take(replies)) {
+                Step::Found => *admitted = Some(new_cluster),
+                Step::Join(text) => *token = text.parse().ok(),
+                Step::Wait(_) => {}
+            },
+        }
+    }
+
+    #[test]
+    fn no_order_of_starts_crashes_and_lost_disks_creates_two_clusters() {
+        for seed in 0..3_000 {
+            let (mut rng, count) = (StdRng::seed_from_u64(seed), 1 + seed as usize % 4);
+            let machine = |disk, process| Machine {
+                disk,
+                process,
+                replies: Vec::new(),
+                admitted: None,
+                token: None,
+            };
+            let mut all = Vec::from_iter((0..count).map(|_| machine(None, None)));
+            // Unequal speeds let a cluster move while one machine is in the middle of a round.
+            let speeds = Vec::from_iter((0..count).map(|_| rng.random_range(0.05..1.0)));
+            for step in 0..1_200 {
+                let (index, has_faults) = (rng.random_range(0..count), step < 1_000);
+                let disk = all[index].disk;
+                let process =
+                    Gathering::new(address(index), (0..count).map(address).collect(), rng.random());
+                match rng.random_range(0..40) {
+                    _ if has_faults && !rng.random_bool(speeds[index]) => {}
+                    0 if has_faults => all[index] = machine(disk, None),
+                    1..12 if has_faults && disk.is_some() => {
+                        all[index] = machine(None, Some(process))
+                    }
+                    _ if all[index].process.is_none() => all[index] = machine(disk, Some(process)),
+                    _ => advance(&mut all, index, step),
+                }
+                let clusters = BTreeSet::from_iter(all.iter().flat_map(|m| m.disk.or(m.admitted)));
+                assert!(clusters.len() <= 1, "seed {seed}, step {step}");
+            }
+            assert!(all.iter().all(|machine| machine.disk.is_some()), "seed {seed}");
+        }
+    }
+
+    #[test]
+    fn silence_and_other_lists_create_no_cluster() {
+        let empty = |count| Reply::Empty { epoch: 7, peers: (0..count).map(address).collect() };
+        for (reply, founds) in
+            [(empty(2), true), (empty(3), false), (Reply::Wait(String::new()), false)]
+        {
+            let mut first = Gathering::new(address(0), (0..2).map(address).collect(), 1);
+            assert!(matches!(first.step(vec![reply.clone()]), Step::Wait(_)));
+            assert_eq!(first.step(vec![reply]) == Step::Found, founds);
+        }
+    }
+}
