@@ -1,8 +1,8 @@
 //! Carries one request and its reply over TCP, between machines that know the same secret.
 //!
 //! Both sides send a random number, and derive the connection's key from both numbers and the secret (HKDF-SHA256). Each
-//! then sends one JSON message, sealed with ChaCha20-Poly1305. The server's address is authenticated too, so that nobody
-//! can pass off one machine's reply as another's.
+//! then sends one JSON message, sealed with ChaCha20-Poly1305. The server's address is authenticated too, so that an
+//! attacker cannot pass off one machine's reply as another's.
 
 use std::collections::BTreeSet;
 use std::io;

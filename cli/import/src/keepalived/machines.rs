@@ -81,7 +81,7 @@ pub fn serve<'s>(
         servers: machines.into_iter().map(server).collect(),
         ..Default::default()
     };
-    // One machine serves at a time. Unless it is told otherwise, VRRP returns to the master.
+    // One machine serves at a time. By default, VRRP returns to the master.
     match instance.last("nopreempt") {
         Some(statement) => pool.single_active = Some(statement.origin()),
         None => pool.stand_by(1..pool.servers.len()),

@@ -1,4 +1,4 @@
-//! Tests that an import reproduces or reports what the source program does without being told.
+//! Tests that an import reproduces or reports the source program's defaults.
 
 use holdfast_schema::config::{NumberSet, RequestBody, TlsVersion};
 use holdfast_schema::flow::Protocol;

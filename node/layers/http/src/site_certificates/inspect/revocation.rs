@@ -94,7 +94,7 @@ pub fn add(
             (authority.expires_s, authority.lifetime_s) =
                 (until_s, until_s - list.last_update().timestamp());
         }
-        // A stored certificate is trusted as it is, whatever its issuer's list says.
+        // A stored certificate is trusted even if its issuer's list revokes it.
         let is_revoked = |ca: &&X509Certificate<'_>| {
             ca.issuer().as_raw() == list.issuer().as_raw()
                 && list
