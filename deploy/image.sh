@@ -24,8 +24,8 @@ user=65532:65532 others=() tools=() data=()
 if [ "$entry" = holdfastd ]; then
     user=0:0 data=(/etc/ssl/certs/ca-certificates.crt)
     others=("${program%/*}"/holdfast{,-guard,-proxy} "$(realpath -m "${HOLDFAST_KUBERNETES_BIN:-${program%/*}/holdfast-kubernetes}")")
-    # `holdfast doctor` runs these tools.
-    for tool in ip ethtool; do
+    # `holdfast doctor` runs the first two tools.
+    for tool in ip ethtool bird birdc; do
         tools+=("$(PATH=$PATH:/usr/sbin:/sbin type -P "$tool")") || fail "$tool is not installed"
     done
 fi
@@ -54,8 +54,9 @@ for file in "${libraries[@]}" "${data[@]}"; do
     install -D "$file" "files$file"
 done
 if [ "$entry" = holdfastd ]; then
-    mkdir -p files/{dev,proc,sys,run,var/lib/holdfast}
-    printf '%s\n' root:x:0:0::/: nobody:x:65534:65534::/: >files/etc/passwd
+    mkdir -p files/{dev,proc,sys,run,etc/holdfast,var/lib/holdfast}
+    ln -s /var/lib/holdfast/node.toml files/etc/holdfast/node.toml
+    printf '%s\n' root:x:0:0::/: holdfast-proxy:x:65532:65532::/: nobody:x:65534:65534::/: >files/etc/passwd
 fi
 echo 'hosts: files dns' >files/etc/nsswitch.conf
 cp "$root/LICENSE" "$notices"

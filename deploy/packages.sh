@@ -74,6 +74,7 @@ test|jq|jq|reads the manifests of the container image in the tests
 image|ca-certificates|/etc/ssl/certs/ca-certificates.crt|provides the default CAs of TLS clients
 image|iproute2|ip|is a part of the container image
 image|ethtool|ethtool|is a part of the container image
+image|bird2|bird|is a part of the container image
 test|openssl|openssl|generates RSA keys in the tests
 test|chromium|chromium|opens the web console, the HTML report and an HTTPS site in the tests
 test|npm|npm|installs the linter and the type checker for the JavaScript of the web console

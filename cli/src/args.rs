@@ -48,6 +48,11 @@ pub enum Command {
     /// file and BIRD's configuration, and starts the services. Running it again resumes after a failure, and otherwise
     /// changes nothing. See docs/how-to/setup.md.
     Setup(crate::setup::SetupArgs),
+    /// The programs beside a director in a container: bird, proxy
+    ///
+    /// See docs/how-to/containers.md.
+    #[command(subcommand)]
+    Container(crate::setup::container::ContainerCommand),
     /// Print the configuration of a router in front of this cluster
     ///
     /// Run it on a director, and again whenever directors, VIPs or the LIP pool change. See docs/how-to/routers.md.
@@ -163,6 +168,9 @@ pub async fn run(arguments: Arguments) -> Result<(), Failure> {
     let context = Context { output, client };
     match arguments.command {
         Command::Setup(args) => crate::setup::run(&context, args).await,
+        Command::Container(command) => {
+            crate::setup::container::run(&context, command).await.map(drop)
+        }
         Command::RouterConfig(args) => crate::router_config::run(&context, args).await,
         Command::Doctor(options) => crate::doctor::run(&context, &options).await,
         Command::Cluster(command) => cluster::run(&context, command).await,

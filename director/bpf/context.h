@@ -21,6 +21,7 @@ struct setup {
 	__u32 pair;             /* index of the kernel's end of the private pair */
 	__u32 workers;
 	__u32 copies_headers;   /* 1: a helper reads the headers at XDP, as the verifier requires without CAP_PERFMON */
+	__u32 translates_vips;  /* 1: this machine can be a `dsr-l2` backend (direct.h) */
 };
 const volatile struct setup setup = {};
 

@@ -7,6 +7,7 @@
  *   interface --holdfast_tc--> private pair --holdfast_pair--> socket --> private pair --holdfast_send--> interface
  */
 #include "classify.h"
+#include "direct.h"
 #include "fast_lane.h"
 #include "jumbo.h"
 #include "loopback.h"
@@ -169,6 +170,9 @@ int holdfast_xdp(struct xdp_md *xdp)
 
 	if (!find_port(ctx))
 		return XDP_PASS;
+	/* `holdfast_own` steers these frames. Parsing them here too would exceed the verifier's limit. */
+	if (setup.translates_vips && is_from_director(ctx))
+		return XDP_PASS;
 	action = fast_lane(ctx, &pass);
 	if (action >= 0)
 		return action;
@@ -201,7 +205,7 @@ int holdfast_tc(struct __sk_buff *skb)
 	int action;
 
 	ctx->shape = bpf_map_lookup_elem(&shapes, &(__u32){ 0 });
-	if (belongs_to_vlan(skb) || !ctx->shape || !find_port(ctx))
+	if (belongs_to_vlan(skb) || !ctx->shape || !find_port(ctx) || is_for_local_backend(ctx))
 		return count(PASSED, TC_ACT_UNSPEC);
 	if (FIELD(skb, protocol) == hf_htons(ETHERTYPE_IPV4))
 		inspect(ctx, 0);
@@ -250,6 +254,24 @@ int holdfast_filter(struct __sk_buff *skb)
 }
 
 /*
+ * A classic filter that outlives the daemon. A kernel that translates VIPs would otherwise pass the clients' packets to
+ * its own backends until the traffic has moved, and those would reset the connections of other backends. Such a
+ * kernel has no blackhole routes for LIPs either.
+ */
+SEC("classifier")
+int holdfast_drop(struct __sk_buff *skb)
+{
+	struct context *ctx = &(struct context){ AT_TC, .skb = skb };
+	__u64 *until = bpf_map_lookup_elem(&drop_until, &(__u32){ 0 });
+
+	/* A packet type other than 0 means that the frame is for another MAC address. */
+	if (!until || FIELD(skb, pkt_type) || belongs_to_vlan(skb) || !find_port(ctx) || !bypasses_directors(ctx) ||
+	    bpf_ktime_get_ns() >= *until)
+		return TC_ACT_UNSPEC;
+	return count(DROPPED_NO_SOCKET, TC_ACT_SHOT);
+}
+
+/*
  * Runs at the egress of a data interface in LAN mode. Frames for the interface's own MAC address go to its ingress, and
  * so does a copy of each broadcast that resolves a VIP or a LIP.
  */
@@ -270,14 +292,18 @@ int holdfast_loop(struct __sk_buff *skb)
 	return TC_ACT_UNSPEC;
 }
 
-/* Steers the frames of `holdfast_loop` at an interface with native XDP, whose driver does not see them. */
+/*
+ * Steers frames at an interface with native XDP: those of `holdfast_loop`, which the driver does not see, and those
+ * that `holdfast_xdp` has left to it.
+ */
 SEC("classifier")
 int holdfast_own(struct __sk_buff *skb)
 {
 	struct context *ctx = &(struct context){ AT_TC, .skb = skb };
 	struct link_fields *link = frame_data(ctx);
 
-	if ((void *)(link + 1) <= frame_end(ctx) && find_port(ctx) && is_own_mac(ctx, link->macs + 3))
+	if ((void *)(link + 1) <= frame_end(ctx) && find_port(ctx) &&
+	    (setup.translates_vips ? is_from_director(ctx) : is_own_mac(ctx, link->macs + 3)))
 		bpf_tail_call(skb, &filter_target, 0);
 	return TC_ACT_UNSPEC;
 }

@@ -48,6 +48,8 @@ pub struct DirectorConfig {
     pub other_interfaces: Vec<String>,
     /// See [`PoolConfig::loops_back`].
     pub loops_back: bool,
+    /// See [`PoolConfig::translates_vips`].
+    pub translates_vips: bool,
     /// Number of workers.
     pub workers: u16,
     /// The mode in which to attach the XDP program.
@@ -90,6 +92,7 @@ impl DirectorConfig {
             interface: interface.into(),
             other_interfaces: Vec::new(),
             loops_back: false,
+            translates_vips: false,
             workers: 1,
             mode: XdpMode::Auto,
             max_sessions: 1 << 20,
@@ -181,6 +184,8 @@ impl Director {
             other_interfaces: config.other_interfaces,
             tcx: true,
             loops_back: config.loops_back,
+            translates_vips: config.translates_vips,
+            direct: tables.direct.clone(),
             workers: config.workers,
             mode: config.mode,
             chunks: config.frames,
@@ -265,6 +270,7 @@ impl Director {
         self.update_syn_maps();
         log_ended_sessions(self.sessions.configure(tables.configured()), tables.revision);
         self.sessions.revalidate_flow_entries(&tables);
+        self.pool.set_direct(&tables.direct)?;
         self.pool.set_addresses(vips, lips)?;
         self.pool.set_sources(tables.dnat_sources())?;
         self.pool.set_access(tables.access())

@@ -81,5 +81,5 @@ pub mod witness;
 pub use error::{Busy, StoreError};
 pub use limits::Limits;
 pub use store::types::{Fsync, GroupStatus, PeerCalls, PeerStatus, Phase, StoreConfig};
-pub use store::{Peers, RegistrarHandle, Store, authority_expiry_s};
+pub use store::{PeerSource, Peers, RegistrarHandle, Store, authority_expiry_s};
 pub use view::View;

@@ -82,8 +82,9 @@ impl Lab {
         let description = describe::read(&file)?;
         let is_settling = options.contains(&"--no-settle").into();
         let mut lab = Lab { directors: Vec::new(), description, is_settling, dir, file };
-        lab.directors =
-            lab.description.directors.iter().map(Director::new).collect::<Result<_>>()?;
+        let running =
+            lab.description.directors.iter().filter(|_| !options.contains(&"--no-cluster"));
+        lab.directors = running.map(Director::new).collect::<Result<_>>()?;
         Ok(lab)
     }
 
@@ -229,7 +230,7 @@ impl Lab {
 
     /// Edits the configuration of the router's BIRD, and returns its previous text.
     pub fn configure_router(&self, edit: impl FnOnce(&str) -> String) -> Result<String> {
-        let dir = self.directors[0].file("../r1");
+        let dir = Path::new(&self.description.directors[0].admin_socket).with_file_name("../r1");
         let before = std::fs::read_to_string(dir.join("bird.conf"))?;
         std::fs::write(dir.join("bird.conf"), edit(&before))?;
         let reply =

@@ -20,7 +20,7 @@ mod values;
 pub use cluster_file::{CheckedCluster, check_cluster, parse_cluster, parse_rule};
 pub use error::{ConfigError, ConfigErrors};
 pub use flag::parse_flag;
-pub use node::{ANNOUNCE, AnnounceSpec, DEFAULT_ADMIN_SOCKET, NODE, NodeSpec};
+pub use node::{ANNOUNCE, AnnounceSpec, DEFAULT_ADMIN_SOCKET, GENERATED_NODE_FILE, NODE, NodeSpec};
 pub use node_file::parse_node;
 pub use peer::{PEER, PeerSpec, is_reserved_as};
 pub use policy::{POLICY, PolicySpec};

@@ -3,12 +3,17 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use holdfast_schema::cluster::{lan_marker, translation_marker};
 use holdfast_schema::config::keys::{Key, Kind, Section};
 use holdfast_schema::config::{AnnounceMode, XdpMode, limits};
+use holdfast_schema::prefix::Prefix;
 use holdfast_schema::protection::SecondCopy;
 use holdfast_schema::settings;
 
 use super::{PEER, POLICY};
+
+/// The file in which a daemon without `--config` saves the node file that it has generated.
+pub const GENERATED_NODE_FILE: &str = "/var/lib/holdfast/node.toml";
 
 /// The default path of the admin API's socket. Both the node file and the `holdfast` command use this default.
 pub const DEFAULT_ADMIN_SOCKET: &str = "/run/holdfast/admin.sock";
@@ -51,6 +56,10 @@ settings! {
         /// Whether packets of established sessions are forwarded inside the kernel. With `false`, workers forward every
         /// packet.
         "fast-lane" fast_lane: bool = true => Kind::Bool;
+        /// Whether this machine's kernel translates the VIPs to local servers, as kube-proxy does. The machine can then be a
+        /// [`dsr-l2` backend](how-to/dsr.md#backends-on-directors).
+        #[serde(default)]
+        "translates-vips" translates_vips: bool = false => Kind::Bool;
         /// The unix socket of the admin API, to which `holdfast` connects. Any user who can open it has full control of
         /// the cluster.
         "admin-socket" admin_socket: PathBuf = DEFAULT_ADMIN_SOCKET.into() => Kind::Path;
@@ -142,6 +151,14 @@ impl NodeSpec {
         1 + usize::from(self.second_interface.is_some())
     }
 
+    /// The markers that the director lists among its connected prefixes.
+    pub fn markers(&self) -> impl Iterator<Item = Prefix> {
+        self.is_lan()
+            .then(lan_marker)
+            .into_iter()
+            .chain(self.translates_vips.then(translation_marker))
+    }
+
     /// Whether the director answers ARP and neighbour solicitations instead of announcing routes.
     pub fn is_lan(&self) -> bool {
         self.announce.as_ref().is_some_and(|announce| announce.mode == AnnounceMode::Lan)
@@ -175,6 +192,9 @@ settings! {
         "isolation-pause" isolation_pause_ms: u32 = 500 => Kind::Millis(0..=30_000);
         /// The directors' AS number, which must be the same on all directors.
         "local-as" local_as: Option<u32> = None => Kind::Integer(1..=u32::MAX), absent("no peer can be declared");
+        /// Whether the generated configuration of BIRD installs the default routes of the declared peers, and announces
+        /// the loopback addresses.
+        "manage-routes" manages_routes: bool = true => Kind::Bool;
     }
     other {
         /// The declared BGP peers.

@@ -147,7 +147,7 @@ fn text(status: &Status, all_groups: bool, is_terminal: bool) -> String {
     let mut warnings = status.warnings.clone();
     warnings.retain(|warning| outages.iter().all(|outage| outage.to_string() != *warning));
     match &status.cluster {
-        None => out += "cluster   none yet: `holdfast cluster init`, or join one with a token\n",
+        None => out += "cluster   none yet\n",
         Some(cluster) => {
             cluster_text(&mut out, cluster, !is_terminal);
             cluster_tables(&mut tables, cluster, director, all_groups);

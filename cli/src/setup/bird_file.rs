@@ -43,6 +43,8 @@ pub fn generate(
 ) -> Result<String, Failure> {
     let own =
         settings.link.addresses.first().map_or(settings.peer_address.ip(), |address| address.ip);
+    let manages_routes =
+        peering.is_declared && announce.is_none_or(|announce| announce.manages_routes);
     let is_local = peering.peers.iter().any(PeerSpec::is_local);
     let values = [
         ("ROUTER_ID", if is_local { LOCAL_SOURCE } else { bird::router_id(own) }.to_string()),
@@ -57,6 +59,8 @@ pub fn generate(
         // Omit BFD, because the local FRR already uses the BFD ports. Add no loopback or default routes either, because
         // FRR manages the machine's own routes.
         text = text.replace(block(&text, "# BIRD sends BFD"), "");
+    } else if peering.is_declared && !manages_routes {
+        text = bird::with_multihop_bfd(&text);
     } else if peering.is_declared {
         text = text.replace(
             "filter announce {\n",
@@ -104,7 +108,7 @@ pub fn generate(
             text +=
                 &block(&text, &header).replace(&header, &format!("filter {filter} {{\n{rules}"));
         }
-        text += &session(template, number, peer, peering, settings)
+        text += &session(template, number, peer, (peering, manages_routes), settings)
             .replace("filter announce;", &format!("filter {filter};"))
             .replace("  bfd on;\n", &options);
     }
@@ -137,7 +141,7 @@ fn session(
     template: &str,
     number: u32,
     peer: &PeerSpec,
-    peering: &Peering,
+    (peering, manages_routes): (&Peering, bool),
     settings: &Settings,
 ) -> String {
     let links = || std::iter::once(&settings.link).chain(&settings.uplinks);
@@ -165,7 +169,7 @@ fn session(
         for (channel, hop) in ["ipv4 {", "ipv6 {"].into_iter().zip(LOCAL_NEXT_HOPS) {
             text = text.replace(channel, &format!("{channel} next hop address {hop};"));
         }
-    } else if peering.is_declared && peer.sends_default() {
+    } else if manages_routes && peer.sends_default() {
         text = text.replace("import none", "import where net.len = 0");
     }
     if peer.as_number == peering.local_as {

@@ -254,7 +254,7 @@ impl Executor {
         }
     }
 
-    async fn enrol_proxy(&self, name: &str, address: &str) -> Result<(), Failure> {
+    pub async fn enrol_proxy(&self, name: &str, address: &str) -> Result<(), Failure> {
         let token = self.token("/v1/proxies", name.to_owned()).await?.token;
         // The token goes through a pipe, because other users can see a command line.
         let piped = io::pipe()

@@ -25,7 +25,7 @@ pub const PROGRAM_DIR: &str = "/usr/local/sbin";
 pub const DEFAULT_DATA_DIR: &str = "/var/lib/holdfast";
 
 /// The file that an enrolled proxy has.
-const PROXY_IDENTITY: &str = "/var/lib/holdfast-proxy/identity.json";
+pub const PROXY_IDENTITY: &str = "/var/lib/holdfast-proxy/identity.json";
 
 /// The name of the proxy's program and of its unit.
 pub const PROXY: &str = "holdfast-proxy";

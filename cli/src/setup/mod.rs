@@ -6,6 +6,7 @@
 
 mod args;
 mod bird_file;
+pub mod container;
 mod dialogue;
 mod execute;
 mod files;

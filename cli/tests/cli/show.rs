@@ -65,7 +65,7 @@ fn status_check_fails_unless_cluster_is_settled_and_director_is_ready() {
     no_cluster.cluster = None;
     no_cluster.phase = "waiting".into();
     let fake = with_status(no_cluster);
-    assert!(fake.run(&["status"]).ok().contains("none yet: `holdfast cluster init`"));
+    assert!(fake.run(&["status"]).ok().contains("cluster   none yet"));
     assert_eq!(fake.run(&["status", "--check"]).code, 5);
     let mut unready = healthy();
     unready.not_ready = vec!["kernel rules are missing".into()];

@@ -144,7 +144,7 @@ pub(crate) const DIRECT_TOLERANCE: u32 = 1 << 20;
 pub(crate) const DIRECT_WINDOW: u32 = 1 << 23;
 
 /// The XDP program's load-time parameters. They correspond to `struct setup` in the C source.
-pub(crate) type Setup = [u32; 11];
+pub(crate) type Setup = [u32; 12];
 
 /// Once this many consecutive packets of a direction have been passed to the worker, the fast lane resumes forwarding,
 /// even if it then overtakes some of those packets.

@@ -6,16 +6,24 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use aya::Ebpf;
-use aya::maps::{Map, MapData, ProgramArray, XskMap};
+use aya::maps::{Array, Map, MapData, ProgramArray, XskMap};
 use aya::programs::tc::{self, NlOptions, TcAttachOptions, TcHandle};
 use aya::programs::{Program, ProgramError, ProgramFd, SchedClassifier, TcAttachType};
 
 use super::{error_chain, take};
 use crate::xdp::sys::link::{link_interface, replace_program, tcx_link, xdp_link};
+use crate::xdp::sys::monotonic_ns;
 use crate::xdp::{Interface, PrivatePair, Socket, XdpError, has_filter, remove_unused_clsact};
 
 /// How long to wait for another program to be detached.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long [`DROP`] outlives the daemon. It exceeds the time for which routers and ARP caches send to a dead director.
+/// The filter must end, because it would also drop the packets of directors that join later.
+const DROP_DURATION: Duration = Duration::from_secs(60);
+
+/// The first priority that [`DROP`] tries, so that it follows the classic filters of the other programs.
+const DROP_PRIORITY: u16 = 1_001;
 
 /// The programs of `bpf/steer.bpf.c`.
 pub(crate) const AT_XDP: &str = "holdfast_xdp";
@@ -36,6 +44,8 @@ pub(crate) const STEER: TcProgram =
 pub(crate) const LOOP: TcProgram =
     TcProgram { is_egress: true, ..TcProgram::at_ingress("holdfast_loop") };
 pub(crate) const STEER_OWN: TcProgram = TcProgram::at_ingress("holdfast_own");
+/// Always a classic filter, because a link would end with the daemon.
+pub(crate) const DROP: TcProgram = TcProgram::at_ingress("holdfast_drop");
 const SEND: TcProgram = TcProgram::at_ingress("holdfast_send");
 
 impl TcProgram {
@@ -127,6 +137,14 @@ impl Programs {
         result.map_err(|e| XdpError::Map { map: "sockets", reason: error_chain(&e) })
     }
 
+    /// Postpones the end of [`DROP`].
+    pub(crate) fn extend_drop(&mut self) -> Result<(), XdpError> {
+        let Some(map) = self.ebpf.map_mut("drop_until") else { return Ok(()) };
+        let until = monotonic_ns() + DROP_DURATION.as_nanos() as u64;
+        let result = Array::try_from(map).and_then(|mut map| map.set(0, until, 0));
+        result.map_err(|e| XdpError::Map { map: "drop_until", reason: error_chain(&e) })
+    }
+
     /// The descriptor of the map through which the classic filters call the tc program. The filters do nothing once the
     /// map's last descriptor is closed.
     pub(crate) fn filter_target(&self) -> Option<BorrowedFd<'_>> {
@@ -191,7 +209,7 @@ impl Programs {
         interface: &Interface,
         program: TcProgram,
     ) -> Result<Option<OwnedFd>, XdpError> {
-        if self.tries_tcx {
+        if self.tries_tcx && program != DROP {
             match tcx_link(self.load(program.name)?.as_fd(), interface.index(), program.is_egress) {
                 Err(e) if e.raw_os_error() == Some(libc::EINVAL) => self.tries_tcx = false,
                 link => {
@@ -222,8 +240,9 @@ impl Programs {
             )
         };
         // Try successive priorities, because attaching fails if a filter of another kind already has the priority.
-        let mut link = attach(1);
-        for priority in 2..=64 {
+        let first = if which == DROP { DROP_PRIORITY } else { 1 };
+        let mut link = attach(first);
+        for priority in first + 1..first + 64 {
             link = link.or_else(|_| attach(priority));
         }
         // Leak the link, because Aya would otherwise remove the filter when the program is dropped.
@@ -231,12 +250,13 @@ impl Programs {
     }
 }
 
-/// Removes the director's classic filters from an interface, if there are any.
+/// Removes the classic filters that serve a running director from an interface, if there are any.
 pub(crate) fn remove_filters(interface: &Interface) {
-    if [STEER, STEER_OWN, LOOP]
-        .map(|program| program.remove_filter(interface.name()))
-        .contains(&true)
-    {
+    remove(interface, &[STEER, STEER_OWN, LOOP]);
+}
+
+fn remove(interface: &Interface, programs: &[TcProgram]) {
+    if programs.iter().filter(|program| program.remove_filter(interface.name())).count() > 0 {
         // Ignore errors. The removal fails if the interface has an `ingress` qdisc instead of `clsact`. Such a qdisc
         // should stay, because the director did not create it.
         let _ = remove_unused_clsact(interface.index());
@@ -250,7 +270,7 @@ pub fn remove_leftovers(interfaces: &[&str]) -> Result<(), XdpError> {
     interfaces
         .iter()
         .flat_map(|name| Interface::open(name))
-        .for_each(|interface| remove_filters(&interface));
+        .for_each(|interface| remove(&interface, &[STEER, STEER_OWN, LOOP, DROP]));
     Ok(())
 }
 

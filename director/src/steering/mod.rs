@@ -6,6 +6,7 @@ mod access;
 #[cfg(test)]
 mod access_tests;
 pub(crate) mod attach;
+mod direct;
 mod sources;
 mod syn_plan;
 mod syns;
@@ -31,12 +32,13 @@ use crate::counter_slots::COUNTER_SLOTS;
 use crate::fast_lane::layout::{GROUP_BYTES, Setup};
 use crate::fast_lane::syns::NOTES_PER_GROUP;
 use crate::fast_lane::{FastLane, Memory};
-use crate::tables::DnatSources;
+use crate::tables::{DirectTraffic, DnatSources};
 use crate::xdp::sys::{self, Mapping};
 use crate::xdp::{FrameLayout, SharedWords, XdpError};
 pub use access::AccessMaps;
 use attach::Programs;
 pub use attach::{AttachedMode, remove_leftovers};
+use direct::DirectMaps;
 use sources::SourceMaps;
 pub(crate) use syns::SynMaps;
 
@@ -102,6 +104,8 @@ pub struct Wiring {
     pub pair: u32,
     /// The number of workers.
     pub workers: u32,
+    /// See [`PoolConfig::translates_vips`](crate::worker::PoolConfig::translates_vips).
+    pub translates_vips: bool,
 }
 
 /// The programs and their maps.
@@ -110,6 +114,8 @@ pub struct Steering {
     addresses: HashMap<MapData, [u8; 16], u32>,
     installed: BTreeMap<Addr, u32>,
     sources: SourceMaps,
+    /// Present if this machine translates VIPs.
+    direct: Option<DirectMaps>,
     access: Arc<AccessMaps>,
     syns: Arc<Mutex<SynMaps>>,
     own: BTreeSet<Addr>,
@@ -150,8 +156,14 @@ impl Steering {
             let copies_headers = !enabled
                 && is_helper_supported(ProgramType::Xdp, BpfHelper::BPF_FUNC_xdp_load_bytes)
                     .unwrap_or(false);
-            let Wiring { interfaces, pair, workers } = wiring;
-            setup[7..].copy_from_slice(&[interfaces, pair, workers, copies_headers.into()]);
+            let Wiring { interfaces, pair, workers, translates_vips } = wiring;
+            setup[7..].copy_from_slice(&[
+                interfaces,
+                pair,
+                workers,
+                copies_headers.into(),
+                translates_vips.into(),
+            ]);
             Steering::load_as(program, setup).map_err(|error| match error {
                 XdpError::Load { reason } => XdpError::Load { reason: reason + hint },
                 other => other,
@@ -215,6 +227,7 @@ impl Steering {
         memory.syn_notes = map_shared_array(&ebpf, "syn_notes", memory.syn_notes.get().len())?;
         let fast_lane = Arc::new(FastLane::new(memory, setup));
         Ok(Steering {
+            direct: (setup[11] != 0).then(|| DirectMaps::take(&mut ebpf)).transpose()?,
             syns: Arc::new(Mutex::new(SynMaps::take(&mut ebpf, cpus as usize)?)),
             programs: Arc::new(Mutex::new(Programs::new(ebpf)?)),
             addresses,
@@ -292,6 +305,11 @@ impl Steering {
         let own = own.map_err(|e| XdpError::Map { map: "addresses", reason: e.to_string() })?;
         self.set_own(own.into_iter().collect())?;
         self.sources.install(sources)
+    }
+
+    /// Replaces the description of the packets that are left to the kernel, if this machine translates VIPs.
+    pub fn set_direct(&mut self, traffic: &DirectTraffic) -> Result<(), XdpError> {
+        self.direct.as_mut().map_or(Ok(()), |maps| maps.install(traffic))
     }
 
     fn set_own(&mut self, own: BTreeSet<Addr>) -> Result<(), XdpError> {

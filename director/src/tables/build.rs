@@ -21,6 +21,7 @@ use holdfast_schema::witness::WitnessTable;
 use super::access::AccessLists;
 use super::affinity::Affinity;
 use super::configured::ConfiguredIds;
+use super::direct::DirectTraffic;
 use super::dnat_sources::DnatSources;
 use super::entry_version::EntryVersion;
 use super::fences::{Fences, Leases};
@@ -172,6 +173,7 @@ impl ForwardingTables {
             }),
             dnat: DnatSources::new(cluster, backends.values().map(|b| (b.group, b.addr, b.port))),
             dnat_replies: Default::default(),
+            direct: DirectTraffic::new(cluster, &next_hops),
             access,
             fences,
             counted_listeners: listeners.iter().filter(|l| l.has_limits).map(|l| l.id).collect(),

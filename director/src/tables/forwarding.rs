@@ -20,6 +20,7 @@ use holdfast_schema::witness::WitnessTable;
 use super::access::AccessLists;
 use super::affinity::Affinity;
 use super::configured::ConfiguredIds;
+use super::direct::DirectTraffic;
 use super::dnat_replies::DnatReplies;
 use super::dnat_sources::DnatSources;
 use super::entry_version::EntryVersion;
@@ -226,6 +227,7 @@ pub struct ForwardingTables {
     pub(super) shortest_persistence_ms: Option<u32>,
     pub(super) bindings: Option<Arc<Bindings>>,
     pub(super) syn_copies: Option<Arc<SynCopies>>,
+    pub(crate) direct: DirectTraffic,
     pub(super) next_hops: Arc<NextHops>,
     pub(crate) entry_version: EntryVersion,
     pub(super) hop_ids: Arc<NextHopIds>,

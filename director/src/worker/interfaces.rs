@@ -18,7 +18,7 @@ use crate::fast_lane::{FastLane, PortEntry};
 use crate::port;
 use crate::steering::AttachedMode;
 use crate::steering::attach::{
-    LOOP, PairLinks, Programs, STEER, STEER_OWN, TcProgram, remove_filters,
+    DROP, LOOP, PairLinks, Programs, STEER, STEER_OWN, TcProgram, remove_filters,
 };
 use crate::xdp::{
     DisabledFeatures, Interface, Keeper, MAX_QUEUES, NativeSupport, PrivatePair, Queues,
@@ -47,15 +47,15 @@ struct Attachment {
     mode: AttachedMode,
     /// The BPF link, or `None` if the program is attached as a classic tc filter.
     link: Option<OwnedFd>,
-    /// The programs for this machine's own frames, with their links.
-    loopback: Vec<(TcProgram, Option<OwnedFd>)>,
+    /// The further programs at tc, with their links.
+    others: Vec<(TcProgram, Option<OwnedFd>)>,
     /// When the offloads were last disabled.
     prepared: Instant,
 }
 
 impl Attachment {
     fn links(&self) -> impl Iterator<Item = Option<&OwnedFd>> {
-        self.loopback.iter().map(|(_, link)| link).chain([&self.link]).map(Option::as_ref)
+        self.others.iter().map(|(_, link)| link).chain([&self.link]).map(Option::as_ref)
     }
 }
 
@@ -97,6 +97,7 @@ impl Port {
 pub(super) struct Interfaces {
     pub(super) mode: XdpMode,
     pub(super) loops_back: bool,
+    pub(super) translates_vips: bool,
     pub(super) size: SocketConfig,
     pub(super) workers: Vec<Arc<Control>>,
     pub(super) programs: Arc<Mutex<Programs>>,
@@ -186,7 +187,7 @@ impl Interfaces {
             .is_none_or(|attachment| !STEER.is_attached(&interface, attachment.link.as_ref()))
         {
             self.close_sockets(port, 0);
-            let loopback = port.attachment.take().map(|old| old.loopback).unwrap_or_default();
+            let others = port.attachment.take().map(|old| old.others).unwrap_or_default();
             let (mode, link) = self.attach(port, &interface)?;
             match &mode {
                 AttachedMode::Native => {
@@ -200,7 +201,7 @@ impl Interfaces {
                 interface: interface.clone(),
                 mode,
                 link,
-                loopback,
+                others,
                 prepared: Instant::now(),
             });
         }
@@ -217,9 +218,9 @@ impl Interfaces {
         }
     }
 
-    /// Restores the programs for this machine's own frames, and the settings of the offloads.
+    /// Restores the further programs at tc, and the settings of the offloads.
     fn maintain(&mut self, attachment: &mut Attachment) -> Result<(), XdpError> {
-        let Attachment { interface, mode, loopback, prepared, .. } = attachment;
+        let Attachment { interface, mode, others, prepared, .. } = attachment;
         let is_native = *mode == AttachedMode::Native;
         if prepared.elapsed() >= OFFLOAD_INTERVAL {
             *prepared = Instant::now();
@@ -228,10 +229,18 @@ impl Interfaces {
                 false => interface.prepare_for_tc(&mut self.disabled),
             }
         }
-        loopback.retain(|(program, link)| program.is_attached(interface, link.as_ref()));
-        for program in is_native.then_some(STEER_OWN).into_iter().chain([LOOP]) {
-            if self.loops_back && loopback.iter().all(|(attached, _)| *attached != program) {
-                loopback.push((program, self.programs.lock().attach_tc(interface, program)?));
+        others.retain(|(program, link)| program.is_attached(interface, link.as_ref()));
+        if self.translates_vips {
+            self.programs.lock().extend_drop()?;
+        }
+        let programs = [
+            (STEER_OWN, is_native && (self.loops_back || self.translates_vips)),
+            (LOOP, self.loops_back),
+            (DROP, self.translates_vips),
+        ];
+        for (program, is_needed) in programs {
+            if is_needed && others.iter().all(|(attached, _)| *attached != program) {
+                others.push((program, self.programs.lock().attach_tc(interface, program)?));
             }
         }
         Ok(())

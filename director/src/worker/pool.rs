@@ -25,7 +25,7 @@ use crate::fast_lane::FastLane;
 use crate::hook::Hook;
 use crate::port;
 use crate::steering::{SteerCounters, Steering, SynMaps, Wiring};
-use crate::tables::{AccessLists, DnatSources};
+use crate::tables::{AccessLists, DirectTraffic, DnatSources};
 use crate::xdp::{
     FrameLayout, Interface, Keeper, KernelStatistics, MAX_QUEUES, PrivatePair, SocketConfig,
     XdpError, lift_memlock_limit,
@@ -43,6 +43,10 @@ pub struct PoolConfig {
     pub other_interfaces: Vec<String>,
     /// Whether the frames that this machine sends to itself return to their interface, as LAN mode needs.
     pub loops_back: bool,
+    /// Whether this machine's kernel translates VIPs, so that it can be a `dsr-l2` backend.
+    pub translates_vips: bool,
+    /// The packets that are left to such a kernel from the start.
+    pub direct: DirectTraffic,
     /// Number of workers.
     pub workers: u16,
     /// The hook to which the program is attached.
@@ -66,6 +70,8 @@ impl PoolConfig {
             interface: interface.into(),
             other_interfaces: Vec::new(),
             loops_back: false,
+            translates_vips: false,
+            direct: DirectTraffic::default(),
             workers: 1,
             mode: XdpMode::Auto,
             tcx: true,
@@ -147,7 +153,7 @@ impl Pool {
             return Err(XdpError::WorkerCount { workers, max: MAX_QUEUES });
         }
         if let Err(e) = lift_memlock_limit() {
-            tracing::warn!(
+            tracing::info!(
                 "cannot raise the locked-memory limit: {e}; if opening a socket fails, set \
                  LimitMEMLOCK=infinity or grant CAP_IPC_LOCK"
             );
@@ -158,8 +164,14 @@ impl Pool {
         };
         let pair = PrivatePair::create(&config.interface, workers, size.layout.mtu())?;
         let count = config.interfaces().count();
-        let wiring = Wiring { interfaces: count as u32, pair: pair.kernel_end.index(), workers };
+        let wiring = Wiring {
+            interfaces: count as u32,
+            pair: pair.kernel_end.index(),
+            workers,
+            translates_vips: config.translates_vips,
+        };
         let mut steering = Steering::load(config.fast_lane_sessions, size.layout, wiring)?;
+        steering.set_direct(&config.direct)?;
         steering.set_addresses(vips, lips)?;
         let (programs, fast_lane) = (steering.programs.clone(), steering.fast_lane().clone());
         programs.lock().tries_tcx = config.tcx;
@@ -203,6 +215,7 @@ impl Pool {
         let interfaces = Interfaces {
             mode: config.mode,
             loops_back: config.loops_back,
+            translates_vips: config.translates_vips,
             size,
             workers: workers.clone(),
             programs,
@@ -312,6 +325,11 @@ impl Pool {
     /// Replaces the sources whose packets the XDP program passes to the workers regardless of their destination.
     pub fn set_sources(&self, sources: &DnatSources) -> Result<(), XdpError> {
         self.steering.lock().set_sources(sources)
+    }
+
+    /// Replaces the description of the packets that the programs leave to a local `dsr-l2` backend.
+    pub fn set_direct(&self, traffic: &DirectTraffic) -> Result<(), XdpError> {
+        self.steering.lock().set_direct(traffic)
     }
 
     /// Replaces the lists of clients whose packets the XDP program drops. Call this method after `set_addresses`.

@@ -9,7 +9,7 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, ValueEnum};
 use holdfast_config::{NodeSpec, TextError, decode, parse_node};
 use holdfast_manual::Section;
-use holdfast_node::daemon::{self, install, peers};
+use holdfast_node::daemon::{self, container, install, peers};
 use holdfast_node_api::metrics;
 use holdfast_node_backends::health::program::launcher;
 use holdfast_node_os::fd_store::FdStorage;
@@ -50,6 +50,10 @@ struct Arguments {
     /// Remove the veth devices and tc filters that a stopped or crashed daemon has left, and exit.
     #[arg(long, conflicts_with_all = ["join", "check", "install_rules"])]
     clean_up: bool,
+    /// Wait until the container with this volume has stopped, then delete the volume's data and the director's routing
+    /// rules, devices and filters, and exit.
+    #[arg(long, value_name = "DIR", exclusive = true)]
+    purge: Option<PathBuf>,
     /// The format of the log, which is written to stderr.
     #[arg(long, value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
@@ -99,10 +103,16 @@ fn run(args: Arguments) -> anyhow::Result<()> {
         start_logging(args.log_format);
         return daemon::tie_breaker::run(data_dir, args.peer_address, token);
     }
-    let peers = peers::from_environment()?;
-    let spec = match (&args.config, &peers) {
-        (Some(path), _) => read_config(path)?,
-        (None, Some(peers)) => parse_node(&peers::node_file(peers)?, "HOLDFAST_NODE")?,
+    if let Some(folder) = args.purge {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        return runtime
+            .block_on(container::purge(&folder))
+            .with_context(|| format!("cannot purge {}", folder.display()));
+    }
+    let peers = peers::are_set().then(peers::current).transpose()?;
+    let (generated, spec) = match (&args.config, &peers) {
+        (Some(path), _) => (None, read_config(path)?),
+        (None, Some(peers)) => peers::node_file(peers).map(|(text, spec)| (Some(text), spec))?,
         (None, None) => Arguments::command()
             .error(ErrorKind::MissingRequiredArgument, "--config or HOLDFAST_PEERS is required")
             .exit(),
@@ -142,7 +152,8 @@ fn run(args: Arguments) -> anyhow::Result<()> {
     if let Err(error) = sys::raise_file_limit() {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
-    let result = runtime.block_on(daemon::run(spec, token, peers, fd_store));
+    let _volume = generated.map(|text| container::prepare(&text, &spec)).transpose()?;
+    let result = runtime.block_on(daemon::run(spec, token, fd_store));
     // A hung blocking task must not prevent the process from exiting.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     result

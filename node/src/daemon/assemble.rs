@@ -63,13 +63,18 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
     });
     let interfaces =
         (spec.interfaces().map(str::to_owned).collect(), peers.min(spec.required_interfaces()));
-    let network =
-        netlink::watch::start(netlink.clone(), interfaces, spec.is_lan(), routing.clone()).await?;
+    let network = netlink::watch::start(
+        netlink.clone(),
+        interfaces,
+        (spec.is_lan(), spec.translates_vips),
+        routing.clone(),
+    )
+    .await?;
     let tun =
         spec.announce.as_ref().and_then(|a| nix::net::if_::if_nametoindex(a.device.as_str()).ok());
     let except: Vec<u32> = tun.into_iter().collect();
     let mut connected = netlink.connected(&except).await?;
-    connected.extend(spec.is_lan().then(holdfast_schema::cluster::lan_marker));
+    connected.extend(spec.markers());
     tracing::debug!(links = ?network.borrow().links, ?connected, "network");
     let guard = match &spec.announce {
         Some(announce) => {

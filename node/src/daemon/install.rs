@@ -5,7 +5,7 @@ use anyhow::Context;
 use holdfast_config::NodeSpec;
 use holdfast_node_cluster::saved;
 use holdfast_node_os::netlink::Netlink;
-use holdfast_node_os::netlink::rules::{Rules, blackhole_prefixes};
+use holdfast_node_os::netlink::rules::{Rules, blackhole_prefixes, covers_lips};
 
 /// Installs the routing rule. Also installs blackhole routes for the VIPs and LIPs of the last known configuration.
 /// This function is idempotent.
@@ -19,7 +19,10 @@ pub async fn rules(spec: &NodeSpec) -> anyhow::Result<()> {
     rules.install(&netlink).await?;
     let known = saved::read(&spec.data_dir);
     let blackholes = match &known {
-        Some(cluster) => blackhole_prefixes(&cluster.vips(), cluster.lips.keys().copied()),
+        Some(cluster) => blackhole_prefixes(
+            &cluster.vips(),
+            cluster.lips.keys().copied().filter(|_| covers_lips(spec)),
+        ),
         None => Default::default(),
     };
     if known.is_some() {

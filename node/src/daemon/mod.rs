@@ -1,6 +1,7 @@
 //! Runs the daemon: assembles the features, starts their tasks and threads, and shuts them down.
 
 mod assemble;
+pub mod container;
 mod essential;
 mod forwarder;
 mod inbox;
@@ -29,7 +30,7 @@ use holdfast_node_routing::{announce, outages, tables};
 use holdfast_node_traffic::sessions::misses::Misses;
 use holdfast_node_traffic::sessions::{sweep, young};
 use holdfast_node_traffic::{forward, lan, ports, precautions, quarantine};
-use holdfast_state_store::{Peers, Phase};
+use holdfast_state_store::Phase;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -44,16 +45,14 @@ use self::shutdown::Running;
 pub fn run(
     spec: NodeSpec,
     token: Option<String>,
-    peers: Option<Peers>,
     fd_store: FdStorage,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    Box::pin(run_tasks(spec, token, peers, fd_store))
+    Box::pin(run_tasks(spec, token, fd_store))
 }
 
 async fn run_tasks(
     spec: NodeSpec,
     token: Option<String>,
-    peers: Option<Peers>,
     fd_store: FdStorage,
 ) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
@@ -62,7 +61,8 @@ async fn run_tasks(
     let (fail, mut failures) = mpsc::channel::<anyhow::Error>(4);
     let tasks = Arc::new(Tasks { daemon: assemble(spec, fd_store).await?, fail });
     let (api, mut running) = (&tasks.daemon.features.api, Running::default());
-    let gather = OptionFuture::from(peers.map(|peers| api.node.store.gather(peers)));
+    let source = || peers::current().map_err(|error| format!("{error:#}"));
+    let gather = OptionFuture::from(peers::are_set().then(|| api.node.store.gather(source)));
     // From here on every exit goes through the orderly shutdown, even during startup or a join. Without that shutdown,
     // the next start would be treated as a start after a crash.
     let result = tokio::select! {
@@ -183,7 +183,8 @@ impl Tasks {
                 .await
                 .with_context(|| format!("metrics address {address}"))?;
             let (node, api) = (api.node.clone(), api.clone());
-            let probe = move |path: &str| probes::page(&node, path);
+            let was_ready = Arc::new(false.into());
+            let probe = move |path: &str| probes::page(&node, &was_ready, path);
             let scrape = move || Ok(metrics::collect::scrape(&api).text());
             tokio::spawn(holdfast_common::server::serve_metrics(listener, scrape, probe));
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context, anyhow, bail, ensure};
+use holdfast_config::{ConfigErrors, NodeSpec, TextError, decode, parse_node};
 use holdfast_node_api::admin::machines;
 use holdfast_schema::config::limits::LAN_SESSIONS;
 use holdfast_state_store::Peers;
@@ -39,22 +40,35 @@ fn parse_addresses(list: &str) -> anyhow::Result<BTreeSet<SocketAddr>> {
     Ok(addresses)
 }
 
-/// Reads `HOLDFAST_PEERS`, if it is set, and the secret.
-pub fn from_environment() -> anyhow::Result<Option<Peers>> {
-    let Some(list) = variable("HOLDFAST_PEERS") else { return Ok(None) };
-    let secret = match (variable("HOLDFAST_SECRET"), variable("HOLDFAST_SECRET_FILE")) {
-        (Some(secret), None) => secret,
-        (None, Some(path)) => {
-            std::fs::read_to_string(&path).with_context(|| format!("cannot read {path}"))?
-        }
-        _ => bail!("HOLDFAST_PEERS needs exactly one of HOLDFAST_SECRET and HOLDFAST_SECRET_FILE"),
-    };
-    let secret = SharedSecret::parse(&secret).map_err(anyhow::Error::msg)?;
-    Ok(Some(Peers { addresses: parse_addresses(&list)?, secret }))
+fn read(path: &str) -> anyhow::Result<String> {
+    let bytes = std::fs::read(path).with_context(|| format!("cannot read {path}"))?;
+    let text = decode(bytes).map_err(|e| anyhow!("{}; {}", e.in_file(path), TextError::HINT))?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
-/// Generates the node file of this machine. The keys in `HOLDFAST_NODE` take precedence.
-pub fn node_file(peers: &Peers) -> anyhow::Result<String> {
+/// The value of the variable `name`, or the contents of the file that `name_FILE` names.
+fn setting(name: &str) -> anyhow::Result<String> {
+    match (variable(name), variable(&format!("{name}_FILE"))) {
+        (Some(value), None) => Ok(value),
+        (None, Some(path)) => read(&path),
+        _ => bail!("a list of peers needs exactly one of {name} and {name}_FILE"),
+    }
+}
+
+/// Whether this director has a list of peers.
+pub fn are_set() -> bool {
+    variable("HOLDFAST_PEERS").or(variable("HOLDFAST_PEERS_FILE")).is_some()
+}
+
+/// Reads the current list of peers and the secret.
+pub fn current() -> anyhow::Result<Peers> {
+    let secret = SharedSecret::parse(&setting("HOLDFAST_SECRET")?).map_err(anyhow::Error::msg)?;
+    Ok(Peers { addresses: parse_addresses(&setting("HOLDFAST_PEERS")?)?, secret })
+}
+
+/// Generates and parses the node file of this machine. The keys in `HOLDFAST_NODE` take precedence over those in the file
+/// `HOLDFAST_NODE_FILE`, and both over the derived ones.
+pub fn node_file(peers: &Peers) -> anyhow::Result<(String, NodeSpec)> {
     let mut own = Vec::new();
     for interface in &nix::net::if_::if_nameindex()? {
         let name = interface.name().to_string_lossy().into_owned();
@@ -70,10 +84,17 @@ pub fn node_file(peers: &Peers) -> anyhow::Result<String> {
     };
     let host = nix::sys::utsname::uname()?.nodename().to_string_lossy().into_owned();
     let name = host.split('.').next().unwrap_or_default();
-    Ok(complete(&variable("HOLDFAST_NODE").unwrap_or_default(), name, *address, interface))
+    let file = variable("HOLDFAST_NODE_FILE").map(|path| read(&path)).transpose()?;
+    let given = variable("HOLDFAST_NODE").unwrap_or_default();
+    Ok(complete((&given, &file.unwrap_or_default()), name, *address, interface)?)
 }
 
-fn complete(given: &str, name: &str, address: SocketAddr, interface: &str) -> String {
+fn complete(
+    (given, file): (&str, &str),
+    name: &str,
+    address: SocketAddr,
+    interface: &str,
+) -> Result<(String, NodeSpec), ConfigErrors> {
     // A JSON value is also a TOML value.
     let defaults: [(&str, serde_json::Value); 6] = [
         ("kind", "node".into()),
@@ -83,13 +104,37 @@ fn complete(given: &str, name: &str, address: SocketAddr, interface: &str) -> St
         ("metrics-address", "127.0.0.1:9411".into()),
         ("max-sessions", LAN_SESSIONS.into()),
     ];
-    let top = || given.lines().map(str::trim).take_while(|line| !line.starts_with('['));
-    let is_given = |key: &str| top().any(|line| line.split('=').next().map(str::trim) == Some(key));
-    let missing = defaults.iter().filter(|(key, _)| !is_given(key));
-    let keys: String = missing.map(|(key, value)| format!("{key} = {value}\n")).collect();
-    let has_announce =
-        is_given("announce") || given.lines().any(|line| line.trim() == "[announce]");
-    format!("{keys}{given}\n{}", if has_announce { "" } else { "[announce]\nmode = \"lan\"\n" })
+    let key = |line: &str| line.split('=').next().unwrap_or_default().trim().to_owned();
+    let mut keys = Vec::from_iter(given.lines().map(key).take_while(|key| !key.starts_with('[')));
+    let derived = defaults.map(|(key, value)| format!("{key} = {value}"));
+    let mut added = String::new();
+    for line in derived[..1]
+        .iter()
+        .map(String::as_str)
+        .chain(file.lines())
+        .chain(derived.iter().map(String::as_str))
+    {
+        if !keys.contains(&key(line)) {
+            keys.push(key(line));
+            added += &format!("{line}\n");
+        }
+    }
+    let has_announce = keys.iter().any(|key| key.starts_with("announce"))
+        || given.lines().any(|line| line.trim() == "[announce]");
+    let text = format!(
+        "{added}{given}\n{}",
+        if has_announce { "" } else { "[announce]\nmode = \"lan\"\n" }
+    );
+    let spec = parse_node(&text, "HOLDFAST_NODE").map_err(|mut errors| {
+        for error in &mut errors.0 {
+            match error.line.checked_sub(added.lines().count()) {
+                Some(line @ 1..) => error.line = line,
+                _ => error.file = "the derived keys".to_owned(),
+            }
+        }
+        errors
+    })?;
+    Ok((text, spec))
 }
 
 #[cfg(test)]
@@ -114,11 +159,14 @@ mod tests {
 
     #[test]
     fn given_keys_replace_the_derived_ones() {
+        let complete = |given| complete(given, "lb1", ([192, 0, 2, 1], 7_400).into(), "eth0");
         let parse = |given| {
-            let text = complete(given, "lb1", ([192, 0, 2, 1], 7_400).into(), "eth0");
-            let spec = holdfast_config::parse_node(&text, "").unwrap();
+            let spec = complete((given, "")).unwrap().1;
             (spec.is_lan(), spec.id, spec.interface)
         };
+        let spec = complete(("workers = 2", "id = 'b'\nworkers = 3\n")).unwrap().1;
+        assert_eq!((&*spec.id, spec.workers), ("b", 2));
+        assert_eq!(complete(("workers = 2\nwrong = 1", "")).unwrap_err().0[0].line, 2);
         assert_eq!(parse(""), (true, "lb1".into(), "eth0".into()));
         assert_eq!(
             parse("id='a'\r\n[announce]\r\nmode = 'bgp'"),

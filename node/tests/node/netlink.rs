@@ -225,7 +225,7 @@ async fn flood(router: &str) {
     let network = watch::start(
         Netlink::open().unwrap(),
         (vec!["eth0".to_owned()], 0),
-        false,
+        (false, false),
         Default::default(),
     )
     .await
@@ -284,10 +284,14 @@ async fn flood(router: &str) {
 async fn follow_gateway(_router: &str) {
     let netlink = Netlink::open().unwrap();
     assert!(matches!(netlink.link("eth9").await, Err(NetlinkError::NoInterface(_))));
-    let mut network =
-        watch::start(netlink.clone(), (vec!["eth0".to_owned()], 0), false, Default::default())
-            .await
-            .unwrap();
+    let mut network = watch::start(
+        netlink.clone(),
+        (vec!["eth0".to_owned()], 0),
+        (false, false),
+        Default::default(),
+    )
+    .await
+    .unwrap();
     let limit = Duration::from_secs(10);
     // No packet has been sent, so the gateway is resolved only if the network watcher triggers the resolution itself.
     let vips = [address("203.0.113.10"), address("2001:db8::10")];

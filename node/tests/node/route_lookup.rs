@@ -53,7 +53,9 @@ async fn start() -> Receiver<Arc<Network>> {
         batch(&format!("link add eth{n} type veth peer name far{n}\n{}", repair(n)));
     }
     let interfaces = (vec!["eth0".into(), "eth1".into()], 0);
-    watch::start(Netlink::open().unwrap(), interfaces, false, Default::default()).await.unwrap()
+    watch::start(Netlink::open().unwrap(), interfaces, (false, false), Default::default())
+        .await
+        .unwrap()
 }
 
 /// Returns the commands for a random change. They never add an IPv4 route with an IPv6 gateway on a link in `down`. The

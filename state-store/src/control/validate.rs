@@ -3,6 +3,7 @@
 
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, Refusal, RefusalCode, RevisionCommand, ServiceCommand,
+    translation_marker,
 };
 use holdfast_schema::config::{ClusterSpec, groups_of, validate_for};
 use holdfast_schema::format::Format;
@@ -206,23 +207,28 @@ fn check_neighbours(
 }
 
 /// Checks that no backend of a listener with direct server return runs on the director's machine. Such a backend needs
-/// the VIP as a local address, which a director's machine must not have.
+/// the VIP as a local address, which a director's machine must not have. With `dsr-l2`, its kernel may translate the VIP instead.
 fn check_local_backends(
     spec: &ClusterSpec,
     director: &str,
     connected: &[Prefix],
     invalid: &mut Vec<String>,
 ) {
-    for (mode, name) in
-        [(ForwardingMode::DsrL2, "dsr-l2"), (ForwardingMode::DsrTunnel, "dsr-tunnel")]
-    {
+    let modes = [
+        (ForwardingMode::DsrL2, "dsr-l2", "set `translates-vips` there, "),
+        (ForwardingMode::DsrTunnel, "dsr-tunnel", ""),
+    ];
+    for (mode, name, remedy) in modes {
+        if mode == ForwardingMode::DsrL2 && connected.contains(&translation_marker()) {
+            continue;
+        }
         for (listener, group) in groups_of(&spec.listeners, &spec.groups, mode) {
             for backend in &group.backends {
                 let ip = backend.address.ip();
                 if connected.contains(&Prefix::host(ip)) {
                     invalid.push(format!(
                         "listener {} has mode {name}, but backend {}/{} ({ip}) is on the machine of director \
-                         {director}, which cannot hold the VIP: use full-nat, or move the backend",
+                         {director}, which cannot hold the VIP: use full-nat, {remedy}or move the backend",
                         listener.name, group.name, backend.name
                     ));
                 }

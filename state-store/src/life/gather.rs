@@ -66,6 +66,14 @@ impl Gathering {
         Gathering { me, peers, epoch, is_attempting: false, epochs: None }
     }
 
+    /// Replaces the list. The rounds with another list prove nothing about this one.
+    pub fn set_peers(&mut self, peers: &BTreeSet<SocketAddr>) {
+        if self.peers != *peers {
+            (self.peers, self.epochs, self.epoch) =
+                (peers.clone(), None, self.epoch.wrapping_add(1));
+        }
+    }
+
     /// The peers to ask in a round. The round ends early with a token, because a second token would replace it.
     pub fn others(&self) -> Vec<SocketAddr> {
         self.peers.iter().copied().filter(|peer| *peer != self.me).collect()
@@ -91,6 +99,9 @@ impl Gathering {
             }
         }
         match self.peers.first() {
+            _ if !self.peers.contains(&self.me) => {
+                Step::Wait("the list of peers lacks this machine".to_owned())
+            }
             _ if epochs.len() + 1 < self.peers.len() => Step::Wait(reasons.join("; ")),
             Some(first) if *first != self.me => Step::Wait(format!("{first} creates the cluster")),
             _ if before.as_ref() == Some(&epochs) => self.attempt(Step::Found),
@@ -252,6 +263,19 @@ mod tests {
             }
             assert!(all.iter().all(|machine| machine.disk.is_some()), "seed {seed}");
         }
+    }
+
+    #[test]
+    fn changed_list_needs_two_new_rounds() {
+        let list = |second| BTreeSet::from([address(0), address(second)]);
+        let empty = |second| vec![Reply::Empty { epoch: 7, peers: list(second) }];
+        let mut first = Gathering::new(address(0), list(1), 1);
+        first.step(empty(1));
+        first.set_peers(&list(2));
+        assert!(matches!(first.step(empty(2)), Step::Wait(_)));
+        assert_eq!(first.step(empty(2)), Step::Found);
+        let mut unlisted = Gathering::new(address(0), BTreeSet::new(), 1);
+        assert!((0..3).all(|_| matches!(unlisted.step(Vec::new()), Step::Wait(_))));
     }
 
     #[test]

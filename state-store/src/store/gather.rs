@@ -41,45 +41,62 @@ pub struct Peers {
     pub secret: SharedSecret,
 }
 
+/// Reads the current settings, which may change while the daemon runs.
+pub type PeerSource = fn() -> Result<Peers, String>;
+
 /// The TCP address on which a peer serves these requests.
 fn endpoint(peer: SocketAddr) -> SocketAddr {
     SocketAddr::new(peer.ip(), peer.port().wrapping_add(1))
 }
 
 impl Store {
+    /// The reason why this machine has not joined its peers, if it has a list of peers and is not a member.
+    pub fn gathering_reason(&self) -> Option<String> {
+        self.shared.gathering_reason.lock().clone().filter(|_| self.phase() == Phase::Waiting)
+    }
+
     /// Makes this machine a member unless it is one, and replies to its peers. Returns only after an error.
-    pub fn gather(&self, peers: Peers) -> BoxFuture<'_, Result<(), StoreError>> {
+    pub fn gather(&self, source: PeerSource) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move {
             let me = self.shared.config.listen;
             let listener = TcpListener::bind(endpoint(me)).await;
             let listener = listener.map_err(|e| {
                 StoreError::Join(format!("cannot listen on TCP {}: {e}", endpoint(me)))
             })?;
-            let state =
-                Arc::new(Mutex::new(Gathering::new(me, peers.addresses.clone(), rand::random())));
+            let state = Arc::new(Mutex::new(Gathering::new(me, BTreeSet::new(), rand::random())));
             tokio::try_join!(
-                self.become_member(&peers, &state),
-                self.serve_peers(listener, &peers, &state)
+                self.become_member(source, &state),
+                self.serve_peers(listener, source, &state)
             )
             .map(drop)
         })
     }
 
+    /// Asks the peers once.
+    async fn round(&self, peers: &Peers, state: &Mutex<Gathering>) -> Step {
+        state.lock().set_peers(&peers.addresses);
+        let (others, mut replies) = (state.lock().others(), Vec::new());
+        for peer in others {
+            if !matches!(replies.last(), Some(Reply::Token(_))) {
+                let reply = self.ask(peer, &peers.secret).await;
+                replies.push(reply.unwrap_or_else(|error| Reply::Wait(error.to_string())));
+            }
+        }
+        state.lock().step(replies)
+    }
+
     async fn become_member(
         &self,
-        peers: &Peers,
+        source: PeerSource,
         state: &Mutex<Gathering>,
     ) -> Result<(), StoreError> {
-        let (others, mut logged) = (state.lock().others(), String::new());
+        let note = |reason: &str| self.shared.gathering_reason.lock().replace(reason.to_owned());
+        note("asking the peers");
         while self.phase() == Phase::Waiting {
-            let mut replies = Vec::new();
-            for peer in &others {
-                if !matches!(replies.last(), Some(Reply::Token(_))) {
-                    let reply = self.ask(*peer, &peers.secret).await;
-                    replies.push(reply.unwrap_or_else(|error| Reply::Wait(error.to_string())));
-                }
-            }
-            let step = state.lock().step(replies);
+            let step = match source() {
+                Ok(peers) => self.round(&peers, state).await,
+                Err(reason) => Step::Wait(reason),
+            };
             let (reason, pause) = match step {
                 Step::Found => return self.init_cluster(SHARDS).await,
                 Step::Wait(reason) => (reason, ROUND_PAUSE),
@@ -91,9 +108,8 @@ impl Store {
                 },
             };
             state.lock().end_attempt();
-            if reason != logged {
+            if note(&reason).as_ref() != Some(&reason) {
                 tracing::warn!(reason, "not a member yet");
-                logged = reason;
             }
             sleep(pause).await;
         }
@@ -117,7 +133,7 @@ impl Store {
     async fn serve_peers(
         &self,
         listener: TcpListener,
-        peers: &Peers,
+        source: PeerSource,
         state: &Arc<Mutex<Gathering>>,
     ) -> Result<(), StoreError> {
         let mut requests = JoinSet::new();
@@ -129,9 +145,11 @@ impl Store {
             };
             while requests.try_join_next().is_some() {}
             if requests.len() < MAX_REQUESTS
+                && let Ok(peers) =
+                    source().inspect_err(|reason| tracing::warn!(reason, "cannot reply to a peer"))
                 && peers.addresses.iter().any(|peer| peer.ip() == from.ip())
             {
-                let (store, peers, state) = (self.clone(), peers.clone(), state.clone());
+                let (store, state) = (self.clone(), state.clone());
                 requests.spawn(timeout(REQUEST_TIMEOUT, async move {
                     store.serve_peer(stream, &peers, &state).await
                 }));
@@ -164,7 +182,9 @@ impl Store {
 
     async fn admit_peer(&self, ask: &Ask, peers: &Peers) -> Result<Reply, StoreError> {
         // A member that has missed a removal must not admit the removed machine.
-        let has_quorum = self.has_quorum() && self.catch_up(COMMAND_TIMEOUT).await;
+        // Only the control group counts, because a session group may have no majority until the former member is removed.
+        let has_quorum =
+            self.member()?.control.states[0].has_leader() && self.catch_up(COMMAND_TIMEOUT).await;
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
         let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
         let is_member =

@@ -59,7 +59,7 @@ use crate::peer::{NetMetrics, TrafficClass};
 use crate::raft::Input;
 use crate::storage::Database;
 use crate::transport::Connector;
-pub use gather::Peers;
+pub use gather::{PeerSource, Peers};
 use machines::SinkSlot;
 use member::{Dependencies, Member};
 use published::Published;
@@ -94,6 +94,8 @@ struct Shared {
     connected: parking_lot::Mutex<BTreeMap<DirectorId, (u64, Vec<Prefix>)>>,
     /// See [`Store::set_convergence_ms`].
     convergence_ms: AtomicU64,
+    /// See [`Store::gathering_reason`].
+    gathering_reason: parking_lot::Mutex<Option<String>>,
     /// Set if the data directory cannot be written.
     offline: Option<offline::Offline>,
 }

@@ -74,6 +74,7 @@ impl Store {
             validation_lock: tokio::sync::Mutex::new(()),
             recovery_lease: Default::default(),
             convergence_ms: Default::default(),
+            gathering_reason: Default::default(),
             connected: Default::default(),
             offline,
         });

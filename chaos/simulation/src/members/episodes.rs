@@ -1,5 +1,7 @@
 //! Draws what happens to the members, and checks the outcome. The cluster heals after each episode.
 
+use std::net::SocketAddr;
+
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, DirectorId, MemberState, tie_breaker_marker,
 };
@@ -14,12 +16,12 @@ use crate::world::rules::{Rule, Violation};
 const EPISODES: usize = 4;
 
 /// The time within which the cluster must heal, or carry out a command.
-const CONVERGE_US: u64 = 30 * S;
+pub(super) const CONVERGE_US: u64 = 30 * S;
 
 /// The time for which a director without a leader waits before it attracts traffic.
 const ALONE_US: u64 = 10 * S;
 
-type Step = Result<(), Violation>;
+pub(super) type Step = Result<(), Violation>;
 
 impl World {
     pub(super) fn run_episodes(&mut self) -> Step {
@@ -40,10 +42,11 @@ impl World {
             }
             self.heal()?;
         }
-        Ok(())
+        self.lose_disk()?;
+        self.heal()
     }
 
-    fn members(&self) -> Vec<DirectorId> {
+    pub(super) fn members(&self) -> Vec<DirectorId> {
         self.machines.iter().filter(|(_, machine)| !machine.is_removed).map(|(id, _)| *id).collect()
     }
 
@@ -51,7 +54,7 @@ impl World {
         self.process(id).is_some_and(|process| fact(process.store.cluster()))
     }
 
-    fn tell(&mut self, id: DirectorId, event: Event) {
+    pub(super) fn tell(&mut self, id: DirectorId, event: Event) {
         self.note(id, &format!("is asked to {event:?}"));
         let now_us = self.queue.now_us();
         self.machine(id).process.iter_mut().for_each(|p| p.store.live(now_us, Some(event.clone())));
@@ -68,7 +71,7 @@ impl World {
     }
 
     /// Runs until `problem`, which is called twice a second, finds none.
-    fn until(
+    pub(super) fn until(
         &mut self,
         limit_us: u64,
         rule: Rule,
@@ -119,7 +122,7 @@ impl World {
         })
     }
 
-    fn crash(&mut self, id: DirectorId) {
+    pub(super) fn crash(&mut self, id: DirectorId) {
         self.kill(id, "loses power").disks.lose_machine(0, true);
     }
 
@@ -228,12 +231,20 @@ impl World {
         })
     }
 
-    /// A new machine joins through the member `at`.
-    fn join(&mut self, at: DirectorId, is_tie_breaker: bool) -> Step {
+    /// A new machine joins through the member `at`, with a new address unless one is given.
+    pub(super) fn join(
+        &mut self,
+        at: DirectorId,
+        is_tie_breaker: bool,
+        reused: Option<SocketAddr>,
+    ) -> Step {
         let number = self.machines.len() as u32 + 1;
         let name = format!("d{number}");
-        let [token, join] =
+        let [token, mut join] =
             cluster::join(number, Vec::from_iter(is_tie_breaker.then(tie_breaker_marker)));
+        if let (ControlCommand::Join { address, .. }, Some(reused)) = (&mut join, reused) {
+            *address = reused;
+        }
         self.command(at, &token, |cluster| cluster.tokens.contains_key(&name))?;
         self.command(at, &join, |cluster| cluster.member_named(&name).is_some())?;
         let record: ControlRecord = self.process(at).expect("the member runs").store.record();
@@ -260,7 +271,7 @@ impl World {
         self.command(b, &remove, |cluster| cluster.control_member(a).is_none())?;
         let joins_first = self.rng.chance(1, 2);
         if joins_first {
-            self.join(b, is_tie_breaker)?;
+            self.join(b, is_tie_breaker, None)?;
         }
         if self.rng.chance(1, 2) {
             self.cut.extend(self.members().into_iter().map(|member| (a, member)));
@@ -269,14 +280,14 @@ impl World {
         self.until(ALONE_US, Rule::Removal, |world| {
             world.process(a).map(|_| format!("the removed member {a} still runs"))
         })?;
-        if joins_first { Ok(()) } else { self.join(b, is_tie_breaker) }
+        if joins_first { Ok(()) } else { self.join(b, is_tie_breaker, None) }
     }
 
     /// A third director joins a pair while `a` is off. `a` then starts without a network, and takes over.
     fn take_over_after_join(&mut self, a: DirectorId) -> Step {
         let b = self.members().into_iter().find(|id| *id != a).expect("a pair has two members");
         self.stop(a)?;
-        self.join(b, false)?;
+        self.join(b, false, None)?;
         self.isolate(a);
         self.start(a);
         self.is_misled = true;

@@ -3,6 +3,7 @@
 //! Unlike [`crate::world`], this world has tie-breakers, relays and a `single-active` group, and its membership changes.
 
 mod episodes;
+mod lost_disk;
 mod machine;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -174,6 +174,8 @@ pub enum CoveragePoint {
     TieBreakerLed,
     /// A removed member started again, and learned of its removal.
     RemovedReturned,
+    /// A machine with an empty disk replaced its former member.
+    ReplacedItself,
     /// A take-over was void, because a director had joined meanwhile.
     StaleTakeOver,
     /// The revisions that a take-over had superseded were added to the history.
@@ -234,7 +236,7 @@ pub enum CoveragePoint {
 
 impl CoveragePoint {
     /// All coverage points.
-    pub const ALL: [CoveragePoint; 105] = [
+    pub const ALL: [CoveragePoint; 106] = [
         CoveragePoint::MissFound,
         CoveragePoint::MissDenied,
         CoveragePoint::AuthorityWithheld,
@@ -312,6 +314,7 @@ impl CoveragePoint {
         CoveragePoint::Relayed,
         CoveragePoint::TieBreakerLed,
         CoveragePoint::RemovedReturned,
+        CoveragePoint::ReplacedItself,
         CoveragePoint::StaleTakeOver,
         CoveragePoint::RevisionSuperseded,
         CoveragePoint::CookieInFlood,

@@ -4,6 +4,7 @@
 //! single-buffer frames, and the other handles jumbo frames.
 #![allow(unsafe_code)] // capget and capset
 
+mod direct;
 mod shedding;
 mod syns;
 
@@ -43,7 +44,7 @@ impl Steering {
     pub(crate) fn for_test(sessions: u32, frame_bytes: u32) -> Steering {
         let (layout, wiring) = (
             FrameLayout { chunk_bytes: 4_096, frame_bytes },
-            Wiring { interfaces: 1, pair: 99, workers: 1 },
+            Wiring { interfaces: 1, pair: 99, workers: 1, translates_vips: false },
         );
         let steering = Steering::load(sessions, layout, wiring).unwrap();
         steering.fast_lane.set_port(0, PortEntry { index: LOOPBACK, mac: MAC, accepts_xdp: false });

@@ -6,7 +6,7 @@ use holdfast_node_backends::health::service::Health;
 use holdfast_node_cluster::{Node, format};
 use holdfast_node_os::clock::{TICK, next_tick};
 use holdfast_node_os::netlink::Netlink;
-use holdfast_node_os::netlink::rules::{Rules, blackhole_prefixes};
+use holdfast_node_os::netlink::rules::{Rules, blackhole_prefixes, covers_lips};
 use holdfast_node_traffic::forward::ForwarderCell;
 use holdfast_node_traffic::lan::{self, Lan};
 use holdfast_node_traffic::load::Load;
@@ -128,7 +128,12 @@ impl Readiness {
             if let Some(cluster) = node.cluster() {
                 let blackholes = blackhole_prefixes(
                     &cluster.vips(),
-                    cluster.lips.keys().copied().chain(standby::addresses(&cluster, &node.spec)),
+                    cluster
+                        .lips
+                        .keys()
+                        .copied()
+                        .chain(standby::addresses(&cluster, &node.spec))
+                        .filter(|_| covers_lips(&node.spec)),
                 );
                 if let Err(error) = rules.sync_blackholes(&netlink, &blackholes).await {
                     tracing::warn!(%error, "cannot update the blackhole routes");

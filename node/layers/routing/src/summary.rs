@@ -11,7 +11,6 @@ use holdfast_node_cluster::{Node, broadcast};
 use holdfast_node_http::site_certificates::keys;
 use holdfast_node_traffic::forward::ForwarderCell;
 use holdfast_node_traffic::syn_cookies::SynCookies;
-use holdfast_schema::cluster::lan_marker;
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::format::Format;
 
@@ -48,9 +47,14 @@ impl SummaryBuilder {
             lan: node.spec.is_lan(),
             is_blocked: self.announcer.lan.as_ref().is_some_and(|lan| lan.is_blocked()),
             connected: match node.spec.is_lan() {
-                true => {
-                    node.network.borrow().connected.iter().copied().chain([lan_marker()]).collect()
-                }
+                true => node
+                    .network
+                    .borrow()
+                    .connected
+                    .iter()
+                    .copied()
+                    .chain(node.spec.markers())
+                    .collect(),
                 false => Vec::new(),
             },
             stalled_ms: self.announcer.recent_stall_ms(),

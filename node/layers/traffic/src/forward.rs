@@ -150,6 +150,7 @@ impl Forwarder {
             .with_max_sessions(spec.max_sessions);
         config.other_interfaces = spec.interfaces().skip(1).map(str::to_owned).collect();
         config.loops_back = spec.is_lan();
+        config.translates_vips = spec.translates_vips;
         config.workers = spec.workers;
         config.mode = spec.xdp_mode;
         config.fast_lane = spec.fast_lane;

@@ -258,7 +258,19 @@ pub fn tie_breaker_marker() -> Prefix {
     Prefix::host(std::net::Ipv4Addr::UNSPECIFIED.into())
 }
 
+/// The reserved address that a director with `translates-vips` lists among its connected prefixes.
+pub fn translation_marker() -> Prefix {
+    Prefix::host([255, 255, 255, 254].into())
+}
+
 impl Member {
+    /// The addresses of the director's machine.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let markers = [lan_marker(), translation_marker()];
+        let hosts = self.connected.iter().filter(move |p| p.size() == 1 && !markers.contains(p));
+        hosts.map(Prefix::address)
+    }
+
     /// Whether the director was in LAN mode when it last started.
     pub fn is_lan(&self) -> bool {
         self.connected.iter().any(is_lan_marker)

@@ -8,6 +8,7 @@ use holdfast_schema::cluster::{
     ClusterState, Refusal, RefusalCode, ServiceChange, ServiceName, ServiceSpec,
 };
 use holdfast_schema::config::{ListenerSpec, OwnerSpec};
+use holdfast_schema::format::Format;
 
 use crate::control::{lan, refuse};
 
@@ -27,7 +28,9 @@ pub(super) fn allocate(
         let message = format!("service {name} has several VIPs of one address family");
         return refuse(RefusalCode::Invalid, message, "create one service for each");
     }
-    let allocator = Allocator { cluster, grant, name, change, reserved: lan::reserved(cluster) };
+    let mut reserved = lan::reserved(cluster);
+    reserved.extend(cluster.lips.keys().filter(|_| cluster.format >= Format::ELEVENTH));
+    let allocator = Allocator { cluster, grant, name, change, reserved };
     let place = |vip: IpAddr| match vip.is_unspecified() {
         true => allocator.choose(vip.is_ipv4()),
         false => allocator.check(vip),
@@ -51,7 +54,7 @@ struct Allocator<'a> {
     grant: &'a OwnerSpec,
     name: &'a ServiceName,
     change: &'a ServiceChange,
-    /// The network and broadcast addresses of a LAN.
+    /// The network and broadcast addresses of a LAN, and former LIPs that sessions may still use.
     reserved: BTreeSet<IpAddr>,
 }
 

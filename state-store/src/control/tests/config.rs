@@ -158,6 +158,14 @@ fn direct_server_return_refuses_backend_on_director_machine() {
         let message = cluster.configure(with_mode(mode)).unwrap_err().message;
         assert!(message.contains(expected), "{message}");
     }
+    for member in cluster.record.cluster.members.values_mut() {
+        member.connected.extend([
+            "10.9.0.0/24".parse().unwrap(),
+            holdfast_schema::cluster::translation_marker(),
+        ]);
+    }
+    cluster.configure(with_mode(ForwardingMode::DsrL2)).unwrap();
+    cluster.configure(with_mode(ForwardingMode::DsrTunnel)).unwrap_err();
 }
 
 #[test]

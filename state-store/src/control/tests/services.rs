@@ -192,6 +192,16 @@ fn lan_pool_omits_the_broadcast_address_and_the_directors() {
 }
 
 #[test]
+fn former_lip_becomes_no_vip_during_its_quarantine() {
+    let mut cluster = Cluster::new();
+    for (lips, vips) in [("192.0.2.2/31", "192.0.2.8/31"), ("192.0.2.8/31", "192.0.2.2/31")] {
+        let (lip_pool, owners) = (vec![lips.parse().unwrap()], vec![owner("a", vips)]);
+        cluster.configure(ClusterSpec { lip_pool, owners, ..Default::default() }).unwrap();
+    }
+    assert!(cluster.put("a/1", plain()).contains("no free"));
+}
+
+#[test]
 fn omitted_backend_drains_and_keeps_its_id_when_it_returns() {
     let mut cluster = cluster();
     let backends = |cluster: &Cluster| cluster.record.cluster.groups["a:s:g"].backends.clone();

@@ -10,7 +10,7 @@ const SECRET: &str = "6d1f0c9be27a48d3a5c4f7091e3b82d6";
 const VIP: &str = "192.0.2.100:7";
 
 /// Builds the image, and unpacks it into a folder.
-fn unpack_image(folder: &Path) -> Result<PathBuf> {
+pub fn unpack_image(folder: &Path) -> Result<PathBuf> {
     let script = r#""$0"/../deploy/image.sh "$1" image.tar; mkdir layout; tar -xf image.tar -C layout
                     umoci raw unpack --image "layout:$2" files"#;
     let mut command = Command::new("bash");
@@ -128,6 +128,11 @@ fn containers_form_one_cluster_that_outlives_their_volumes() -> Result<()> {
         first.probe("livez").is_ok() && first.probe("readyz").is_err(),
         "silence creates no cluster"
     );
+    assert_contains(&first.holdfast("status")?, "waiting for its peers: 192.0.2.12:7400");
+    assert_contains(
+        &format!("{:#}", first.holdfast("cluster init").unwrap_err()),
+        "its list of peers",
+    );
     let second = Container::start(&lb2)?;
     [&first, &second, &third].into_iter().try_for_each(Container::wait_until_ready)?;
     let connections = connect(&second, &other)?;
@@ -148,11 +153,46 @@ fn containers_form_one_cluster_that_outlives_their_volumes() -> Result<()> {
     first.holdfast("node add lb3")?;
     check(&connections, &third).context("after the return of a removed machine")?;
     first.stop()?;
-    connections.iter().try_for_each(|stream| net::echo(stream, b'!'))
+    connections.iter().try_for_each(|stream| net::echo(stream, b'!'))?;
+
+    lb1.ok("mkdir /var/other; touch /var/other/file; ! holdfastd --purge /var/other; test -e /var/other/file")?;
+    let rules = lb1.ok(
+        "holdfastd --purge /var/volume; test ! -e /var/volume; ip rule; ip route show table all",
+    )?;
+    ensure!(!rules.contains("4243"), "{rules}");
+    Ok(())
 }
 
 #[test]
-fn pair_replaces_its_only_voter() -> Result<()> {
+fn every_order_of_starts_forms_one_cluster() -> Result<()> {
+    let (site, folder) = (Site::new("containerorder", Sysctls::Debian)?, temp_dir()?);
+    let image = unpack_image(folder.path())?;
+    let host = |number| host(&site, &image, number, "192.0.2.11,192.0.2.12,192.0.2.13");
+    let machines = [host(1)?, host(2)?, host(3)?];
+    for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+        let mut containers = Vec::new();
+        for index in order {
+            containers.push(start_empty(&machines[index])?);
+            containers[containers.len() - 1].wait_for_log("holdfastd is running")?;
+        }
+        eventually(&format!("the order {order:?} forms one cluster"), DEADLINE, || {
+            let cluster = |container: &Container<'_>| -> Result<_> {
+                let status: Value = serde_json::from_str(&container.holdfast("status -o json")?)?;
+                Ok((
+                    status["cluster"]["id"].clone(),
+                    status["cluster"]["nodes"].as_array().map(Vec::len),
+                ))
+            };
+            let views = containers.iter().map(cluster).collect::<Result<Vec<_>>>()?;
+            ensure!(views.iter().all(|view| *view == (views[0].0.clone(), Some(3))), "{views:?}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn pair_replaces_its_only_voter_and_its_image() -> Result<()> {
     let (site, folder) = (Site::new("containerpair", Sysctls::Debian)?, temp_dir()?);
     let image = unpack_image(folder.path())?;
     let host = |number| host(&site, &image, number, "192.0.2.11,192.0.2.12");
@@ -162,5 +202,20 @@ fn pair_replaces_its_only_voter() -> Result<()> {
     let connections = connect(&second, &other)?;
     check(&connections, &second)?;
     drop(first);
-    check(&connections, &start_empty(&lb1)?)
+    let first = start_empty(&lb1)?;
+    check(&connections, &first)?;
+
+    let new = temp_dir()?;
+    let new_image = unpack_image(new.path())?;
+    let upgrade = |container: Container<'_>, machine| {
+        container.stop()?;
+        Machine::ok(
+            machine,
+            &format!("sed -i 's,{},{},' /run/config.json", image.display(), new_image.display()),
+        )?;
+        let container = Container::start(machine)?;
+        container.wait_until_ready().map(|()| container)
+    };
+    let (first, _second) = (upgrade(first, &lb1)?, upgrade(second, &lb2)?);
+    check(&connections, &first).context("after a new image")
 }

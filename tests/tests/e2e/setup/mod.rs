@@ -1,7 +1,7 @@
 //! Tests `holdfast setup`, `router-config` and `doctor` on freshly installed machines.
 
 mod bgp;
-mod containers;
+pub mod containers;
 mod lan;
 mod machine;
 mod readme;

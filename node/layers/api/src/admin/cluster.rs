@@ -59,6 +59,15 @@ pub async fn init(
             format!("{} session groups requested: the number must be from 1 to 64", request.shards);
         return Err(ApiError::new(ErrorCode::BadRequest, message, "64 is recommended"));
     }
+    if let Some(reason) = api.node.store.gathering_reason() {
+        let message =
+            format!("this machine forms its cluster with its list of peers, and waits: {reason}");
+        return Err(ApiError::new(
+            ErrorCode::Precondition,
+            message,
+            "start the peers, or correct the list",
+        ));
+    }
     api.node.store.init_cluster(request.shards).await?;
     let cluster = api.node.cluster();
     let id = cluster.as_ref().map_or_else(String::new, |c| c.cluster_id.clone());

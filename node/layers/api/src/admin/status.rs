@@ -89,7 +89,13 @@ pub fn build_status(api: &Api) -> Status {
     let eviction_reason = api.node.store.eviction_reason();
     let not_ready = match api.node.store.phase() {
         Phase::Waiting => {
-            vec!["waiting for `holdfast cluster init`, or for a start with a join token".to_owned()]
+            let by_hand = "waiting for `holdfast cluster init`, or for a start with a join token";
+            let reason = api
+                .node
+                .store
+                .gathering_reason()
+                .map(|reason| format!("waiting for its peers: {reason}"));
+            vec![reason.unwrap_or(by_hand.to_owned())]
         }
         Phase::Member => eviction_reason
             .clone()

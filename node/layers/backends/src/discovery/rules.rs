@@ -103,9 +103,12 @@ impl<'c> GroupRules<'c> {
             ));
         }
         let mut members = self.cluster.members.values();
-        if let Some(member) =
-            members.clone().find(|member| member.connected.contains(&Prefix::host(ip)))
-        {
+        let marker = holdfast_schema::cluster::translation_marker();
+        let has_only_l2 = self.direct.iter().all(|listener| listener.mode == DsrL2);
+        if let Some(member) = members.clone().find(|member| {
+            member.connected.contains(&Prefix::host(ip))
+                && !(has_only_l2 && member.connected.contains(&marker))
+        }) {
             return Some(format!(
                 "is on director {}, which cannot hold the VIP of listener {}",
                 member.name, first.name

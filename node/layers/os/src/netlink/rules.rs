@@ -65,6 +65,12 @@ fn is_required_rule(rule: &RuleMessage, interface: &str, table: u32) -> bool {
         && found_interface == Some(interface)
 }
 
+/// Whether the LIPs need blackhole routes. A kernel that translates VIPs may pass a LIP's packets on to another machine, and
+/// must then forward the replies. A filter drops the LIPs' packets there instead.
+pub fn covers_lips(spec: &NodeSpec) -> bool {
+    !spec.translates_vips
+}
+
 /// The smallest set of blackhole prefixes that covers exactly these addresses.
 pub fn blackhole_prefixes(vips: &[IpAddr], lips: impl Iterator<Item = IpAddr>) -> BTreeSet<Prefix> {
     cover(&vips.iter().copied().chain(lips).collect())
@@ -137,6 +143,27 @@ impl Rules {
     pub async fn install(&self, netlink: &Netlink) -> Result<(), NetlinkError> {
         for interface in &self.interfaces {
             self.install_rule(netlink, interface).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the rules and the blackhole routes.
+    pub async fn remove(&self, netlink: &Netlink) -> Result<(), NetlinkError> {
+        self.sync_blackholes(netlink, &BTreeSet::new()).await?;
+        for version in [IpVersion::V4, IpVersion::V6] {
+            let _dump_lock = netlink.dumping.lock().await;
+            let dump = netlink.handle.rule().get(version).execute().try_collect::<Vec<_>>().await;
+            for rule in dump.map_err(request_error("list rules"))? {
+                if self.interfaces.iter().any(|name| is_required_rule(&rule, name, self.table)) {
+                    netlink
+                        .handle
+                        .rule()
+                        .del(rule)
+                        .execute()
+                        .await
+                        .map_err(request_error("delete rule"))?;
+                }
+            }
         }
         Ok(())
     }

@@ -61,7 +61,7 @@ impl Wake for RequestSignal {
 pub async fn start(
     netlink: Netlink,
     (interfaces, uplinks): (Vec<String>, usize),
-    is_lan: bool,
+    (is_lan, translates_vips): (bool, bool),
     routing: Arc<Notify>,
 ) -> anyhow::Result<watch::Receiver<Arc<Network>>> {
     let (signal, workers) = UnixDatagram::pair()?;
@@ -76,7 +76,7 @@ pub async fn start(
         uplinks,
         fib: Fib::default(),
         policy: Policy::default(),
-        inputs: Inputs { is_lan, ..Inputs::default() },
+        inputs: Inputs { is_lan, translates_vips, ..Inputs::default() },
         dumped_ms: 0,
         reconcile_ms: u64::MAX,
         computed: None,

@@ -154,7 +154,8 @@ impl Paths {
         announce: &AnnounceSpec,
         report: &mut Report,
     ) {
-        let learns_routes = announce.peers.iter().map(PeerSpec::sends_default).min() == Some(true);
+        let learns_routes = announce.manages_routes
+            && announce.peers.iter().map(PeerSpec::sends_default).min() == Some(true);
         let defaults = || network.hops.gateways.iter().filter(|(_, gateway)| gateway.is_default());
         let routes = network.hops.table.iter().rev().take_while(|(prefix, _)| prefix.length() == 0);
         let first = routes

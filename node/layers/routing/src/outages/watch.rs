@@ -290,7 +290,11 @@ impl Watch {
             Some(lan) => self.check_peers(&context, lan, &mut report),
         }
         if outages.lan.is_some() && active {
-            let silent = network.hops.gateways.iter().filter(|(_, gateway)| !gateway.is_resolved());
+            let silent = network
+                .hops
+                .gateways
+                .iter()
+                .filter(|(_, gateway)| gateway.is_default() && !gateway.is_resolved());
             report.warnings.extend(silent.map(|((_, ip), _)| {
                 format!("the gateway {ip} does not answer, so only hosts on the LAN are served")
             }));

@@ -175,6 +175,9 @@ pub async fn run(
                 // In LAN mode, probe the gateways like backends, because no BGP session monitors them.
                 let gateways = inputs.network.hops.gateways.keys().filter(|_| lan.is_some());
                 let backends = backends.map(|backend| backend.spec.address.ip());
+                // Resolve the other directors too, because their MAC addresses identify the packets for a local backend.
+                let directors = cluster.members.values().filter(|_| node.spec.translates_vips);
+                let backends = backends.chain(directors.flat_map(|member| member.addresses()));
                 demand.set_backends(backends.chain(gateways.map(|(_, ip)| *ip)).collect());
                 demand.set_sources(
                     cluster.vips().into_iter().chain(cluster.lips.keys().copied()).collect(),

@@ -142,6 +142,8 @@ pub struct Inputs {
     pub by_source: Vec<(Prefix, Arc<Routes>)>,
     /// Whether the director is in LAN mode.
     pub is_lan: bool,
+    /// Whether this machine can be a `dsr-l2` backend.
+    pub translates_vips: bool,
     /// For IPv4 and for IPv6, whether the kernel forwards the packets that arrive on [`Inputs::first_port`].
     pub forwards: [bool; 2],
     /// The MAC addresses in the kernel's neighbour cache, and whether each is static.
@@ -277,10 +279,12 @@ impl Inputs {
                 .routes
                 .covering(own)
                 .find_map(|(_, routes)| Some(self.exits(routes).first()?.port));
-            table.insert(
-                own,
-                routed.unwrap_or_else(|| self.kernel_at(exit.unwrap_or(self.first_port()))),
-            );
+            let route = match self.kernel_at(exit.unwrap_or(self.first_port())) {
+                // `dsr-l2` forwards only to neighbours.
+                Route::Kernel(hop) if self.translates_vips => Route::Neighbour(hop),
+                kernel => routed.unwrap_or(kernel),
+            };
+            table.insert(own, route);
         }
         let tracked = self.tracked.iter().map(|(key, mac)| (key, *mac, true));
         let cached = (self.cached.iter()).map(|(key, (mac, is_static))| {
