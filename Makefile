@@ -72,7 +72,7 @@ CHAOS_BIN = $(if $(enlarged),$(BIN),$(LAB_BIN))
 watched = $(filter-out 0 no,$(PROMETHEUS))
 # make test-kernels: the runs, the Debian suites that provide the kernels, the network cards, and the time limit per run
 # in seconds
-RUNS ?= cards packages lan frr shared kubelet
+RUNS ?= cards packages lan frr shared kubelet nodes compose
 KERNELS ?= bullseye bookworm bookworm-backports
 CARDS ?= virtio-net-mq virtio-net+native e1000e+trunk vmxnet3 virtio-net+jumbo
 LIMIT ?= 1800

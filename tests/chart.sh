@@ -69,6 +69,21 @@ for pair in a/b-c a-b/c a/c; do
 done >objects
 [ "$(sort -u objects | wc -l)" = 24 ] || fail "three releases do not have eight objects each: $(<objects)"
 
+on_nodes=(--set image.repository=registry.example/holdfast --set directors.range=192.0.2.240-192.0.2.250)
+helm lint --quiet --strict "$chart" "${on_nodes[@]}"
+render "${on_nodes[@]}"
+contains 'kind: DaemonSet' --default-class '"--range=192.0.2.240-192.0.2.250"'
+lacks privileged /dev/net/tun --token-file
+render "${on_nodes[@]}" --set defaultClass=false --set 'directors.range={192.0.2.0/28,2001:db8::/64}' \
+    --set-json 'directors.bgp.peers=[{"address": "192.0.2.1", "as": 4200000000}]' --set "directors.settings.notify-url=\$(HOME)"
+contains 'as = 4200000000' /dev/net/tun --range=192.0.2.0/28 --range=2001:db8::/64 "notify-url = \\\"\$\$(HOME)"
+lacks --default-class
+for value in directors.count=6 directors.range=all token=hfa1-secret external=true \
+    image.repository=registry.example/holdfast-kubernetes; do
+    refused "${value%%[.=]*}" "${on_nodes[@]}" --set "$value"
+done
+
+refused data-dir "${on_nodes[@]}" --set directors.settings.data-dir=/
 refused 'make image' --set-file token=token
 refused 'holdfast token add' "${valid[@]::2}"
 refused 'holdfast token add' "${valid[@]::2}" --set token=hfj1-secret

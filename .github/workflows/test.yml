@@ -38,6 +38,7 @@ jobs:
           - test-kernels RUNS=cards KERNELS=bookworm
           - test-kernels RUNS=cards KERNELS=bookworm-backports
           - test-kernels RUNS="packages lan frr kubelet"
+          - test-kernels RUNS="nodes compose"
           - release
         include:
           - {targets: release, runner: ubuntu-24.04-arm}

@@ -9,13 +9,15 @@
 #   lan, frr   the quick start, with one guest for each director
 #   shared     the run `lan` beside firewalld and Docker
 #   kubelet    the Kubernetes controller from its chart and from its unit, with a real node
+#   nodes      the chart's directors on two real nodes
+#   compose    the compose file under the Docker engines of Debian 12 and 13
 #
 # The guests' disks stay in CACHE, and their logs in CACHE/logs. LIMIT is how long a run may take.
 set -uo pipefail
 for name in $RUNS; do
     case $name in
-        cards | packages | lan | frr | shared | kubelet) ;;
-        *) echo "error: there is no run \`$name'; RUNS may contain cards, packages, lan, frr, shared and kubelet" >&2; exit 2 ;;
+        cards | packages | lan | frr | shared | kubelet | nodes | compose) ;;
+        *) echo "error: there is no run \`$name'; RUNS may contain cards, packages, lan, frr, shared, kubelet, nodes and compose" >&2; exit 2 ;;
     esac
 done
 packages=$(realpath "$1") || exit 1
@@ -45,6 +47,7 @@ run() {
 
 ./payload.sh "$packages" "$work/payload.img" || exit 1
 
+WITH_DOCKER=firewalld,docker.io,docker-compose,busybox-static
 failed=0
 image() { # SUITE [NAME PACKAGE,...]: builds the image if necessary, and sets `version` to its kernel's
     if ! run timeout 1800 ./image.sh "$1" "$cache/${2:-$1}" "${3:-}"; then
@@ -71,8 +74,13 @@ for name in $RUNS; do
                 check "$card" ./boot.sh "$cache/$kernel" "$card" cards "$work/payload.img" "$LIMIT"
             done
         done
+    elif [ "$name" = compose ]; then
+        image bookworm shared "$WITH_DOCKER" || continue
+        check compose timeout --kill-after=20 "$LIMIT" ./compose.sh "$packages" "$cache/shared"
+        image trixie docker docker.io,docker-cli,docker-compose,busybox-static || continue
+        check compose timeout --kill-after=20 "$LIMIT" ./compose.sh "$packages" "$cache/docker"
     elif [ "$name" = shared ]; then
-        image bookworm shared firewalld,docker.io,busybox-static || continue
+        image bookworm shared "$WITH_DOCKER" || continue
         check quickstart-shared timeout --kill-after=20 "$LIMIT" quickstart/run.sh shared "$cache/shared" "$work/payload.img"
     elif ! image bookworm; then
         continue
@@ -80,6 +88,8 @@ for name in $RUNS; do
         check packages ./boot.sh "$cache/bookworm" virtio-net packages "$work/payload.img" "$LIMIT"
     elif [ "$name" = kubelet ]; then
         check kubelet timeout --kill-after=20 "$LIMIT" kubelet/run.sh "$packages" "$cache"
+    elif [ "$name" = nodes ]; then
+        check nodes timeout --kill-after=20 "$LIMIT" kubelet/nodes.sh "$packages" "$cache"
     else
         check "quickstart-$name" timeout --kill-after=20 "$LIMIT" \
             quickstart/run.sh "$name" "$cache/bookworm" "$work/payload.img"

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: holdfast-kubernetes
-description: The controller that serves Services of type LoadBalancer with a Holdfast cluster
+description: Serves Services of type LoadBalancer with Holdfast directors on the nodes, or on machines of their own
 type: application
 version: 0.6.0
 appVersion: "0.6.0"

@@ -3,10 +3,11 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use clap::Parser;
+use clap::{Parser, Subcommand, value_parser};
 use holdfast_config::DEFAULT_ADMIN_SOCKET;
 use holdfast_schema::access_token::check_address;
 use holdfast_schema::config::check_name;
+use holdfast_schema::prefix::{Prefix, parse_range};
 
 use crate::core::options::Options;
 use crate::core::scope::DEFAULT_CLASS;
@@ -16,7 +17,7 @@ use crate::core::scope::DEFAULT_CLASS;
 /// The controller watches Services, EndpointSlices and Nodes, and maintains one Holdfast service for each Service of
 /// its class. Several instances elect a leader. The directors keep forwarding while no instance runs.
 #[derive(Parser, Debug)]
-#[command(name = "holdfast-kubernetes", version = holdfast_version::version!())]
+#[command(name = "holdfast-kubernetes", version = holdfast_version::version!(), subcommand_negates_reqs = true)]
 pub struct Arguments {
     /// The owner, as created by `holdfast owner add` [default: the token's owner]
     #[arg(long, value_name = "NAME", value_parser = owner, required_unless_present = "token_file")]
@@ -48,8 +49,47 @@ pub struct Arguments {
     /// Serve /livez, /readyz and /metrics at this address
     #[arg(long, value_name = "IP:PORT")]
     pub status_address: Option<SocketAddr>,
+    /// The Secret that lists the nodes with directors. The controller then configures, drains and removes the directors
+    #[arg(long, value_name = "NAME", value_parser = object_name, conflicts_with = "token_file")]
+    pub member_list: Option<String>,
     #[command(flatten)]
     pub options: Options,
+    #[command(subcommand)]
+    pub command: Option<Command>,
+}
+
+/// The other tasks of an installation whose directors run on the nodes.
+#[derive(Subcommand, Debug)]
+pub enum Command {
+    /// Select and label the nodes that run directors, and record them in --member-list
+    Select {
+        /// The value of the nodes' labels
+        installation: String,
+        /// Addresses for Services and directors: a prefix, or FIRST-LAST. May be repeated
+        #[arg(long = "range", value_name = "RANGE", value_parser = range, required = true)]
+        ranges: Vec<Prefixes>,
+        /// The highest number of directors
+        #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u8).range(1..=5))]
+        directors: u8,
+    },
+    /// Remove the labels of a node that has been cleaned, and wait for a signal
+    Release {
+        /// The node's name
+        #[arg(value_parser = object_name)]
+        node: String,
+    },
+    /// Stop all directors, wait until their nodes are clean, and remove the Services' finalizers
+    Uninstall {
+        /// The value of the nodes' labels
+        installation: String,
+    },
+}
+
+/// The alias makes clap treat the prefixes of one range as one value.
+type Prefixes = Vec<Prefix>;
+
+fn range(text: &str) -> Result<Prefixes, String> {
+    parse_range(text.trim()).map_err(|cause| format!("{cause}; a range is LOWEST-HIGHEST"))
 }
 
 fn owner(text: &str) -> Result<String, String> {

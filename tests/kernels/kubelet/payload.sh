@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Packs the second disk of the run `kubelet`: the packages, the node's programs, $KUBECONFIG and two images.
+# Packs the second disk of the runs with Kubernetes: the packages, the node's programs, $KUBECONFIG and two images.
 #
-#   payload.sh PACKAGES FILE
+#   payload.sh PACKAGES FILE PROGRAM     PROGRAM selects the image of Holdfast
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 work=$(mktemp -d)
@@ -13,10 +13,10 @@ cp "$1"/holdfast{,-director,-kubernetes}_*.deb disk/packages
 cp -r "$here/../guest" disk/kernels
 cp "$here/node.sh" "$KUBECONFIG" disk
 apt-get -qq download {containerd,runc,containernetworking-plugins,busybox-static}/bookworm
-for package in ./*.deb "$1"/holdfast-kubernetes_*.deb; do dpkg-deb --extract "$package" tree; done
+for package in ./*.deb; do dpkg-deb --extract "$package" tree; done
 cp tree/usr/{bin/{containerd,containerd-shim-runc-v2,ctr},sbin/runc,lib/cni/{ptp,host-local,loopback}} \
     "$(type -P kubelet)" "$(type -P kube-proxy)" disk/bin
-"$here/../../../deploy/image.sh" tree/usr/sbin/holdfast-kubernetes disk/controller.tar
+"$here/../container-image.sh" "$1" "$3" disk/holdfast.tar
 
 # BusyBox serves as the web server, and as the process that holds a pod's namespaces.
 cp tree/bin/busybox files/bin

@@ -65,3 +65,13 @@ start_frr() {
 }
 
 on_router() { nsenter --target "$frr" --mount --net --wd="$work" bash -c "$1"; }
+
+# Adapts the router to the emulation, once it has loaded holdfast.conf.
+adapt_frr() {
+    local profile
+    # BFD uses the slower of the two sides' intervals, so the router alone can allow for the emulation's pauses.
+    profile=$(awk '$1 == "profile" { print $2; exit }' "$work/holdfast.conf")
+    on_router "vtysh -c configure -c bfd -c 'profile $profile' -c 'receive-interval 2000' -c 'transmit-interval 2000'"
+    # Packets from a socket on this machine carry that socket's hash, which a real router would not see.
+    inside router sysctl -qw net.ipv4.fib_multipath_hash_policy=3 net.ipv4.fib_multipath_hash_fields=0x37
+}

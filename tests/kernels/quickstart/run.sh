@@ -13,6 +13,7 @@ export PATH=$PATH:/usr/sbin:/sbin
 . "$here/guests.sh"
 . "$here/network.sh"
 . "$here/steps.sh"
+. "$here/download.sh"
 . "$here/shared.sh"
 
 is_shared=
@@ -65,42 +66,6 @@ follow_page() {
     done 4< <(awk '$1 == "router" || seen[$1]++' "$work/commands")
 }
 
-# Starts a download from a port of the client. It is read slowly until `finish_download`.
-start_download() { # PORT
-    rm -f "$work/hurry"
-    : >"$work/got"
-    inside client curl --silent --show-error --noproxy '*' --local-port "$1" "http://$vip/large" 2>"$work/curl" | {
-        until [ -e "$work/hurry" ]; do dd bs=8k count=1 status=none; sleep 1; done
-        cat
-    } >>"$work/got" &
-    download=$!
-    eventually 60 has_read 50000
-}
-has_read() { [ "$(stat -c %s "$work/got")" -ge "$1" ]; }
-has_ended() { ! kill -0 "$download"; }
-
-finish_download() { # EVENT
-    ! has_read 7000000 || fail "the download was almost complete before the end of $1"
-    touch "$work/hurry"
-    eventually 240 has_ended
-    cmp -s "$work/got" "$work/www/large" || fail "a download did not survive $1: $(cat "$work/curl")"
-    echo "    note: a download survived $1" >&3
-}
-
-# Prints the guest to which the network sends the packets from a port of the client.
-carrier() { # PORT
-    local hop guest
-    if [ "$mode" = lan ]; then
-        hop=$(inside client ip neighbour show "$vip")
-    else
-        hop=$(inside router ip route get "$vip" from "$client" iif client ipproto tcp sport "$1" dport 80)
-    fi
-    for guest in $guests; do
-        case $hop in *"$(mac_of "$guest")"* | *"via $(address_of "$guest") "*) echo "$guest" ;; esac
-    done
-}
-has_paths() { [ "$(inside router ip route show "$vip" | grep -c 'via ')" = "$1" ]; }
-
 step boot
 "$here/../minimal-initrd.sh" "$image" "$work/initrd.img"
 blocks "$section" toml >"$work/cluster.toml"
@@ -116,13 +81,7 @@ on lb1 "echo $(base64 -w 0 "$work/cluster.toml") | base64 -d >cluster.toml"
 
 step "install the packages"
 follow_page
-if [ "$mode" = frr ]; then
-    # BFD uses the slower of the two sides' intervals, so the router alone can allow for the emulation's pauses.
-    profile=$(awk '$1 == "profile" { print $2; exit }' "$work/holdfast.conf")
-    on_router "vtysh -c configure -c bfd -c 'profile $profile' -c 'receive-interval 2000' -c 'transmit-interval 2000'"
-    # Packets from a socket on this machine carry that socket's hash, which a real router would not see.
-    inside router sysctl -qw net.ipv4.fib_multipath_hash_policy=3 net.ipv4.fib_multipath_hash_fields=0x37
-fi
+[ "$mode" = lan ] || adapt_frr
 
 step "wait for the first response"
 eventually 180 serves

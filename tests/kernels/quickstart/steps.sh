@@ -3,6 +3,7 @@
 
 net=hf-quickstart-$$
 namespaces=()
+status_command='holdfast status --groups; ip rule; top -b -n 1 | head -n 15'
 work=$(mktemp -d "$logs/work.XXXXXX")
 exec 3>"$logs/test.log"
 cleanup() {
@@ -25,7 +26,7 @@ step() { echo "$SECONDS s: $*" >&3; }
 fail() {
     echo "result $*" >&3
     # Each running guest adds its view to its log.
-    for guest in "${!qemu_pid[@]}"; do type_at "$guest" 'holdfast status --groups; ip rule; top -b -n 1 | head -n 15'; done
+    for guest in "${!qemu_pid[@]}"; do type_at "$guest" "$status_command"; done
     local end=$((SECONDS + 20))
     for guest in "${!qemu_pid[@]}"; do
         until output_of "$guest" | grep -q '^== exit' || [ "$SECONDS" -ge "$end" ]; do sleep 1; done

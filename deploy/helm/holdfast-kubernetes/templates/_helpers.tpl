@@ -47,3 +47,56 @@ labels: {{- include "holdfast-kubernetes.labels" . | nindent 2 }}
   {{- end }}
 {{- end }}
 {{- end }}
+
+{{/* Not empty if the directors run on the nodes. The values of an earlier chart have no `directors`. */}}
+{{- define "holdfast-kubernetes.onNodes" -}}
+{{ if (.Values.directors | default dict).range }}true{{ end }}
+{{- end }}
+
+{{/* Not empty if the controller serves the Services without a class. */}}
+{{- define "holdfast-kubernetes.defaultClass" -}}
+{{ if kindIs "bool" .Values.defaultClass | ternary .Values.defaultClass (include "holdfast-kubernetes.onNodes" .) }}true{{ end }}
+{{- end }}
+
+{{/* The value of the labels on the directors' nodes. */}}
+{{- define "holdfast-kubernetes.installation" -}}
+{{ .Release.Name }}.{{ .Release.Namespace | sha256sum | trunc 8 }}
+{{- end }}
+
+{{- define "holdfast-kubernetes.image" -}}
+{{- $image := printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) }}
+{{- with .Values.image.digest }}
+  {{- $image = printf "%s@%s" $.Values.image.repository . }}
+{{- end -}}
+image: {{ quote $image }}
+imagePullPolicy: {{ quote .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{/* The flags of the controller that serves the Services, as a list. */}}
+{{- define "holdfast-kubernetes.serviceFlags" -}}
+- {{ printf "--class=%s" .Values.class | quote }}
+{{- if include "holdfast-kubernetes.defaultClass" . }}
+- --default-class
+{{- end }}
+{{- include "holdfast-kubernetes.options" . }}
+- {{ printf "--lease-name=%s" (include "holdfast-kubernetes.name" .) | quote }}
+{{- end }}
+
+{{/* The security context of a container with the given capabilities. */}}
+{{- define "holdfast-kubernetes.confined" -}}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities:
+    drop: [ALL]
+    {{- with . }}
+    add: {{ toJson . }}
+    {{- end }}
+{{- end }}
+
+{{/* The labels of a component's pods. They differ from the Deployment's selector, which must match no other pod. */}}
+{{- define "holdfast-kubernetes.component" -}}
+app.kubernetes.io/name: holdfast-{{ index . 1 }}
+app.kubernetes.io/instance: {{ quote (first .).Release.Name }}
+{{- end }}

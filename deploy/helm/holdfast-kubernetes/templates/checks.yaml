@@ -1,5 +1,13 @@
 {{- /* The rules for values that need a clearer message than values.schema.json can give. */}}
-{{- if .Values.external }}
+{{- if include "holdfast-kubernetes.onNodes" . }}
+  {{- if or .Values.external .Values.token .Values.existingSecret .Values.addresses }}
+    {{- fail "directors.range starts directors on the nodes; remove the values external, token, existingSecret and addresses" }}
+  {{- else if or (not .Values.image.repository) (hasSuffix "/holdfast-kubernetes" .Values.image.repository) }}
+    {{- fail "directors need the image holdfast; copy holdfast.tar from `make image` to your registry, and pass --set image.repository=REGISTRY/holdfast" }}
+  {{- end }}
+{{- else if dig "bgp" "peers" list (.Values.directors | default dict) }}
+  {{- fail "directors.bgp.peers needs directors.range" }}
+{{- else if .Values.external }}
   {{- if or .Values.token .Values.existingSecret .Values.addresses .Values.image.repository }}
     {{- fail "external=true starts no pods; remove the values token, existingSecret, addresses and image" }}
   {{- end }}
@@ -11,7 +19,7 @@
 {{- else if and .Values.token .Values.existingSecret }}
   {{- fail "token and existingSecret are both set; remove one of them" }}
 {{- else if not (or .Values.existingSecret (regexMatch "^hfa1-[[:graph:]]+$" (include "holdfast-kubernetes.token" .))) }}
-  {{- fail "token is missing or is not a Holdfast token; save the output of `holdfast token add NAME --role owner --owner OWNER` and pass --set-file token=FILE, or set existingSecret" }}
+  {{- fail "directors.range is not set, and token is missing or is not a Holdfast token; for directors on machines of their own, save the output of `holdfast token add NAME --role owner --owner OWNER` and pass --set-file token=FILE, or set existingSecret" }}
 {{- end }}
 {{- range .Values.addresses }}
   {{- if gt (splitList ":" . | last | atoi) 65535 }}

@@ -1,9 +1,6 @@
 {{- if not .Values.external }}
 {{- $name := include "holdfast-kubernetes.name" . }}
-{{- $image := printf "%s:%s" .Values.image.repository (.Values.image.tag | default .Chart.AppVersion) }}
-{{- with .Values.image.digest }}
-  {{- $image = printf "%s@%s" $.Values.image.repository . }}
-{{- end -}}
+{{- $onNodes := include "holdfast-kubernetes.onNodes" . -}}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -11,6 +8,11 @@ metadata:
   {{- include "holdfast-kubernetes.metadata" . | nindent 2 }}
 spec:
   replicas: {{ int .Values.replicas }}
+  {{- if $onNodes }}
+  # A selector with a wrong range is unready, and must not hold up its replacement.
+  strategy:
+    type: Recreate
+  {{- end }}
   selector:
     matchLabels: {{- include "holdfast-kubernetes.selector" . | nindent 6 }}
   template:
@@ -27,29 +29,39 @@ spec:
         {{ quote $key }}: {{ quote $value }}
         {{- end }}
     spec:
-      serviceAccountName: {{ quote $name }}
+      serviceAccountName: "{{ $name }}{{ if $onNodes }}-selector{{ end }}"
       enableServiceLinks: false
-      # The image names the user, so that a platform which assigns user IDs can choose another one.
+      # The controller's own image names the user, so that a platform which assigns user IDs can choose another one.
       securityContext:
         runAsNonRoot: true
+        {{- if $onNodes }}
+        runAsUser: 65532
+        {{- end }}
         seccompProfile:
           type: RuntimeDefault
       containers:
         - name: controller
-          image: {{ quote $image }}
-          imagePullPolicy: {{ quote .Values.image.pullPolicy }}
+          {{- include "holdfast-kubernetes.image" . | nindent 10 }}
+          command: [/usr/bin/holdfast-kubernetes]
           args:
+            - "--status-address=[::]:{{ int .Values.statusPort }}"
+            {{- if $onNodes }}
+            {{- include "holdfast-kubernetes.options" . | indent 12 }}
+            - "--lease-name={{ $name }}-selector"
+            - "--member-list={{ $name }}-members"
+            - select
+            - {{ include "holdfast-kubernetes.installation" . | quote }}
+            - "--directors={{ int .Values.directors.count }}"
+            {{- range .Values.directors.range | toStrings | join "," | nospace | splitList "," | compact }}
+            - "--range={{ . }}"
+            {{- end }}
+            {{- else }}
             - --token-file=/etc/holdfast-kubernetes/token
             {{- range .Values.addresses }}
             - {{ printf "--address=%s" . | quote }}
             {{- end }}
-            - {{ printf "--class=%s" .Values.class | quote }}
-            {{- if .Values.defaultClass }}
-            - --default-class
+            {{- include "holdfast-kubernetes.serviceFlags" . | nindent 12 }}
             {{- end }}
-            {{- include "holdfast-kubernetes.options" . | indent 12 }}
-            - {{ printf "--lease-name=%s" $name | quote }}
-            - "--status-address=[::]:{{ int .Values.statusPort }}"
           ports:
             - name: status
               containerPort: {{ int .Values.statusPort }}
@@ -61,13 +73,9 @@ spec:
             httpGet: {path: /readyz, port: status}
             timeoutSeconds: 5
             periodSeconds: 5
-          terminationMessagePolicy: FallbackToLogsOnError
           resources: {{ .Values.resources | default dict | toJson }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
+          {{- include "holdfast-kubernetes.confined" list | nindent 10 }}
+          {{- if not $onNodes }}
           volumeMounts:
             - name: token
               mountPath: /etc/holdfast-kubernetes
@@ -78,6 +86,7 @@ spec:
             secretName: {{ .Values.existingSecret | default $name | quote }}
             items:
               - {key: token, path: token}
+          {{- end }}
       # This is only a preference, so that a cluster with one node can run and replace both replicas.
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
@@ -112,7 +121,13 @@ metadata:
 spec:
   podMetricsEndpoints:
     - port: status
+    {{- if $onNodes }}
+    - port: metrics
+    {{- end }}
   selector:
-    matchLabels: {{- include "holdfast-kubernetes.selector" . | nindent 6 }}
+    matchLabels:
+      app.kubernetes.io/instance: {{ quote .Release.Name }}
+    matchExpressions:
+      - {key: app.kubernetes.io/name, operator: In, values: [holdfast-kubernetes, holdfast-director]}
 {{- end }}
 {{- end }}

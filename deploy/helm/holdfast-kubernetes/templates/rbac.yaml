@@ -62,6 +62,12 @@ rules:
     resources: [leases]
     resourceNames: [{{ $name }}]
     verbs: [get, update]
+  {{- if include "holdfast-kubernetes.onNodes" . }}
+  - apiGroups: [""]
+    resources: [secrets]
+    resourceNames: ["{{ include "holdfast-kubernetes.name" . }}-members"]
+    verbs: [get, update]
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

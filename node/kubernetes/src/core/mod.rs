@@ -3,6 +3,7 @@
 mod addresses;
 pub mod election;
 mod mapping;
+pub mod members;
 pub mod notice;
 pub mod objects;
 pub mod options;

@@ -195,6 +195,8 @@ pub struct Node {
     pub labels: BTreeMap<String, String>,
     pub is_ready: bool,
     pub is_cordoned: bool,
+    pub is_tainted: bool,
+    pub director_folder: Option<String>,
     /// Whether the node is about to be deleted, or reports that it cannot reach the pods.
     pub is_last_resort: bool,
     /// Whether the node's labels exclude it from load balancing. This field is set in `options.rs`.
@@ -202,6 +204,8 @@ pub struct Node {
 }
 
 impl Node {
+    /// The annotation with a director's folder, from which a lost member list is restored.
+    pub const FOLDER: &str = "holdfast.internal/director-folder";
     pub const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 }
 
@@ -226,6 +230,8 @@ impl From<serde_json::Value> for Node {
             labels: Deserialize::deserialize(&metadata["labels"]).unwrap_or_default(),
             is_ready: has_condition("Ready"),
             is_cordoned: node["spec"]["unschedulable"] == true,
+            director_folder: metadata["annotations"][Node::FOLDER].as_str().map(str::to_owned),
+            is_tainted: list("/spec/taints").next().is_some(),
             is_last_resort: metadata["deletionTimestamp"].is_string()
                 || has_condition("NetworkUnavailable")
                 || list("/spec/taints")

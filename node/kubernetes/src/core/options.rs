@@ -113,6 +113,7 @@ impl Options {
             && !self.ignore_exclusion_label
             || !self.node_selector.iter().all(|term| term.matches(&labels));
         node.is_last_resort |= std::mem::take(&mut node.is_cordoned) && self.drain_cordoned;
+        node.is_tainted = false;
         match self.node_address_type {
             Some(AddressType::InternalIP) => node.external.clear(),
             Some(AddressType::ExternalIP) => node.internal.clear(),

@@ -44,6 +44,8 @@ pub struct Directors {
     token_file: Option<PathBuf>,
     token: Option<String>,
     addresses: Vec<String>,
+    /// Whether the chart manages the directors, so that the admin API's remedies do not apply.
+    is_managed: bool,
 }
 
 impl Directors {
@@ -54,6 +56,7 @@ impl Directors {
             token_file: arguments.token_file.clone(),
             token: None,
             addresses: arguments.address.clone(),
+            is_managed: arguments.member_list.is_some(),
         };
         directors.load_token().map_err(|failure| describe(&failure))?;
         Ok(directors)
@@ -90,10 +93,13 @@ impl Directors {
             // The previous token stays in use while the file is damaged.
             status.report(Part::TokenFile, self.load_token().err().as_ref().map(describe));
             let (began, listing) = (Instant::now(), limited(self.list()).await);
-            let problem = listing
-                .as_ref()
-                .err()
-                .map(|failure| format!("cannot use Holdfast: {}", describe(failure)));
+            let problem = listing.as_ref().err().map(|failure| match self.is_managed {
+                true => {
+                    let fact = failure.message().split("; ").next().unwrap_or_default();
+                    format!("cannot use Holdfast: {fact} (see the logs of the chart's Deployment)")
+                }
+                false => format!("cannot use Holdfast: {}", describe(failure)),
+            });
             let interval = if problem.is_none() { LISTING_INTERVAL } else { RETRY_INTERVAL };
             status.report(Part::Directors, problem);
             listings.send_replace(listing.ok());
@@ -184,7 +190,7 @@ fn read(path: &Path) -> anyhow::Result<String> {
     Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
-fn describe(failure: &Failure) -> String {
+pub fn describe(failure: &Failure) -> String {
     match failure.hint() {
         "" => failure.message().to_owned(),
         // Replace the client library's hint about the socket, because it names options that only the `holdfast` command

@@ -4,23 +4,30 @@ mod api_server;
 mod directors;
 mod leader;
 mod lease;
+mod member_list;
+mod selector;
 mod status;
+mod upkeep;
 mod watch;
 
 use std::cell::Cell;
 use std::time::Instant;
 
 use anyhow::{Context, anyhow};
+use holdfast_client::Client;
 use http::Method;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::api_server::{ApiServer, Error};
 use self::directors::{Directors, Listing};
 use self::lease::Lease;
+use self::selector::Selector;
 use self::status::{Part, Role, Status};
+use self::upkeep::Upkeep;
 use crate::args::Arguments;
 use crate::core::reconcile::Reconciler;
 use crate::core::scope::Scope;
@@ -50,15 +57,31 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let listener = arguments.status_address.map(listen).transpose()?;
     let status = Status::default();
     let mut lease = Lease::new(api.clone(), status.clone(), &arguments);
-    let (publisher, listings) = tokio::sync::watch::channel(None);
-    let (listing_requests, requests) = mpsc::channel(1);
-    let lister = tokio::spawn(directors.run(publisher, requests, status.clone()));
-    let mut controller = Controller { api, status: status.clone(), listings, listing_requests };
+    let work = async {
+        if let Some(command) = &arguments.command {
+            return Selector { api, status: status.clone(), arguments: &arguments }
+                .run(command, &mut lease)
+                .await;
+        }
+        let (publisher, listings) = tokio::sync::watch::channel(None);
+        let (listing_requests, requests) = mpsc::channel(1);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(directors.run(publisher, requests, status.clone()));
+        if let Some((name, owner)) = arguments.member_list.clone().zip(arguments.owner.clone()) {
+            tasks.spawn(
+                Upkeep::new(api.clone(), Client::new(arguments.socket.clone()), name, owner).run(),
+            );
+        }
+        let mut controller = Controller { api, status: status.clone(), listings, listing_requests };
+        tokio::select! {
+            result = controller.run(&arguments, &mut lease) => result,
+            Some(result) = tasks.join_next() => result.map(drop).context("a task that uses the directors failed"),
+        }
+    };
     let result = tokio::select! {
-        result = controller.run(&arguments, &mut lease) => result,
-        result = lister => result.map(drop).context("the task that lists the services failed"),
+        result = work => result,
         // The server shares this task, so that /livez stops responding if the reconciler hangs.
-        () = status.serve(listener) => Ok(()),
+        () = status.clone().serve(listener) => Ok(()),
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     };

@@ -52,6 +52,7 @@ pub enum Part {
     TokenFile,
     Watch(Kind),
     Changes,
+    Members,
 }
 
 #[derive(Clone, Copy, PartialEq, Default)]
@@ -61,6 +62,8 @@ pub enum Role {
     Standby,
     /// This instance is the leader. The counts are `None` until it has listed all objects and services.
     Leader(Option<Counts>),
+    /// This instance is the leader of the selectors.
+    Selector,
 }
 
 #[derive(Default)]
@@ -76,7 +79,7 @@ impl State {
         let phase = match self.role {
             Role::Starting => Some("this instance has not joined the election"),
             Role::Leader(None) => Some("the listings are not complete"),
-            Role::Standby | Role::Leader(Some(_)) => None,
+            Role::Standby | Role::Selector | Role::Leader(Some(_)) => None,
         };
         self.problems.values().map(String::as_str).chain(phase).collect()
     }
@@ -84,7 +87,7 @@ impl State {
     fn metrics(&self) -> String {
         let mut text = Exposition::default();
         text.put(READY, &[], u8::from(self.obstacles().is_empty()));
-        text.put(LEADER, &[], u8::from(matches!(self.role, Role::Leader(_))));
+        text.put(LEADER, &[], u8::from(matches!(self.role, Role::Leader(_) | Role::Selector)));
         if let Role::Leader(Some(Counts { served, warning, pending })) = self.role {
             for (state, count) in [("served", served), ("warning", warning), ("pending", pending)] {
                 text.put(SERVICES, &[state], count);

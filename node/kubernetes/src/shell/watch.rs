@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::api_server::{ApiServer, Error, random, within};
 use super::status::{Part, Status};
-use crate::core::objects::Kind;
+use crate::core::objects::{Kind, Object};
 use crate::core::reconcile::action::Update;
 
 /// The server ends each watch after this time, so a watch that lasts longer has lost its connection.
@@ -83,22 +83,25 @@ impl Watch {
 
     /// Sends the listing once all its pages have arrived, and returns its resource version.
     async fn list(&self) -> Result<String, Error> {
+        let (objects, version) = Watch::list_all(&self.api, self.kind).await?;
+        self.send(Update::Listed(self.kind, objects)).await;
+        Ok(version)
+    }
+
+    /// Fetches all pages of a listing. Returns the objects and their resource version.
+    pub async fn list_all(api: &ApiServer, kind: Kind) -> Result<(Vec<Object>, String), Error> {
         let (mut objects, mut parameters) = (Vec::new(), ListParams::default().limit(PAGE_SIZE));
-        parameters.label_selector = selector(self.kind).map(str::to_owned);
+        parameters.label_selector = selector(kind).map(str::to_owned);
         loop {
-            let request = kube::core::Request::new(path(self.kind))
-                .list(&parameters)
-                .map_err(Error::other)?;
-            let page = self.api.get(&request.uri().to_string()).await?;
+            let request =
+                kube::core::Request::new(path(kind)).list(&parameters).map_err(Error::other)?;
+            let page = api.get(&request.uri().to_string()).await?;
             let version = version_of(&page)?;
             for item in page["items"].as_array().into_iter().flatten() {
-                objects.push(self.kind.parse(item).map_err(Error::other)?);
+                objects.push(kind.parse(item).map_err(Error::other)?);
             }
             match page["metadata"]["continue"].as_str() {
-                Some("") | None => {
-                    self.send(Update::Listed(self.kind, objects)).await;
-                    return Ok(version);
-                }
+                Some("") | None => return Ok((objects, version)),
                 Some(token) => parameters = parameters.continue_token(token),
             }
         }

@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use super::testbed::{Network, Testbed};
-use super::{addresses, changes, draining, failures, scale, traffic};
+use super::{addresses, changes, draining, failures, on_nodes, scale, traffic};
 
 #[test]
 fn services_behave_as_kubernetes_specifies() -> Result<()> {
@@ -91,4 +91,37 @@ fn changes_are_fast_with_many_services() -> Result<()> {
         ],
     );
     bed.finish()
+}
+
+fn check_on_nodes(network: Network, proxy_mode: &str) -> Result<()> {
+    on_nodes::check(
+        network,
+        proxy_mode,
+        cases![
+            on_nodes::upgrade_keeps_connections,
+            on_nodes::killed_director_returns_without_api_server,
+            on_nodes::directors_follow_cordons_and_exclusions,
+            on_nodes::lost_node_is_replaced,
+        ],
+    )
+}
+
+#[test]
+fn directors_run_on_nodes_with_lan_and_nftables() -> Result<()> {
+    check_on_nodes(Network::Lan, "nftables")
+}
+
+#[test]
+fn directors_run_on_nodes_with_lan_and_iptables() -> Result<()> {
+    check_on_nodes(Network::Lan, "iptables")
+}
+
+#[test]
+fn directors_run_on_nodes_with_bgp_and_nftables() -> Result<()> {
+    check_on_nodes(Network::Bgp, "nftables")
+}
+
+#[test]
+fn directors_run_on_nodes_with_bgp_and_iptables() -> Result<()> {
+    check_on_nodes(Network::Bgp, "iptables")
 }

@@ -12,6 +12,7 @@ mod changes;
 mod draining;
 mod failures;
 mod full;
+mod on_nodes;
 mod scale;
 mod short;
 mod testbed;

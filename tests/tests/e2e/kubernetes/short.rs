@@ -3,7 +3,7 @@
 use anyhow::Result;
 
 use super::testbed::{Network, Testbed};
-use super::{addresses, changes, draining, failures, traffic};
+use super::{addresses, changes, draining, failures, on_nodes, traffic};
 
 #[test]
 fn services_are_served_with_charts_permissions() -> Result<()> {
@@ -27,4 +27,17 @@ fn services_are_served_with_charts_permissions() -> Result<()> {
         ],
     );
     bed.finish()
+}
+
+#[test]
+fn directors_run_on_nodes() -> Result<()> {
+    on_nodes::check(
+        Network::Lan,
+        "nftables",
+        cases![
+            on_nodes::killed_director_returns_without_api_server,
+            on_nodes::lost_node_is_replaced,
+            on_nodes::member_list_is_deleted
+        ],
+    )
 }

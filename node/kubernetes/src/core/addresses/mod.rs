@@ -166,7 +166,7 @@ impl Allocator<'_> {
         if let (Some(vip), None, None) = (published, current, pool) {
             return Err(format!(
                 "its status has {vip}, which is not a usable address in the pool of owner {0}; keep that address with \
-                 `holdfast owner set {0} --vip-pool OLD,NEW`, or get another one with {PREFIX}vips or by clearing the status",
+                 `holdfast owner set {0} --vip-pool OLD,NEW` or the chart's directors.range, or get another one with {PREFIX}vips or by clearing the status",
                 self.grant.name
             ));
         }
@@ -268,7 +268,10 @@ impl Allocator<'_> {
         }
         let (owner, extend) = (
             &self.grant.name,
-            format!("`holdfast owner set {} --vip-pool OLD,NEW`", self.grant.name),
+            format!(
+                "`holdfast owner set {} --vip-pool OLD,NEW` or the chart's directors.range",
+                self.grant.name
+            ),
         );
         Err(match (pool, self.pools) {
             (Some(Pool { name, .. }), _) => format!(

@@ -5,5 +5,6 @@ mod backends;
 mod explanations;
 mod faults;
 mod lifecycle;
+mod members;
 mod settings;
 mod world;

@@ -42,7 +42,8 @@ impl ControlPlane {
 
         // The node lifecycle controller is omitted, because it would declare nodes without a kubelet dead.
         let arguments = "--kubeconfig admin.conf --leader-elect=false --secure-port 0 --flex-volume-plugin-dir plugins
-            --controllers endpointslice,serviceaccount,serviceaccount-token,garbagecollector --root-ca-file server.pem
+            --controllers endpointslice,serviceaccount,serviceaccount-token,garbagecollector
+            --controllers daemonset,deployment,replicaset,job --root-ca-file server.pem
             --service-account-private-key-file server.key --kube-api-qps 500 --kube-api-burst 500";
         let program = "kube-controller-manager";
         let mut manager =

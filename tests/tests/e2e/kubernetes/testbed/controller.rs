@@ -12,16 +12,29 @@ use super::process::{Process, command};
 const LEASE: &str = "/apis/coordination.k8s.io/v1/namespaces/holdfast/leases/holdfast-kubernetes";
 
 impl Testbed {
-    /// Installs the chart with and without `external=true`, and writes a kubeconfig as the manual describes. No pods
-    /// run for the chart's Deployment; the tests start the controller as a plain process instead.
-    pub(super) fn install_chart(&self) -> Result<()> {
-        let labels = json!({"pod-security.kubernetes.io/warn": "restricted"});
+    /// Makes the chart available as `./chart/`, and creates its namespace with these labels.
+    pub(super) fn link_chart(&self, labels: Value) -> Result<()> {
         self.api().create(
             "/api/v1/namespaces",
             json!({"metadata": {"name": "holdfast", "labels": labels}}),
         )?;
         let chart = repository().join("deploy/helm/holdfast-kubernetes");
-        std::os::unix::fs::symlink(chart, self.lab.dir().join("chart"))?;
+        Ok(std::os::unix::fs::symlink(chart, self.lab.dir().join("chart"))?)
+    }
+
+    /// Runs helm in the chart's namespace.
+    pub fn helm(&self, arguments: &str) -> Result<()> {
+        let mut helm = command(&self.lab, &self.plane.netns, "helm", arguments);
+        run(helm.args(["-n", "holdfast"]).env("KUBECONFIG", "admin.conf"), 4 * TIMEOUT)?
+            .ok()
+            .map(drop)
+    }
+
+    /// Installs the chart with and without `external=true`, and writes a kubeconfig as the manual describes. No pods
+    /// run for the chart's Deployment; the tests start the controller as a plain process instead.
+    pub(super) fn install_chart(&self) -> Result<()> {
+        let labels = json!({"pod-security.kubernetes.io/warn": "restricted"});
+        self.link_chart(labels)?;
         let administer = |program, arguments: &str| {
             let mut command = command(&self.lab, &self.plane.netns, program, arguments);
             let output = run(command.env("KUBECONFIG", "admin.conf"), TIMEOUT)?;

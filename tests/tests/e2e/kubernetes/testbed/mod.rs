@@ -2,21 +2,28 @@
 
 mod api;
 mod client;
+mod container;
 mod control_plane;
 mod controller;
+mod kubelet;
 mod pod;
 mod process;
 mod service;
 
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU32;
 use std::time::{Duration, Instant};
 
 use holdfast_admin::OwnerDocument;
+use holdfast_chaos::DATA_INTERFACE;
 use holdfast_tests::prelude::*;
 
 pub use client::{Client, Flow, Protocol, Reply};
+pub use container::{items, text};
 use control_plane::ControlPlane;
+pub use kubelet::CHART_PODS;
 pub use pod::Pod;
 use process::Process;
 pub use process::ip;
@@ -31,6 +38,16 @@ pub enum Network {
     Bgp,
 }
 
+impl Network {
+    /// The addresses for Services.
+    pub fn pool(self) -> &'static str {
+        match self {
+            Network::Lan => "10.75.4.0-10.75.7.255,fd00:4b:4::/118",
+            Network::Bgp => "198.18.4.0/22,2001:db8:1::400/118",
+        }
+    }
+}
+
 /// A named part of a test. Cases share a testbed, because it is expensive to start.
 pub type Case = (&'static str, fn(&Testbed) -> Result<()>);
 
@@ -39,6 +56,7 @@ pub struct Testbed {
     /// On a LAN, this client is behind the gateway.
     pub second_client: Client,
     controller: Mutex<Option<Process>>,
+    kubelets: kubelet::Kubelets,
     next_pod: AtomicU32,
     failed: Mutex<Vec<&'static str>>,
     pub plane: ControlPlane,
@@ -46,22 +64,52 @@ pub struct Testbed {
 }
 
 impl Testbed {
-    /// Starts three directors, Kubernetes and the controller.
-    pub fn start(network: Network, nodes: u32, proxy_mode: &str) -> Result<Testbed> {
-        let (topology, clients, pool) = match network {
-            Network::Lan => ("--lan", 1, "10.75.4.0-10.75.7.255,fd00:4b:4::/118"),
-            Network::Bgp => ("--bridge", 2, "198.18.4.0/22,2001:db8:1::400/118"),
-        };
-        let lab = Lab::serving(3, nodes, clients, &[topology, "--families=both"])?;
-        let bed = Testbed {
+    /// Starts Kubernetes in a lab with `directors` further machines.
+    fn with_lab(
+        network: Network,
+        nodes: u32,
+        proxy_mode: &str,
+        (directors, option): (u32, &str),
+    ) -> Result<Testbed> {
+        let (topology, clients) =
+            if network == Network::Lan { ("--lan", 1) } else { ("--bridge", 2) };
+        let lab = Lab::up_with(directors, nodes, clients, &[topology, "--families=both", option])?;
+        if network == Network::Bgp && option == "--no-cluster" {
+            // The router has a port for each node, but the nodes must share their BGP peer.
+            let join = |n| {
+                format!(
+                    "link delete b{n}\naddress add 10.73.{n}.1/24 dev b1\naddress add fd00:49:{n}::1/64 dev b1 nodad\n"
+                )
+            };
+            ip(&lab, lab.router(), &String::from_iter((2..=nodes).map(join)))?;
+            // BIRD would choose a backend's additional address as its next hop.
+            let lines =
+                format!("neighbour flush all\naddress flush dev {DATA_INTERFACE} deprecated");
+            lab.backends.iter().try_for_each(|node| ip(&lab, &node.netns, &lines))?;
+        }
+        Ok(Testbed {
             client: Client::new(lab.client()),
             second_client: Client::new(&lab.clients[1].netns),
             controller: Mutex::default(),
+            kubelets: Default::default(),
             next_pod: AtomicU32::new(2),
             failed: Mutex::default(),
             plane: ControlPlane::start(&lab, nodes, proxy_mode)?,
             lab,
-        };
+        })
+    }
+
+    /// Starts Kubernetes without directors, and unpacks the image for its nodes.
+    pub fn without_directors(network: Network, nodes: u32, proxy_mode: &str) -> Result<Testbed> {
+        let bed = Testbed::with_lab(network, nodes, proxy_mode, (1, "--no-cluster"))?;
+        crate::setup::containers::unpack_image(bed.lab.dir())?;
+        bed.link_chart(json!({})).map(|()| bed)
+    }
+
+    /// Starts three directors, Kubernetes and the controller.
+    pub fn start(network: Network, nodes: u32, proxy_mode: &str) -> Result<Testbed> {
+        let (bed, pool) =
+            (Testbed::with_lab(network, nodes, proxy_mode, (3, "--no-settle"))?, network.pool());
         bed.lab.holdfast(&format!("owner add {OWNER} --vip-pool {pool} --max-listeners 900"))?;
         let add = format!("token add controller --role owner --owner {OWNER}");
         let token = bed.lab.directors[0].token(&add)?;
@@ -75,12 +123,27 @@ impl Testbed {
         &self.plane.api
     }
 
-    /// Reads the owner's services from the first director that is running.
+    /// Sends a `GET` request to the first director that answers it.
+    pub fn ask(&self, path: &str) -> Result<Value> {
+        let get = |socket: PathBuf| {
+            let stream = UnixStream::connect(socket).ok()?;
+            stream.set_read_timeout(Some(TIMEOUT)).ok()?;
+            let reply =
+                http::json(stream, &format!("GET {path}"), None, "json", Value::Null).ok()?;
+            serde_json::from_str(&reply.body).ok().filter(|_| reply.status == 200)
+        };
+        let own_machines =
+            self.lab.directors.iter().map(|director| director.admin_socket.clone().into());
+        own_machines
+            .chain(self.pod_sockets())
+            .find_map(get)
+            .with_context(|| format!("no director answers {path}"))
+    }
+
+    /// Reads the owner's services.
     pub fn owner(&self) -> Result<OwnerDocument> {
-        let get =
-            |d: &Director| d.request(&format!("GET /v1/owners/{OWNER}"), None, Value::Null).ok();
-        let document = self.lab.directors.iter().find_map(get).context("no director is running")?;
-        let mut owner: OwnerDocument = serde_json::from_value(document)?;
+        let mut owner: OwnerDocument =
+            serde_json::from_value(self.ask(&format!("/v1/owners/{OWNER}"))?)?;
         // Clear the problems that the directors report, because the cases compare only what the controller has sent.
         owner.services.iter_mut().for_each(|service| service.problem = None);
         Ok(owner)
@@ -109,6 +172,23 @@ impl Testbed {
                 self.failed.lock().unwrap().push(name);
             }
         }
+    }
+
+    /// Removes a testbed without directors of its own. Fails if a case has failed.
+    pub fn finish_on_nodes(self) -> Result<()> {
+        let failed = self.failed.into_inner()?;
+        let script = "tail -n 25 plane-*.log n?-*.log; ! grep panicked plane-*.log n?-*.log";
+        let logs = run(
+            std::process::Command::new("sh").args(["-c", script]).current_dir(self.lab.dir()),
+            TIMEOUT,
+        )?;
+        ensure!(
+            failed.is_empty() && logs.code == 0,
+            "these cases failed: {failed:?}\n{}",
+            logs.stdout
+        );
+        drop(self.plane);
+        self.lab.down()
     }
 
     /// Removes the testbed. Fails if a case has failed, or if a controller has panicked.

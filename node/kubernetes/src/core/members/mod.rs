@@ -1,0 +1,102 @@
+//! Decides which nodes run directors, and how the Holdfast cluster follows that choice.
+//!
+//! The *member list* is stored in a Secret. The *selector* fills it from the Nodes ([`selection`]), and labels the nodes
+//! for the directors' DaemonSet. The controller beside the directors' leader applies it to the cluster ([`upkeep`]).
+
+pub mod ranges;
+pub mod selection;
+pub mod upkeep;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use holdfast_schema::config::check_name;
+use serde::{Deserialize, Serialize};
+
+use self::ranges::Pools;
+use super::objects::Node;
+use super::scope::shorten;
+
+const PENDING: &str = "the directors have not applied the address range yet; see their pods' logs";
+const METRICS_PORT: u16 = 9_411;
+
+/// The desired members and pools of the Holdfast cluster.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberList {
+    /// The entries, by the name of the node.
+    pub nodes: BTreeMap<String, Entry>,
+    /// The latest directors whose Node was deleted. Such a node must be cleaned if it returns.
+    pub deleted_nodes: VecDeque<String>,
+    pub pools: Pools,
+    /// Whether the listed nodes have formed their cluster.
+    pub has_cluster: bool,
+    /// Whether the chart is being uninstalled.
+    pub is_closed: bool,
+    /// The reason why the cluster does not have these pools, or cannot change.
+    pub problem: Option<String>,
+}
+
+/// A node that runs a director.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Entry {
+    pub address: IpAddr,
+    pub zone: Option<String>,
+    /// The random name of the data directory. A node that is selected again therefore ignores the data of its former member.
+    pub folder: String,
+    pub state: State,
+}
+
+#[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum State {
+    Serving,
+    Cordoned,
+    /// The director is to be removed, which then deletes the entry.
+    Leaving,
+}
+
+impl MemberList {
+    /// Replaces the pools. They count as a problem until the directors have applied them.
+    pub fn set_pools(&mut self, pools: &Pools) {
+        if self.pools != *pools {
+            (self.pools, self.problem) = (pools.clone(), Some(PENDING.to_owned()));
+        }
+    }
+
+    /// The reason why the installation does not serve `pools`.
+    pub fn obstacle(&self, pools: &Pools) -> Option<String> {
+        if self.pools != *pools {
+            Some(PENDING.to_owned())
+        } else if self.nodes.is_empty() {
+            Some(format!(
+                "no node is free to run a director; a node must be ready, uncordoned and cleaned, match nodes.selector, and lack the label {}",
+                Node::EXCLUDED
+            ))
+        } else {
+            self.problem.clone()
+        }
+    }
+
+    /// The files that the directors read, by name: the list of peers, and each node's own keys.
+    pub fn files(&self) -> BTreeMap<String, String> {
+        let peers = self.nodes.values().map(|entry| format!("{}\n", entry.address));
+        let mut files = BTreeMap::from([("peers".to_owned(), peers.collect())]);
+        for (name, Entry { address, zone, folder, .. }) in &self.nodes {
+            let any: IpAddr = if address.is_ipv4() {
+                Ipv4Addr::UNSPECIFIED.into()
+            } else {
+                Ipv6Addr::UNSPECIFIED.into()
+            };
+            let mut keys = format!(
+                "id = {:?}\ndata-dir = \"/var/lib/holdfast/{folder}\"\nmetrics-address = \"{}\"\ntranslates-vips = true\n",
+                shorten(name),
+                SocketAddr::new(any, METRICS_PORT)
+            );
+            let zone = zone.iter().filter(|zone| check_name(zone).is_ok());
+            keys.extend(zone.map(|zone| format!("failure-domain = {zone:?}\n")));
+            files.insert(format!("node_{name}"), keys);
+        }
+        files
+    }
+}

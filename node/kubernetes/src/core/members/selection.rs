@@ -1,0 +1,207 @@
+//! Selects the nodes that run directors.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use super::{Entry, MemberList, PENDING, State};
+use crate::core::objects::Node;
+use crate::core::options::Options;
+
+/// The label that the directors' DaemonSet selects. Its value names the installation.
+pub const DIRECTOR: &str = "holdfast.internal/director";
+/// The label of a node from which a director's remains are still to be removed.
+pub const FORMER_DIRECTOR: &str = "holdfast.internal/former-director";
+
+const MAX_DELETED_NODES: usize = 32;
+
+const ZONE: &str = "topology.kubernetes.io/zone";
+
+/// Which of the two labels a node has.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub enum Label {
+    None,
+    Director,
+    FormerDirector,
+    /// A label of another installation.
+    Foreign,
+}
+
+/// The facts about a node on which the selection depends.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Candidate {
+    pub address: Option<IpAddr>,
+    pub zone: Option<String>,
+    pub label: Label,
+    pub folder: Option<String>,
+    pub is_ready: bool,
+    pub is_cordoned: bool,
+    pub is_tainted: bool,
+    pub is_excluded: bool,
+}
+
+pub type Candidates = BTreeMap<String, Candidate>;
+
+impl Candidate {
+    pub fn new(mut node: Node, options: &Options, installation: &str) -> (String, Candidate) {
+        let label = match [DIRECTOR, FORMER_DIRECTOR].map(|key| node.labels.get(key)) {
+            [None, None] => Label::None,
+            values if values.iter().flatten().any(|value| *value != installation) => Label::Foreign,
+            [_, Some(_)] => Label::FormerDirector,
+            [Some(_), None] => Label::Director,
+        };
+        let is_windows = node.labels.get("kubernetes.io/os").is_some_and(|os| os != "linux");
+        let (zone, is_tainted) = (node.labels.get(ZONE).cloned(), node.is_tainted);
+        let is_cordoned = node.is_cordoned || node.is_last_resort;
+        let is_name =
+            |folder: &String| !folder.is_empty() && folder.chars().all(|c| c.is_ascii_hexdigit());
+        let folder = node.director_folder.take().filter(is_name);
+        options.adapt(&mut node);
+        let address = node.internal.first().or(node.external.first()).copied();
+        let is_excluded = node.is_excluded || is_windows || label == Label::Foreign;
+        (
+            node.name,
+            Candidate {
+                address,
+                zone,
+                label,
+                folder,
+                is_ready: node.is_ready,
+                is_cordoned,
+                is_tainted,
+                is_excluded,
+            },
+        )
+    }
+}
+
+impl MemberList {
+    fn staying(&self) -> impl Iterator<Item = (&String, &Entry)> {
+        self.nodes.iter().filter(|(_, entry)| entry.state != State::Leaving)
+    }
+
+    fn count_in(&self, zone: &Option<String>) -> usize {
+        self.staying().filter(|(_, entry)| entry.zone == *zone).count()
+    }
+
+    /// Updates the entries, so that `count` nodes in as many zones as possible run directors. `new_folder` returns a random name.
+    pub fn select(
+        &mut self,
+        nodes: &Candidates,
+        count: usize,
+        mut new_folder: impl FnMut() -> String,
+    ) {
+        if self.nodes.is_empty() {
+            let running = nodes.iter().filter(|(_, node)| node.label == Label::Director);
+            self.nodes.extend(running.filter_map(|(name, node)| {
+                let entry = Entry {
+                    address: node.address?,
+                    zone: None,
+                    folder: node.folder.clone()?,
+                    state: State::Serving,
+                };
+                Some((name.clone(), entry))
+            }));
+        }
+        self.deleted_nodes
+            .extend(self.nodes.keys().filter(|name| !nodes.contains_key(*name)).cloned());
+        self.deleted_nodes.drain(..self.deleted_nodes.len().saturating_sub(MAX_DELETED_NODES));
+        self.nodes.retain(|name, entry| {
+            let Some(node) = nodes.get(name).filter(|_| !self.is_closed) else { return false };
+            (entry.address, entry.zone) =
+                (node.address.unwrap_or(entry.address), node.zone.clone());
+            entry.state = match entry.state == State::Leaving || node.is_excluded {
+                true => State::Leaving,
+                false if node.is_cordoned => State::Cordoned,
+                false => State::Serving,
+            };
+            // Without a cluster, no director could remove the entry, and the others would wait for its node.
+            self.has_cluster || entry.state != State::Leaving
+        });
+        if self.nodes.is_empty() {
+            (self.has_cluster, self.problem) = (false, Some(PENDING.to_owned()));
+            // The directors of an earlier list must have stopped before a new cluster claims their addresses.
+            let is_stopping = |node: &Candidate| {
+                node.is_ready && matches!(node.label, Label::Director | Label::FormerDirector)
+            };
+            if self.is_closed || nodes.values().any(is_stopping) {
+                return;
+            }
+        }
+        // The pool has one LIP more than `count`.
+        while self.nodes.len() <= count
+            && let Some((name, node, address)) = self.best_addition(nodes)
+        {
+            let is_steady = self.has_cluster
+                && self
+                    .nodes
+                    .iter()
+                    .all(|(name, entry)| entry.state == State::Serving && nodes[name].is_ready);
+            let is_crowded =
+                |entry: &Entry| self.count_in(&entry.zone) >= self.count_in(&node.zone) + 2;
+            if self.staying().count() >= count
+                && !(is_steady && self.nodes.values().any(is_crowded))
+            {
+                break;
+            }
+            let entry = Entry {
+                address,
+                zone: node.zone.clone(),
+                folder: new_folder(),
+                state: State::Serving,
+            };
+            self.nodes.insert(name.clone(), entry);
+        }
+        while self.staying().count() > count {
+            let rank = |(name, entry): &(&String, &Entry)| {
+                (
+                    !nodes[*name].is_ready,
+                    entry.state == State::Cordoned,
+                    self.count_in(&entry.zone),
+                    nodes[*name].is_tainted,
+                )
+            };
+            let worst =
+                self.staying().max_by_key(rank).map(|(name, _)| name.clone()).unwrap_or_default();
+            self.nodes.entry(worst).and_modify(|entry| entry.state = State::Leaving);
+        }
+    }
+
+    fn best_addition<'n>(
+        &self,
+        nodes: &'n Candidates,
+    ) -> Option<(&'n String, &'n Candidate, IpAddr)> {
+        let usable = nodes.iter().filter_map(|(name, node)| {
+            let address = node.address?;
+            let fits = |(other, entry): (&String, &Entry)| {
+                other != name
+                    && entry.address != address
+                    && entry.address.is_ipv4() == address.is_ipv4()
+            };
+            let is_free = node.is_ready
+                && !node.is_cordoned
+                && !node.is_excluded
+                && node.label == Label::None
+                && !self.deleted_nodes.contains(name);
+            (is_free && self.nodes.iter().all(fits)).then_some((name, node, address))
+        });
+        usable.max_by_key(|(name, node, _)| {
+            Reverse((self.count_in(&node.zone), node.is_tainted, *name))
+        })
+    }
+
+    /// The nodes whose label must change, with the new label. The pod that cleans a node removes [`FORMER_DIRECTOR`].
+    pub fn label_changes<'n>(
+        &self,
+        nodes: &'n Candidates,
+    ) -> impl Iterator<Item = (&'n String, Label)> {
+        nodes.iter().filter_map(|(name, node)| match (node.label, self.nodes.contains_key(name)) {
+            (Label::None, true) => Some((name, Label::Director)),
+            (Label::None, false) if self.deleted_nodes.contains(name) => {
+                Some((name, Label::FormerDirector))
+            }
+            (Label::Director, false) => Some((name, Label::FormerDirector)),
+            _ => None,
+        })
+    }
+}

@@ -1,0 +1,236 @@
+//! Tests the selection of the directors' nodes, and the upkeep of their cluster.
+
+use holdfast_schema::cluster::MemberState::{self, Active, Drained};
+use holdfast_schema::prefix::parse_range;
+use serde_json::json;
+
+use crate::core::members::ranges::Pools;
+use crate::core::members::selection::{Candidate, Candidates, DIRECTOR, Label};
+use crate::core::members::upkeep::{Member, Step};
+use crate::core::members::{MemberList, State};
+use crate::core::options::Options;
+
+/// Nodes, and the list that selects among them.
+#[derive(Default)]
+struct Cluster {
+    nodes: Candidates,
+    list: MemberList,
+    folders: u32,
+}
+
+impl Cluster {
+    /// Each node's zone is the first letter of its name.
+    fn of(names: &str, count: usize) -> Cluster {
+        let mut cluster = Cluster::default();
+        names.split(' ').for_each(|name| cluster.add(name));
+        cluster.select(count);
+        cluster.list.has_cluster = true;
+        cluster
+    }
+
+    fn add(&mut self, name: &str) {
+        let address = format!("192.0.{}.{}", name.as_bytes()[0], &name[1..]);
+        let node = json!({
+            "metadata": { "name": name, "labels": { "topology.kubernetes.io/zone": name[..1] } },
+            "status": { "addresses": [{ "type": "InternalIP", "address": address }], "conditions": [{ "type": "Ready", "status": "True" }] },
+        });
+        self.nodes.extend([Candidate::new(node.into(), &Options::default(), "here")]);
+    }
+
+    fn node(&mut self, name: &str) -> &mut Candidate {
+        self.nodes.get_mut(name).unwrap()
+    }
+
+    /// Returns the entries. A cordoned node has a `?`, and a leaving one a `!`.
+    fn select(&mut self, count: usize) -> String {
+        self.list.select(&self.nodes, count, || {
+            self.folders += 1;
+            self.folders.to_string()
+        });
+        for (name, label) in self.list.label_changes(&self.nodes.clone()) {
+            let node = self.nodes.get_mut(name).unwrap();
+            (node.label, node.folder) =
+                (label, self.list.nodes.get(name).map(|entry| entry.folder.clone()));
+        }
+        self.list.deleted_nodes.retain(|node| !self.nodes.contains_key(node));
+        let sign = |state| match state {
+            State::Serving => "",
+            State::Cordoned => "?",
+            State::Leaving => "!",
+        };
+        Vec::from_iter(
+            self.list.nodes.iter().map(|(name, entry)| format!("{name}{}", sign(entry.state))),
+        )
+        .join(" ")
+    }
+}
+
+fn members<const N: usize>(all: [(&str, MemberState, bool); N]) -> [Member; N] {
+    all.map(|(name, state, is_up)| Member { name: name.into(), state, is_up })
+}
+
+#[test]
+fn lips_come_from_end_of_each_family() {
+    let divide = |ranges: &str, directors| {
+        let ranges =
+            Vec::from_iter(ranges.split(',').flat_map(|range| parse_range(range).unwrap()));
+        Pools::divide(&ranges, directors).map(|pools| format!("{:?} {:?}", pools.vips, pools.lips))
+    };
+    assert_eq!(
+        divide("192.0.2.240-192.0.2.245", 2).unwrap(),
+        "[192.0.2.240/31, 192.0.2.242/32] [192.0.2.243/32, 192.0.2.244/32, 192.0.2.245/32]"
+    );
+    assert_eq!(
+        divide("192.0.2.252/30,2001:db8::/126", 1).unwrap(),
+        "[192.0.2.252/32, 2001:db8::/127] [192.0.2.253/32, 192.0.2.254/32, 2001:db8::2/128, 2001:db8::3/128]"
+    );
+    assert!(
+        divide("2001:db8::/48", 5).unwrap().ends_with("2001:db8:0:ffff:ffff:ffff:ffff:ffff/128]")
+    );
+    assert!(divide("192.0.2.1-192.0.2.6", 5).unwrap_err().contains("need 6"));
+    assert!(divide("192.0.2.0/24,192.0.2.7", 1).unwrap_err().contains("overlap"));
+}
+
+#[test]
+fn directors_spread_over_zones_and_stay() {
+    let mut cluster = Cluster::of("a1 a2 a3 a4 a5 b1 b2 c1", 5);
+    assert_eq!(cluster.select(5), "a1 a2 b1 b2 c1");
+    assert!(cluster.list.files()["node_c1"].contains("failure-domain = \"c\""));
+    cluster.add("a0");
+    cluster.node("b1").is_ready = false;
+    cluster.node("a2").is_cordoned = true;
+    assert_eq!(cluster.select(5), "a1 a2? b1 b2 c1");
+    assert_eq!(cluster.select(3), "a1 a2! b1! b2 c1");
+}
+
+#[test]
+fn new_zone_gets_directors_one_at_a_time() {
+    let mut cluster = Cluster::of("a1 a2 a3", 3);
+    ["b1", "c1", "c2"].into_iter().for_each(|name| cluster.add(name));
+    assert_eq!(cluster.select(3), "a1 a2 a3! b1");
+    assert_eq!(cluster.select(3), "a1 a2 a3! b1");
+    cluster.list.nodes.remove("a3");
+    assert_eq!(cluster.select(3), "a1 a2! b1 c1");
+    cluster.list.nodes.remove("a2");
+    assert_eq!(cluster.select(3), "a1 b1 c1");
+}
+
+#[test]
+fn unsuitable_nodes_are_not_selected() {
+    let mut cluster = Cluster::default();
+    (1..=7).for_each(|number| cluster.add(&format!("a{number}")));
+    cluster.node("a1").is_tainted = true;
+    cluster.node("a2").is_ready = false;
+    cluster.node("a3").is_cordoned = true;
+    cluster.node("a4").address = None;
+    cluster.node("a7").address = cluster.node("a6").address;
+    for labels in [json!({ DIRECTOR: "elsewhere" }), json!({ "kubernetes.io/os": "windows" })] {
+        let node = json!({ "metadata": { "labels": labels } });
+        cluster.node("a5").is_excluded =
+            Candidate::new(node.into(), &Options::default(), "here").1.is_excluded;
+        assert_eq!(cluster.select(1), "a6");
+    }
+    assert_eq!(cluster.select(5), "a1 a6");
+}
+
+#[test]
+fn returning_node_is_cleaned_first() {
+    let mut cluster = Cluster::of("a1 a2 a3", 2);
+    let old = cluster.list.nodes["a1"].folder.clone();
+    cluster.nodes.remove("a1");
+    assert_eq!(cluster.select(2), "a2 a3");
+    cluster.add("a1");
+    assert_eq!(
+        (cluster.select(3), cluster.node("a1").label),
+        ("a2 a3".to_owned(), Label::FormerDirector)
+    );
+    cluster.node("a1").label = Label::None;
+    assert_eq!(cluster.select(3), "a1 a2 a3");
+    assert_ne!(cluster.list.nodes["a1"].folder, old);
+}
+
+#[test]
+fn excluded_node_leaves_through_its_cluster() {
+    let mut cluster = Cluster::of("a1 a2", 1);
+    cluster.node("a1").is_excluded = true;
+    assert_eq!(cluster.select(1), "a1! a2");
+    assert_eq!(
+        cluster.list.files()["peers"].lines().count(),
+        2,
+        "a2 must not create a second cluster"
+    );
+    assert_eq!(
+        cluster.list.steps(&members([("a1", Active, true)])),
+        [Step::Drain("a1".into()), Step::Invite("a2".into())]
+    );
+    assert_eq!(
+        cluster.list.steps(&members([("a1", Drained, true), ("a2", Active, true)])),
+        [Step::Remove("a1".into())]
+    );
+    assert_eq!(cluster.list.steps(&members([("a2", Active, true)])), [Step::Forget("a1".into())]);
+    cluster.list.has_cluster = false;
+    assert_eq!(cluster.select(1), "a2");
+    assert_eq!(cluster.node("a1").label, Label::FormerDirector);
+}
+
+#[test]
+fn lost_list_is_restored_from_nodes() {
+    let mut cluster = Cluster::of("a2 a3", 2);
+    let before = std::mem::take(&mut cluster.list).nodes;
+    cluster.add("a1");
+    cluster.select(2);
+    assert_eq!(cluster.list.nodes, before);
+}
+
+#[test]
+fn new_range_is_a_problem_until_applied() {
+    let mut list = Cluster::of("a1", 1).list;
+    let pools = Pools::divide(&parse_range("192.0.2.0/28").unwrap(), 1).unwrap();
+    list.problem = None;
+    assert!(list.obstacle(&pools).is_some());
+    list.set_pools(&pools);
+    assert!(list.problem.take().is_some() && list.obstacle(&pools).is_none());
+}
+
+#[test]
+fn new_cluster_waits_for_unknown_directors() {
+    let mut cluster = Cluster::of("a1 a2", 1);
+    (cluster.list, cluster.node("a1").folder) = (MemberList::default(), None);
+    assert_eq!(cluster.list.steps(&members([("a1", Active, true)])), []);
+    assert_eq!([cluster.select(1), cluster.select(1)], ["", ""]);
+    cluster.node("a1").label = Label::None;
+    assert_eq!(cluster.select(1), "a1");
+    cluster.list.is_closed = true;
+    assert_eq!(cluster.select(1), "");
+    cluster.node("a1").label = Label::None;
+    assert_eq!(cluster.select(1), "");
+}
+
+#[test]
+fn cordoned_director_serves_only_as_last_one() {
+    let mut cluster = Cluster::of("a1 a2", 2);
+    cluster.node("a1").is_cordoned = true;
+    cluster.select(2);
+    let steps = |state, is_other_up| {
+        cluster.list.steps(&members([("a1", state, true), ("a2", Active, is_other_up)]))
+    };
+    assert_eq!(
+        [steps(Active, true), steps(Drained, false)],
+        [[Step::Drain("a1".into())], [Step::Undrain("a1".into())]]
+    );
+    assert_eq!([steps(Drained, true), steps(Active, false)], [[], []]);
+}
+
+#[test]
+fn only_deleted_nodes_are_given_up() {
+    let mut cluster = Cluster::of("a1 a2 a3", 3);
+    let two_down = members([("a1", Active, true), ("a2", Active, false), ("a3", Active, false)]);
+    assert_eq!(cluster.list.steps(&two_down), []);
+    cluster.nodes.remove("a2");
+    cluster.select(3);
+    assert_eq!(cluster.list.steps(&two_down), [Step::RemoveLost("a2".into())]);
+    assert_eq!(cluster.list.deleted(&two_down), None);
+    cluster.nodes.remove("a3");
+    cluster.select(3);
+    assert_eq!(cluster.list.deleted(&two_down).unwrap(), ["a2", "a3"]);
+}
