@@ -89,7 +89,7 @@ impl World {
             Welcome::Replace(director) => self
                 .submit(|_| ControlCommand::Remove { director, force: Some(REPLACED.to_owned()) }),
             Welcome::TakeOver => self.tell(id, Event::TakeOver),
-            // The manual tells the operator to do this.
+            // The operator runs `take-over`, as the manual describes.
             Welcome::Refuse(_) if is_pair && knowledge == Knowledge::Doubtful => {
                 self.tell(id, Event::TakeOver)
             }
