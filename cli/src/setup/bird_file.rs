@@ -116,6 +116,17 @@ pub fn generate(
     Ok(sealed(&text))
 }
 
+/// Selects each interface's IPv6 next hop, because BIRD itself may choose a temporary, deprecated or floating address.
+pub fn with_ipv6_next_hops(text: &str, settings: &Settings) -> String {
+    let links = std::iter::once(&settings.link).chain(&settings.uplinks);
+    let choices = links.filter_map(|link| {
+        let own = link.addresses.iter().find(|a| a.ip.is_ipv6() && a.subnet.length() < 128)?;
+        Some(format!("interface \"{}\" {{ preferred {}; }}; ", link.name, own.ip))
+    });
+    let protocol = format!("protocol device {{ {}}}", String::from_iter(choices));
+    text.replace("protocol device { }", &protocol)
+}
+
 /// The part of a configuration from `start` to the next empty line.
 fn block<'t>(text: &'t str, start: &str) -> &'t str {
     text.find(start).and_then(|at| text[at..].split_inclusive("\n\n").next()).unwrap_or_default()

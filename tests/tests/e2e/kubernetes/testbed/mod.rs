@@ -17,7 +17,6 @@ use std::sync::atomic::AtomicU32;
 use std::time::{Duration, Instant};
 
 use holdfast_admin::OwnerDocument;
-use holdfast_chaos::DATA_INTERFACE;
 use holdfast_tests::prelude::*;
 
 pub use client::{Client, Flow, Protocol, Reply};
@@ -82,10 +81,9 @@ impl Testbed {
                 )
             };
             ip(&lab, lab.router(), &String::from_iter((2..=nodes).map(join)))?;
-            // BIRD would choose a backend's additional address as its next hop.
-            let lines =
-                format!("neighbour flush all\naddress flush dev {DATA_INTERFACE} deprecated");
-            lab.backends.iter().try_for_each(|node| ip(&lab, &node.netns, &lines))?;
+            lab.backends
+                .iter()
+                .try_for_each(|node| ip(&lab, &node.netns, "neighbour flush all"))?;
         }
         Ok(Testbed {
             client: Client::new(lab.client()),
