@@ -76,11 +76,12 @@ pub fn node_file(peers: &Peers) -> anyhow::Result<(String, NodeSpec)> {
         let listed = peers.addresses.iter().filter(|peer| addresses.contains(&peer.ip()));
         own.extend(listed.map(|peer| (*peer, name.clone())));
     }
-    let [(address, interface)] = &own[..] else {
-        bail!(
-            "HOLDFAST_PEERS must list one address of this machine, but lists {}; a container needs the host's network",
-            own.len()
-        );
+    let (address, interface) = match &own[..] {
+        [only] => only,
+        [] => bail!(
+            "the list of peers has no address of this machine; either the machine is not listed, or its container lacks the host's network"
+        ),
+        _ => bail!("the list of peers has {} addresses of this machine; keep one", own.len()),
     };
     let host = nix::sys::utsname::uname()?.nodename().to_string_lossy().into_owned();
     let name = host.split('.').next().unwrap_or_default();
