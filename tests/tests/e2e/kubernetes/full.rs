@@ -93,10 +93,11 @@ fn changes_are_fast_with_many_services() -> Result<()> {
     bed.finish()
 }
 
-fn check_on_nodes(network: Network, proxy_mode: &str) -> Result<()> {
+fn check_on_nodes(network: Network, proxy_mode: &str, hook: &str) -> Result<()> {
     on_nodes::check(
         network,
         proxy_mode,
+        hook,
         cases![
             on_nodes::upgrade_keeps_connections,
             on_nodes::killed_director_returns_without_api_server,
@@ -108,20 +109,20 @@ fn check_on_nodes(network: Network, proxy_mode: &str) -> Result<()> {
 
 #[test]
 fn directors_run_on_nodes_with_lan_and_nftables() -> Result<()> {
-    check_on_nodes(Network::Lan, "nftables")
+    check_on_nodes(Network::Lan, "nftables", "auto")
 }
 
 #[test]
 fn directors_run_on_nodes_with_lan_and_iptables() -> Result<()> {
-    check_on_nodes(Network::Lan, "iptables")
+    check_on_nodes(Network::Lan, "iptables", "native")
 }
 
 #[test]
 fn directors_run_on_nodes_with_bgp_and_nftables() -> Result<()> {
-    check_on_nodes(Network::Bgp, "nftables")
+    check_on_nodes(Network::Bgp, "nftables", "native")
 }
 
 #[test]
 fn directors_run_on_nodes_with_bgp_and_iptables() -> Result<()> {
-    check_on_nodes(Network::Bgp, "iptables")
+    check_on_nodes(Network::Bgp, "iptables", "auto")
 }

@@ -16,9 +16,18 @@ use super::traffic;
 
 const DEADLINE: Duration = Duration::from_secs(180);
 
-/// Installs the chart, runs the cases in order, and uninstalls the chart.
-pub fn check(network: Network, proxy_mode: &str, cases: &[super::testbed::Case]) -> Result<()> {
+/// Installs the chart, runs the cases in order, and uninstalls the chart. `hook` is the directors' `xdp-mode`.
+pub fn check(
+    network: Network,
+    proxy_mode: &str,
+    hook: &str,
+    cases: &[super::testbed::Case],
+) -> Result<()> {
     let bed = Testbed::without_directors(network, 4, proxy_mode)?;
+    for node in bed.lab.backends.iter().filter(|_| hook == "native") {
+        let switch = bed.lab.switch.as_deref().context("the lab has no switch")?;
+        run_in(switch, &format!("ethtool -K {} tx off gro on", node.name))?;
+    }
     let mut peers = Vec::new();
     if network == Network::Bgp {
         let route = run_in(bed.lab.backend(), "ip route show default")?;
@@ -33,7 +42,7 @@ pub fn check(network: Network, proxy_mode: &str, cases: &[super::testbed::Case])
             old.to_owned() + &String::from_iter(bed.lab.backends.iter().map(session))
         })?;
     }
-    let directors = json!({ "range": network.pool(), "count": 3, "bgp": { "peers": peers } });
+    let directors = json!({ "range": network.pool(), "count": 3, "settings": { "xdp-mode": hook }, "bgp": { "peers": peers } });
     // The selectors share one network namespace, in which only one can have the status port.
     bed.lab.write(
         "values.json",
@@ -143,7 +152,11 @@ fn with_connections(
 
 fn chart_forms_cluster(bed: &Testbed) -> Result<()> {
     bed.helm("install holdfast ./chart/ --values values.json --wait")?;
-    wait_for_directors(bed, "n1 n2 n3")
+    wait_for_directors(bed, "n1 n2 n3")?;
+    let values = std::fs::read_to_string(bed.lab.dir().join("values.json"))?;
+    let hooks = bed.ask("/v1/status")?["hooks"].take();
+    ensure!((hooks[0]["hook"] == "native") == values.contains("native"), "{hooks}");
+    Ok(())
 }
 
 fn pods_and_nodes_reach_vips(bed: &Testbed) -> Result<()> {

@@ -34,6 +34,7 @@ fn directors_run_on_nodes() -> Result<()> {
     on_nodes::check(
         Network::Lan,
         "nftables",
+        "auto",
         cases![
             on_nodes::killed_director_returns_without_api_server,
             on_nodes::lost_node_is_replaced,
