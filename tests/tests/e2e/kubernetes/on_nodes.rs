@@ -204,11 +204,16 @@ pub fn upgrade_keeps_connections(bed: &Testbed) -> Result<()> {
 pub fn killed_director_returns_without_api_server(bed: &Testbed) -> Result<()> {
     with_connections(bed, "killed", |service| {
         let node = receiver(bed, service)?;
+        // The router is slow to leave the dead director, so kube-proxy must not get the clients' packets there.
+        let hop = bed.lab.backends[node as usize - 1].addr;
+        let route = format!("{} via {hop}", service.address()?.ip());
+        ip(&bed.lab, bed.lab.router(), &format!("route add {route}"))?;
         bed.plane.kill_api_server();
         bed.halt(node);
         let result = until("the director is down", TIMEOUT, || {
             Ok(cluster(bed)?.nodes.iter().any(|node| !node.up))
         });
+        let result = result.and(ip(&bed.lab, bed.lab.router(), &format!("route delete {route}")));
         bed.resume(node);
         let result = result.and_then(|()| wait_for_directors(bed, "n1 n2 n3"));
         bed.plane.start_api_server(&bed.lab).and(result).map(|()| None)
