@@ -3,29 +3,36 @@
 
 use nix::time::{ClockId, clock_gettime};
 
-fn read_ms(clock: ClockId) -> i64 {
+fn read_ns(clock: ClockId) -> i64 {
     // Both clocks exist on every Linux system.
     let now = clock_gettime(clock).expect("the clock can be read");
-    now.tv_sec() * 1000 + now.tv_nsec() / 1_000_000
+    now.tv_sec() * 1_000_000_000 + now.tv_nsec()
 }
 
 /// Returns `CLOCK_MONOTONIC` in milliseconds. This clock is the same in all network namespaces of a machine.
 pub fn now_ms() -> u64 {
-    read_ms(ClockId::CLOCK_MONOTONIC) as u64
+    read_ns(ClockId::CLOCK_MONOTONIC) as u64 / 1_000_000
 }
 
 /// Unix time in milliseconds.
 pub fn unix_ms() -> i64 {
-    read_ms(ClockId::CLOCK_REALTIME)
+    read_ns(ClockId::CLOCK_REALTIME) / 1_000_000
 }
 
-/// Converts a wall-clock time to the monotonic clock, using the current offset between them.
-pub fn unix_to_monotonic(unix: i64) -> u64 {
-    (now_ms() as i64 - (unix_ms() - unix)).max(0) as u64
+/// Converts Unix microseconds to the time of [`now_ms`], using the current offset between the clocks. The result is never
+/// too early, because a route change would then precede the fault that caused it.
+pub fn unix_to_monotonic(unix_us: i64) -> u64 {
+    let age_ns = read_ns(ClockId::CLOCK_REALTIME) - (unix_us + 1) * 1000;
+    (read_ns(ClockId::CLOCK_MONOTONIC) - age_ns).max(0) as u64 / 1_000_000
 }
 
 /// Parses a UTC time of the form `YYYY-MM-DD HH:MM:SS.frac` into Unix milliseconds. A `T` may replace the space.
 pub fn parse_utc(text: &str) -> Option<i64> {
+    parse_utc_us(text).map(|us| us / 1000)
+}
+
+/// Like [`parse_utc`], but returns microseconds.
+pub fn parse_utc_us(text: &str) -> Option<i64> {
     let field = |range: std::ops::Range<usize>| text.get(range)?.parse::<i64>().ok();
     let separators: Vec<u8> =
         [4, 7, 10, 13, 16].iter().filter_map(|i| text.as_bytes().get(*i).copied()).collect();
@@ -37,16 +44,19 @@ pub fn parse_utc(text: &str) -> Option<i64> {
     if !(1..=12).contains(&month) || !(1..=31).contains(&day) {
         return None;
     }
-    let millis = match text.get(19..20) {
+    let micros = match text.get(19..20) {
         Some(".") => {
-            let digits: String =
-                text[20..].chars().take_while(char::is_ascii_digit).chain("000".chars()).collect();
-            digits.get(..3)?.parse::<i64>().ok()?
+            let digits: String = text[20..]
+                .chars()
+                .take_while(char::is_ascii_digit)
+                .chain("000000".chars())
+                .collect();
+            digits.get(..6)?.parse::<i64>().ok()?
         }
         _ => 0,
     };
     let days = days_since_epoch(year, month, day);
-    Some((((days * 24 + hour) * 60 + minute) * 60 + second) * 1000 + millis)
+    Some((((days * 24 + hour) * 60 + minute) * 60 + second) * 1_000_000 + micros)
 }
 
 /// Days from 1970-01-01 to a date of the Gregorian calendar.
@@ -77,7 +87,15 @@ mod tests {
     #[test]
     fn wall_time_converts_to_monotonic() {
         let (now, unix) = (now_ms(), unix_ms());
-        let converted = unix_to_monotonic(unix - 500);
+        let converted = unix_to_monotonic((unix - 500) * 1000);
         assert!(converted.abs_diff(now - 500) < 50, "{converted} {now}");
+    }
+
+    #[test]
+    fn converted_time_does_not_precede_an_earlier_reading() {
+        let stamp = |_| (now_ms(), read_ns(ClockId::CLOCK_REALTIME) / 1000);
+        for (before_ms, unix_us) in Vec::from_iter((0..100_000).map(stamp)) {
+            assert!(unix_to_monotonic(unix_us) >= before_ms);
+        }
     }
 }

@@ -153,7 +153,9 @@ pub async fn lose_machine(run: &mut Run, target: Machine) -> Result<Effect> {
             .context("no BFD loss in the router's log")
     });
     match lost.await {
-        Ok(unix) => effect.bfd_ms = Some(unix_to_monotonic(unix).saturating_sub(effect.begin_ms)),
+        Ok(unix) => {
+            effect.bfd_ms = Some(unix_to_monotonic(unix * 1000).saturating_sub(effect.begin_ms))
+        }
         Err(_) => effect.problems.push("the router logged no BFD loss".into()),
     }
     Ok(effect)

@@ -330,8 +330,13 @@ impl Run {
         if step.is_crash() {
             trace.follow(routes, vips.clone());
         }
-        if self.monitor.history().changed(before.queried_ms, effect.begin_ms) {
-            effect.problems.push("the router changed its routes just before the step".into());
+        if let Some(change) =
+            self.monitor.history().first_change(before.queried_ms, effect.begin_ms)
+        {
+            let (to, ms) = (&change.destination, effect.begin_ms - change.at_ms);
+            effect
+                .problems
+                .push(format!("the router changed its route to {to} {ms} ms before the step"));
         }
         // If no director is left to take the connections over, they resume only after the repair.
         let no_survivor = step.is_crash() && self.serving().all(|d| effect.failed.contains(&d));

@@ -16,7 +16,7 @@ use super::neighbours;
 use super::paths::{Router, next_hop, word_after};
 pub use super::tables::Interfaces;
 use super::tables::Tables;
-use crate::clock::{parse_utc, unix_to_monotonic};
+use crate::clock::{parse_utc_us, unix_to_monotonic};
 use crate::command::{command, in_netns, run};
 use crate::machine::MachineKind;
 
@@ -104,11 +104,11 @@ impl History {
         counts.into_values().max().unwrap_or(0)
     }
 
-    /// Whether any route changed between two times.
-    pub fn changed(&self, from_ms: u64, until_ms: u64) -> bool {
+    /// The first change of a route between two times.
+    pub fn first_change(&self, from_ms: u64, until_ms: u64) -> Option<&Change> {
         let before = self.at(from_ms.saturating_sub(1));
         let mut changes = self.changes.iter().filter(|c| (from_ms..until_ms).contains(&c.at_ms));
-        changes.any(|c| before.get(&c.destination) != Some(&c.devices))
+        changes.find(|c| before.get(&c.destination) != Some(&c.devices))
     }
 
     /// Whether any of `destinations` is currently routed through `device`.
@@ -147,10 +147,10 @@ fn parse_route(line: &str) -> Option<(String, Interfaces)> {
         .then(|| (destination.to_string(), line.split("nexthop").filter_map(next_hop).collect()))
 }
 
-/// Parses a line of `ip -ts -o monitor route` into the time in Unix milliseconds, the destination and the interfaces.
+/// Parses a line of `ip -ts -o monitor route` into the time in Unix microseconds, the destination and the interfaces.
 fn parse_event(line: &str) -> Option<(i64, String, Interfaces)> {
     let (stamp, rest) = line.strip_prefix('[')?.split_once(']')?;
-    let at = parse_utc(stamp)?;
+    let at = parse_utc_us(stamp)?;
     let rest = rest.trim_start();
     // With `-o`, some versions of `ip` print the object type in brackets after the timestamp.
     let rest = rest.trim_start_matches("[ROUTE]").trim_start_matches("[NEIGH]");
@@ -326,7 +326,7 @@ mod tests {
         assert_eq!(h.span("d3", 0), Some((130, 900)));
         assert!(h.serves("d1", &["vip".into()]));
         assert_eq!(h.at(500)["lip1"], devices(&["d2", "d3"]));
-        assert!(h.changed(100, 101) && !h.changed(101, 130));
+        assert!(h.first_change(100, 101).is_some() && h.first_change(101, 130).is_none());
     }
 
     #[test]
@@ -381,9 +381,9 @@ mod tests {
 
     #[test]
     fn ip_monitor_lines_are_parsed() {
-        let replaced = "[2026-11-21T11:45:10.093373] 203.0.113.10 proto bird metric 32 \\\tnexthop via \
+        let replaced = "[2026-11-21T11:45:10.093341] 203.0.113.10 proto bird metric 32 \\\tnexthop via \
                         10.71.1.2 dev d1 weight 1 \\\tnexthop via 10.71.3.2 dev d3 weight 1 ";
-        let at = parse_utc("2026-11-21 11:45:10.093").unwrap();
+        let at = parse_utc_us("2026-11-21 11:45:10.093341").unwrap();
         let vip = "203.0.113.10".to_owned();
         assert_eq!(parse_event(replaced), Some((at, vip.clone(), devices(&["d1", "d3"]))));
         let single =
