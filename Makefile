@@ -249,7 +249,8 @@ test-kubernetes: lab-requirements packages ## Test the Kubernetes controller and
 .PHONY: test-kernels
 test-kernels: deb ## Test the packages and the quick start on real kernels with emulated network cards (RUNS, KERNELS, CARDS)
 	@deploy/packages.sh kernels
-	@$(SUDO) env RUNS="$(RUNS)" KERNELS="$(KERNELS)" CARDS="$(CARDS)" LIMIT="$(LIMIT)" \
+	@deploy/notices.sh >"$(TARGET_DIR)/notices"
+	@$(SUDO) env HOLDFAST_NOTICES="$(abspath $(TARGET_DIR))/notices" RUNS="$(RUNS)" KERNELS="$(KERNELS)" CARDS="$(CARDS)" LIMIT="$(LIMIT)" \
 	    tests/kernels/run.sh "$(TARGET_DIR)/deb" "$(TARGET_DIR)/kernels"
 
 # SEEDS on the command line overrides this default.

@@ -6,7 +6,8 @@
 #
 # If PROGRAM is holdfast-kubernetes, the image localhost/holdfast-kubernetes:VERSION has only the controller. If it is
 # holdfastd, the image localhost/holdfast:VERSION also has the programs beside it. HOLDFAST_KUBERNETES_BIN is the path of
-# the controller, if it is elsewhere. The same programs and libraries yield the same archive.
+# the controller, if it is elsewhere. HOLDFAST_NOTICES is a file with the output of deploy/notices.sh, for a caller that
+# has no cargo, such as root. The same programs and libraries yield the same archive.
 set -euo pipefail
 usage='usage: deploy/image.sh PROGRAM ARCHIVE.tar'
 program=$(realpath -m "${1:?$usage}")
@@ -60,7 +61,7 @@ if [ "$entry" = holdfastd ]; then
 fi
 echo 'hosts: files dns' >files/etc/nsswitch.conf
 cp "$root/LICENSE" "$notices"
-"$root/deploy/notices.sh" >"$notices/third-party-notices"
+if [ -n "${HOLDFAST_NOTICES:-}" ]; then cat "$HOLDFAST_NOTICES"; else "$root/deploy/notices.sh"; fi >"$notices/third-party-notices"
 packages=$(for file in "${libraries[@]}" "${tools[@]}"; do dpkg-query --search "*bin/${file##*/}" "*/lib*/${file##*/}" 2>/dev/null || true; done)
 # shellcheck disable=SC2046 # names of packages
 for file in $(printf '/usr/share/doc/%s/copyright\n' $(cut -d: -f1 <<<"$packages") ${data:+ca-certificates}) \

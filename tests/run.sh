@@ -55,7 +55,8 @@ TIMED=(-Zunstable-options --report-time)
 # run a second time, and is listed in the summary.
 run_e2e() {
     local failed tests=(tests/awake.sh tests/runner.sh "${e2e_environment[@]}" "$e2e" "${TIMED[@]}")
-    export HOLDFAST_PAUSED=$reports/paused
+    export HOLDFAST_PAUSED=$reports/paused HOLDFAST_NOTICES=$reports/notices
+    deploy/notices.sh >"$HOLDFAST_NOTICES"
     : >"$HOLDFAST_PAUSED"
     "${tests[@]}" "$@" | record_times | tee "$reports/output" && return
     mapfile -t failed < <(tac "$reports/output" | sed -n '/^failures:$/q; s/^    //p')
