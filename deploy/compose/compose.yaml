@@ -1,6 +1,6 @@
 # A director and a proxy. Copy this folder to each machine, write .env after the example, and run `docker compose up -d`.
 x-container: &container
-  image: ${HOLDFAST_IMAGE:-localhost/holdfast:0.6.0}
+  image: ${HOLDFAST_IMAGE:-localhost/holdfast:0.7.0}
   network_mode: host
   restart: unless-stopped
   read_only: true
