@@ -43,8 +43,10 @@ impl Format {
     pub const TENTH: Format = Format(10);
     /// Adds commits, which new sessions wait for, and authenticated PROXY headers.
     pub const ELEVENTH: Format = Format(11);
+    /// Adds the state that the safe defaults of release 0.7.0 need. See docs/reference/compatibility.md.
+    pub const TWELFTH: Format = Format(12);
     /// The newest format that this release reads and writes.
-    pub const NEWEST: Format = Format::ELEVENTH;
+    pub const NEWEST: Format = Format::TWELFTH;
 
     /// The oldest release that can read this format.
     pub fn oldest_release(self) -> &'static str {
@@ -54,7 +56,8 @@ impl Format {
             4..=6 => "0.3.0",
             7..=9 => "0.4.0",
             10 => "0.5.0",
-            11.. => "0.6.0",
+            11 => "0.6.0",
+            12.. => "0.7.0",
         }
     }
 }

@@ -24,7 +24,7 @@ impl Framed for StoredSession {
 
 impl Framed for ControlRecord {
     const KIND: Kind = Kind::ControlRecord;
-    const NEWEST: u16 = 11;
+    const NEWEST: u16 = 12;
 
     fn layout(&self) -> u16 {
         self.cluster.layout().0
@@ -33,7 +33,7 @@ impl Framed for ControlRecord {
 
 impl Framed for Identity {
     const KIND: Kind = Kind::Identity;
-    const NEWEST: u16 = 11;
+    const NEWEST: u16 = 12;
 
     fn layout(&self) -> u16 {
         self.cluster.as_ref().map_or(1, |cluster| cluster.layout().0)

@@ -38,7 +38,7 @@ impl Framed for ChangeBatch {
 
 impl Framed for ControlEntry {
     const KIND: Kind = Kind::ControlEntry;
-    const NEWEST: u16 = 11;
+    const NEWEST: u16 = 12;
 
     fn layout(&self) -> u16 {
         match self {
@@ -50,7 +50,7 @@ impl Framed for ControlEntry {
 
 impl Framed for Request {
     const KIND: Kind = Kind::Request;
-    const NEWEST: u16 = 11;
+    const NEWEST: u16 = 12;
 
     fn layout(&self) -> u16 {
         match self {
@@ -63,7 +63,7 @@ impl Framed for Request {
 
 impl Framed for Response {
     const KIND: Kind = Kind::Response;
-    const NEWEST: u16 = 11;
+    const NEWEST: u16 = 12;
 
     fn layout(&self) -> u16 {
         match self {
@@ -76,7 +76,7 @@ impl Framed for Response {
 
 impl Framed for JoinAnswer {
     const KIND: Kind = Kind::JoinAnswer;
-    const NEWEST: u16 = 11;
+    const NEWEST: u16 = 12;
 
     fn layout(&self) -> u16 {
         match self {

@@ -104,7 +104,7 @@ bincode::impl_borrow_decode!(ClusterState);
 impl<Context> Decode<Context> for ClusterState {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
         let (layout, cluster_id) =
-            layout::read_header(Format::ELEVENTH, "the cluster's state", from)?;
+            layout::read_header(Format::TWELFTH, "the cluster's state", from)?;
         let mut cluster = ClusterState {
             cluster_id,
             bucket_key: Decode::decode(from)?,

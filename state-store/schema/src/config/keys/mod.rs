@@ -22,7 +22,7 @@ pub use super::owner::OWNER;
 /// reports its level to the others. A release that adds a key raises this number.
 ///
 /// Levels 1 to 4 equal the formats that introduced their keys. Later levels need no new format.
-pub const KEY_LEVEL: u16 = 8;
+pub const KEY_LEVEL: u16 = 9;
 
 /// The key level of the releases that report no level.
 pub const UNREPORTED_KEY_LEVEL: u16 = 3;
