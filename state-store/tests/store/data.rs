@@ -5,7 +5,8 @@
 //! archive of a new format, run that test with `HOLDFAST_WRITE_DATA=1`. Existing archives are never overwritten.
 //!
 //! `tests/data/871dc8b1.tar.gz` has the whole data directory of a daemon of release 0.4.0, and a backup of its cluster.
-//! `d0382b31.tar.gz` has the same for release 0.5.0.
+//! `d0382b31.tar.gz` has the same for release 0.5.0. `cab29992.tar.gz` is from a pair of release 0.6.0, and also has the
+//! directory of the tie-breaker `third`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use holdfast_schema::cluster::{
     BackendId, Choices, ClusterState, ControlCommand, DirectorId, Edit, ExtensionCommand, GroupId,
-    MemberState, PlannedKind,
+    MemberState, PlannedKind, tie_breaker_marker,
 };
 use holdfast_schema::config::{
     BackendSpec, ClientAddress, ClusterSpec, GroupSpec, HealthSpec, ListenerOptions, ListenerSpec,
@@ -55,10 +56,15 @@ fn tar(arguments: &[&str], folder: &Path) {
 /// Unpacks the archive of a format. Returns the data directories and the state that was published from them when the
 /// archive was written.
 fn unpack(format: u16) -> (Arc<tempfile::TempDir>, PublishedState) {
-    let dir = tempfile::tempdir().unwrap();
-    tar(&["-xzf", &folder().join(format!("{format}.tar.gz")).display().to_string()], dir.path());
+    let dir = extract(&format.to_string());
     let text = std::fs::read(dir.path().join("shown.json")).unwrap();
-    (Arc::new(dir), serde_json::from_slice(&text).unwrap())
+    (dir, serde_json::from_slice(&text).unwrap())
+}
+
+fn extract(name: &str) -> Arc<tempfile::TempDir> {
+    let dir = tempfile::tempdir().unwrap();
+    tar(&["-xzf", &folder().join(format!("{name}.tar.gz")).display().to_string()], dir.path());
+    Arc::new(dir)
 }
 
 fn empty_lab() -> Lab {
@@ -163,23 +169,61 @@ async fn old_cluster_restarts_and_restores_wiped_replica() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn directory_and_backup_of_release_0_4_0_agree() {
-    let cluster = open_release("871dc8b1").await;
+    let cluster = open_release("871dc8b1", ("db", "s2")).await;
     assert_eq!((cluster.format, cluster.revision), (Format::NINTH, 5));
     assert!(cluster.extensions.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn directory_and_backup_of_release_0_5_0_agree() {
-    let cluster = open_release("d0382b31").await;
+    let cluster = open_release("d0382b31", ("db", "s2")).await;
     assert_eq!((cluster.format, cluster.revision), (Format::TENTH, 10));
     assert_eq!(cluster.extensions.choices.active[&GroupId(5)], BackendId(5));
     assert_eq!(cluster.extensions.drains.backends[&BackendId(6)].remaining_ms, 3_587_108);
 }
 
-/// Opens a release's data directory, compares it with the release's backup, and returns its cluster state.
-async fn open_release(commit: &str) -> ClusterState {
-    let dir = Arc::new(tempfile::tempdir().unwrap());
-    tar(&["-xzf", &folder().join(format!("{commit}.tar.gz")).display().to_string()], dir.path());
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn directory_and_backup_of_release_0_6_0_agree() {
+    let cluster = open_release("cab29992", ("web", "b2")).await;
+    assert_eq!((cluster.format, cluster.revision), (Format::ELEVENTH, 5));
+    assert!(cluster.listeners.keys().eq(["db", "dns", "site", "web"]));
+    assert!(cluster.access.contains_key("deploy"));
+    assert!(cluster.certificates.items.keys().eq(["backends", "lab"]));
+    assert!(cluster.proxies.enrolled.keys().eq(["d1", "d2"]));
+    assert_eq!(cluster.extensions.drains.backends[&BackendId(12)].remaining_ms, 3_566_258);
+
+    let discovered = &cluster.groups["app"].backends;
+    assert!(!discovered["list@10.73.1.2:8081"].spec.draining);
+    assert!(discovered["list@10.73.2.2:8081"].spec.draining);
+
+    let db = &cluster.groups["db"];
+    assert!(db.spec.single_active && db.backends["s2"].spec.backup);
+    assert_eq!(cluster.extensions.choices.active[&db.id], db.backends["s1"].id);
+    let check = serde_json::to_value(&db.spec.health.check).unwrap();
+    assert!(check["password_file"] == "db" && check["writable"] == true, "{check}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tie_breaker_of_release_0_6_0_starts() {
+    let dir = extract("cab29992");
+    let echo = Arc::<Echo>::default();
+    let mut config = config(&dir, 3, &echo);
+    config.name = "third".to_owned();
+    config.data_dir = dir.path().join("third");
+    config.connected = vec![tie_breaker_marker()];
+    let mut lab = empty_lab();
+    let node = lab.start(dir.clone(), config, echo).await.unwrap();
+    lab.nodes.push(node);
+    let state = || published_state(&lab.nodes[0]).map(|state| state.0);
+    lab.until("the log is applied", || state().is_some_and(|cluster| cluster.revision == 5)).await;
+    assert_eq!(state().unwrap().extensions.tie_breaker.unwrap().id, lab.nodes[0].id());
+    shut_down(lab).await;
+}
+
+/// Opens a release's data directory, compares it with the release's backup, and returns its cluster state. The given
+/// backend is being drained with a deadline.
+async fn open_release(commit: &str, (group, backend): (&str, &str)) -> ClusterState {
+    let dir = extract(commit);
     let file = std::fs::read(dir.path().join("backup")).unwrap();
     let backup = holdfast_state_store::backup::open(&file, "passphrase").unwrap();
     let mut lab = empty_lab();
@@ -188,7 +232,7 @@ async fn open_release(commit: &str) -> ClusterState {
     let (store, saved) = (&lab.nodes[0].store, &backup.record.cluster);
     let cluster = published_state(&lab.nodes[0]).unwrap().0;
     assert_eq!((&cluster.spec, &cluster.groups), (&saved.spec, &saved.groups));
-    assert_eq!(cluster.groups["db"].backends["s2"].spec.drain_deadline_ms, Some(3_600_000));
+    assert_eq!(cluster.groups[group].backends[backend].spec.drain_deadline_ms, Some(3_600_000));
     assert!(cluster.access.contains_key("ci"));
     assert_eq!(store.history().spec(2).unwrap().unwrap(), backup.history.spec(2).unwrap().unwrap());
     assert_eq!(store.keyring().ids(), [backup.storage_keys[0].id()]);
@@ -206,9 +250,8 @@ fn table_format(database: &Path) -> (u8, Vec<u8>) {
 
 /// The downgrade tests cannot check this, because they link the previous release with the current RocksDB.
 #[test]
-fn table_files_keep_the_format_of_release_0_5_0() {
-    let dir = tempfile::tempdir().unwrap();
-    tar(&["-xzf", &folder().join("d0382b31.tar.gz").display().to_string()], dir.path());
+fn table_files_keep_the_format_of_release_0_6_0() {
+    let dir = extract("cab29992");
     let (new, mut batch) = (dir.path().join("new"), Batch::default());
     batch.put("key", "value");
     Database::open(&new).unwrap().write(&batch, true).unwrap();

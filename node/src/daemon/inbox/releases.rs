@@ -3,8 +3,8 @@
 //! `tests/messages/9c75bef.txt` holds the messages as commit `9c75bef` (release 0.1.0) serialized them, one per line.
 //! The code of that commit generated the file from the values that this module defines.
 //!
-//! `tests/messages/871dc8b1.txt` holds the messages and fields that were added up to release 0.4.0, and `d0382b31.txt`
-//! those of release 0.5.0. Each line begins with the name of its type.
+//! `tests/messages/871dc8b1.txt` holds the messages and fields that were added up to release 0.4.0, `d0382b31.txt`
+//! those of release 0.5.0, and `cab29992.txt` those of release 0.6.0. Each line begins with the name of its type.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -18,7 +18,7 @@ use holdfast_node_backends::health::service::Message;
 use holdfast_node_backends::{discovery, single_active};
 use holdfast_node_cluster::node::{Call, Failure};
 use holdfast_node_cluster::summary::Summary;
-use holdfast_node_cluster::{recovery, summary, take_over};
+use holdfast_node_cluster::{format, recovery, summary, take_over};
 use holdfast_node_http::site_certificates::keys;
 use holdfast_node_routing::outages::watch as outages;
 use holdfast_node_traffic::persistence::messages as persistence;
@@ -229,7 +229,7 @@ fn messages_of_earlier_releases_keep_all_fields() {
     }
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/messages");
     let read = |file| std::fs::read_to_string(folder.join(file)).unwrap();
-    for line in ["871dc8b1.txt", "d0382b31.txt"].map(read).concat().lines() {
+    for line in ["871dc8b1.txt", "d0382b31.txt", "cab29992.txt"].map(read).concat().lines() {
         let (name, json) = line.split_once(' ').unwrap();
         let check: fn(&str) = match name.split_once('-').unwrap_or((name, "")) {
             ("health", "") => assert_preserved::<Message>,
@@ -249,12 +249,15 @@ fn messages_of_earlier_releases_keep_all_fields() {
             ("inspect", direction) => call::<inspect::Request>(direction),
             ("recovery", direction) => call::<recovery::Request>(direction),
             ("archive", direction) => call::<take_over::Request>(direction),
+            ("format", direction) => call::<format::Request>(direction),
             ("admin", direction) => call::<peers::Request>(direction),
             _ => panic!("unknown type {name}"),
         };
         check(json);
         match name.split_once('-') {
             None => assert!(wire::find(MESSAGES, json.as_bytes()).is_some(), "{line}"),
+            // Only a tie-breaker answers this request.
+            Some(("format", _)) => {}
             Some((_, "request")) => {
                 assert!(wire::find(REQUESTS, json.as_bytes()).is_some(), "{line}")
             }
@@ -265,10 +268,10 @@ fn messages_of_earlier_releases_keep_all_fields() {
 
 #[test]
 fn files_of_earlier_releases_are_read() {
-    for (commit, revision) in [("871dc8b1", 5), ("d0382b31", 10)] {
+    for (commit, revision) in [("871dc8b1", 5), ("d0382b31", 10), ("cab29992", 5)] {
         let dir = holdfast_node_fixture::released_data(commit);
         let data_dir = dir.path().join("d1");
-        assert!(holdfast_node_cluster::format::FormatHold::read(&data_dir).is_held());
+        assert!(format::FormatHold::read(&data_dir).is_held());
         let cluster = holdfast_node_cluster::saved::read(&data_dir).unwrap();
         assert!(cluster.revision == revision && cluster.groups["db"].spec.single_active);
     }

@@ -18,7 +18,7 @@ use fixtures::Fixtures;
 use values::Samples;
 
 /// The newest format that a release writes.
-const RELEASED: Format = Format::TENTH;
+const RELEASED: Format = Format::ELEVENTH;
 
 /// Whether this run overwrites the fixtures of a format.
 fn regenerates(format: u16) -> bool {

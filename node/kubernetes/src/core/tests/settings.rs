@@ -236,6 +236,18 @@ fn permitted_annotations_exist_and_are_documented() {
 }
 
 #[test]
+fn annotations_of_release_0_6_0_are_permitted() {
+    let names = include_str!("../../../../../cli/admin/tests/promised/cab29992.txt");
+    let annotations =
+        names.lines().filter_map(|line| line.strip_prefix("Kubernetes Annotations: "));
+    let own: Vec<&str> = annotations.filter(|name| !name.contains('/')).collect();
+    assert_eq!(own.len(), 41);
+    for name in own {
+        assert!(PERMITTED.contains(&name), "{name}");
+    }
+}
+
+#[test]
 fn defaults_apply_where_they_suit_unless_overridden() {
     let mut world = World::with(json!({}));
     world.configure("--default-annotation scheduler=round-robin --default-annotation new-udp=ask");
