@@ -2,13 +2,14 @@
 //! further frames, and a layout is the version of a frame's encoding. A director must never receive a layout that is
 //! newer than its software release can read.
 
+use holdfast_schema::cluster::ControlCommand;
 use holdfast_schema::format::Format;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, EntryType, Message};
 
 use crate::codec;
 use crate::codec::disk::MachineImage;
-use crate::codec::wire::{Forward, RaftBatch, ShardEntry};
+use crate::codec::wire::{ControlEntry, Forward, RaftBatch, ShardEntry};
 
 fn layout_of(frame: &[u8]) -> Format {
     codec::layout(frame).map_or(Format::FIRST, Format)
@@ -35,6 +36,12 @@ fn newest_in_entry(entry: &Entry) -> Format {
     if entry.get_entry_type() != EntryType::EntryNormal || entry.data.is_empty() {
         return Format::FIRST;
     }
+    // A release cannot follow a switch to a format that it does not know, although it can decode the command.
+    if let Ok(ControlEntry::Command(proposal)) = codec::decode(&entry.data)
+        && let ControlCommand::RaiseFormat { to, .. } = proposal.command
+    {
+        return to;
+    }
     let batches = codec::decode::<ShardEntry>(&entry.data).map(|e| e.batches).unwrap_or_default();
     batches.iter().map(|batch| layout_of(batch)).fold(layout_of(&entry.data), Format::max)
 }
@@ -47,10 +54,10 @@ pub fn newest_in_image(image: &[u8]) -> Format {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::cluster::{ControlCommand, RequestId};
+    use holdfast_schema::cluster::RequestId;
 
     use super::*;
-    use crate::codec::wire::{Address, ControlEntry, Proposal, RaftEnvelope};
+    use crate::codec::wire::{Address, Proposal, RaftEnvelope};
     use crate::control::tests::Cluster;
     use crate::store::machines::control_records;
 
@@ -66,6 +73,8 @@ mod tests {
         };
         let newer = ControlCommand::TakeSeat { director: Default::default(), seat: 1 };
         assert_eq!(newest_in_message(&batch(newer)), Format::SECOND);
+        let switch = ControlCommand::RaiseFormat { to: Format::NEWEST, next_director: 4 };
+        assert_eq!(newest_in_message(&batch(switch)), Format::NEWEST);
         assert_eq!(newest_in_message(&batch(ControlCommand::EndPlanned { id: 1 })), Format::FIRST);
 
         let mut record = Cluster::new().record;
