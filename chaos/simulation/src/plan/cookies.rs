@@ -1,7 +1,6 @@
 //! Randomly chooses the TCP listener's `syn-cookies` setting, and whether segments with a cookie are replayed.
 
 use holdfast_schema::config::SynCookies;
-use holdfast_schema::format::Format;
 use holdfast_schema::session::ForwardingMode;
 
 use super::{Fault, Plan, PlannedFault, S, Scheduling};
@@ -13,13 +12,12 @@ impl Plan {
     pub(super) fn with_drawn_cookies(mut self) -> Plan {
         let rng = &mut Rng::new(self.seed, "SYN cookies");
         self.syn_cookies = match rng.below(5) {
-            _ if self.format < Format::NINTH => SynCookies::Auto,
             0 => SynCookies::Never,
             1 | 2 if self.forwarding.mode == ForwardingMode::FullNat => SynCookies::Always,
             _ => SynCookies::Auto,
         };
         self.replays = rng.chance(2, 3);
-        if self.syn_cookies == SynCookies::Auto && self.format >= Format::NINTH {
+        if self.syn_cookies == SynCookies::Auto {
             // Few seeds have a listener that can forward SYNs statelessly, by hash, during a flood. Add extra
             // floods to those seeds, so that this path is tested often enough.
             if self.forwarding.mode != ForwardingMode::FullNat

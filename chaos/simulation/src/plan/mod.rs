@@ -308,9 +308,7 @@ impl Plan {
     /// Draws the attacks and the listeners' settings.
     fn with_drawn_traffic(mut self) -> Plan {
         self.faults.extend(attackers::draw(&self));
-        // Releases before format 3 support only full NAT over IPv4.
-        let forwarding =
-            if self.format < Format::THIRD { self.forwarding } else { forwarding::draw(&self) };
+        let forwarding = forwarding::draw(&self);
         self.with_forwarding(forwarding)
             .with_drawn_scheduling()
             .with_drawn_cookies()
@@ -365,9 +363,7 @@ impl Plan {
     #[must_use]
     pub fn with_upgrades(mut self, upgrades: Vec<PlannedFault>) -> Plan {
         if !upgrades.is_empty() {
-            self.format = Format::FIRST;
-            // The first format cannot store the `client_address` option.
-            self.client_address = ClientAddress::None;
+            self.format = upgrade::PREVIOUS;
             self.faults.extend(upgrades);
         }
         self

@@ -1,7 +1,6 @@
 //! Generates random plans in which each shard is stored on only a subset of the directors.
 
 use holdfast_schema::config::SessionCopies;
-use holdfast_schema::format::Format;
 
 use super::{Fault, MS, Plan, PlannedFault, S, upgrade};
 use crate::rng::Rng;
@@ -70,12 +69,13 @@ impl Plan {
         let rng = &mut Rng::new(seed, "placement");
         let directors = [4, 4, 5, 5, 6, 6, 6, 6, 7, 7, 8, 9, 10, 11, 12][rng.below(15) as usize];
         let is_upgraded = directors > 5 && rng.chance(1, 8);
-        let copies = match is_upgraded || directors > 5 && rng.chance(1, 3) {
-            true => SessionCopies::Five,
-            false => SessionCopies::Three,
+        let copies = if directors > 5 && rng.chance(1, 3) {
+            SessionCopies::Five
+        } else {
+            SessionCopies::Three
         };
         let mut domains = Vec::new();
-        if !is_upgraded && rng.chance(1, 2) {
+        if rng.chance(1, 2) {
             let (count, named) = (rng.between(2, 5), directors - rng.below(2) as u32);
             domains.extend((0..named).map(|_| rng.below(count) as u32));
         }
@@ -86,15 +86,13 @@ impl Plan {
             founding: directors - u32::from(rng.chance(1, 4)),
             shards: [2, 4, 4, 8][rng.below(4) as usize],
             placement: Some(Placement { copies, domains }),
-            heal_us: base.heal_us + if has_long_outage || is_upgraded { 22 * S } else { 0 },
+            heal_us: base.heal_us + if has_long_outage { 22 * S } else { 0 },
             ..base
         };
         plan = plan.with_mild_faults().with_harsh_faults();
         if is_upgraded {
-            // Finish the rolling upgrade early, so that clients are still active when the upgraded cluster places its
-            // shards.
-            plan.format = Format::EIGHTH;
-            plan.faults.extend(upgrade::rolling(&Plan { heal_us: 30 * S, ..plan.clone() }, rng));
+            let upgrades = upgrade::rolling(&plan, rng);
+            plan = plan.with_upgrades(upgrades);
         }
         if has_long_outage {
             let (at_us, id) = (rng.between(6 * S, 12 * S), plan.draw_director(rng));

@@ -37,7 +37,7 @@ impl Plan {
         Plan { reuses_ports: false, ..plan.no_wait() }
     }
 
-    /// Starts the cluster with the oldest release, and upgrades directors 1, 2, ... at these times.
+    /// Starts the cluster with the previous release, and upgrades directors 1, 2, ... at these times.
     #[must_use]
     pub fn upgrading(self, at_ms: impl IntoIterator<Item = u64>) -> Plan {
         let upgrade = |(id, at_ms)| PlannedFault {

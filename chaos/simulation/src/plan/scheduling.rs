@@ -3,7 +3,6 @@
 
 use holdfast_schema::config::Scheduler;
 use holdfast_schema::flow::Protocol;
-use holdfast_schema::format::Format;
 
 use super::{Fault, Plan, PlannedFault, S};
 use crate::rng::Rng;
@@ -73,12 +72,11 @@ impl Scheduling {
 }
 
 impl Plan {
-    /// Draws the scheduling and its changes, from a separate random stream. A third of the seeds keep the defaults, and
-    /// so do the clusters whose initial format cannot store the settings.
+    /// Draws the scheduling and its changes, from a separate random stream. A third of the seeds keep the defaults.
     #[must_use]
     pub(super) fn with_drawn_scheduling(mut self) -> Plan {
         let rng = &mut Rng::new(self.seed, "scheduling");
-        if self.format < Format::FOURTH || rng.chance(1, 3) {
+        if rng.chance(1, 3) {
             return self;
         }
         let scheduler = |rng: &mut Rng| SCHEDULERS[rng.below(4) as usize];

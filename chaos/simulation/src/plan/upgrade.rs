@@ -1,8 +1,13 @@
 //! Plans rolling upgrades of a cluster that starts with the previous software release.
 
+use holdfast_schema::format::Format;
+
 use super::faults::{Fault, PlannedFault};
 use super::{Plan, S};
 use crate::rng::Rng;
+
+/// The format of the previous release.
+pub const PREVIOUS: Format = Format::ELEVENTH;
 
 /// One seed in this many starts with the previous release.
 const ONE_IN: u64 = 8;
