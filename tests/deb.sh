@@ -101,8 +101,10 @@ DPKG_ROOT=$tree director-scripts/postinst configure >/dev/null
 
 # A downgrade is refused if the older release could not open the data.
 install -D /dev/stdin "$tree/var/lib/holdfast/oldest-release" <<<0.6.0
+DPKG_ROOT=$tree director-scripts/prerm upgrade 0.6.0-1 || fail "a downgrade before the format's switch was refused"
+echo 0.7.0 >"$tree/var/lib/holdfast/oldest-release"
 DPKG_ROOT=$tree director-scripts/prerm upgrade 0.10.0-1
-output=$(DPKG_ROOT=$tree director-scripts/prerm upgrade 0.5.0-1 2>&1) && fail "an impossible downgrade was not refused"
+output=$(DPKG_ROOT=$tree director-scripts/prerm upgrade 0.6.0-1 2>&1) && fail "an impossible downgrade was not refused"
 [[ $output == *"holdfast cluster backup"* ]] || fail "the refusal of a downgrade names no way out: $output"
 ls "$work"/holdfast-director_*.deb | DPKG_ROOT=$tree "$tree/usr/share/holdfast/check-downgrade.sh" --apt
 echo 99.0.0 >"$tree/var/lib/holdfast/oldest-release"

@@ -19,6 +19,8 @@ pub struct Director {
     description: DirectorDescription,
     /// The process ID of the director's daemon.
     pub daemon: u32,
+    /// The program of the daemons that [`Director::start`] starts.
+    pub program: PathBuf,
 }
 
 impl Deref for Director {
@@ -32,7 +34,7 @@ impl Deref for Director {
 impl Director {
     pub(crate) fn new(description: &DirectorDescription) -> Result<Director> {
         let daemon = description.pids.daemon.context("a daemon has exited")?;
-        Ok(Director { description: description.clone(), daemon })
+        Ok(Director { description: description.clone(), daemon, program: binary("holdfastd") })
     }
 
     /// A file in the directory of the director's machine.
@@ -162,7 +164,7 @@ impl Director {
     /// Builds the command of a new daemon, which has the same share of the processors as the lab's own daemons.
     pub fn daemon_command(&self, join_token: Option<&str>) -> Command {
         let mut command = command_in(&self.netns, LAUNCH_PREFIX[0]);
-        command.args(&LAUNCH_PREFIX[1..]).arg(binary("holdfastd"));
+        command.args(&LAUNCH_PREFIX[1..]).arg(&self.program);
         command.arg("--config").arg(self.file("node.toml"));
         command.envs(join_token.map(|token| ("HOLDFAST_JOIN_TOKEN", token)));
         command
