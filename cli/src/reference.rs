@@ -47,7 +47,9 @@ fn describe(out: &mut String, command: &Command, parent: &str) {
     let about = about.unwrap_or_default();
     let (first, rest) = about.split_once("\n\n").unwrap_or((&about, ""));
     let about = format!("{}.\n\n{rest}", first.trim_end_matches('.'));
-    let command_args = || command.get_arguments().filter(|a| !a.is_global_set() && !is_help(a));
+    let command_args = || {
+        command.get_arguments().filter(|a| !a.is_global_set() && !a.is_hide_set() && !is_help(a))
+    };
     let usage: Vec<String> = command_args().map(usage_form).collect();
     let _ = write!(out, "\n## `{path}`\n\n{}\n\n", about.trim_end());
     let _ = write!(out, "```\n{path} {}", usage.join(" "));

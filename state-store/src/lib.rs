@@ -53,6 +53,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
+pub mod blocking;
 pub mod codec;
 pub mod control;
 mod error;

@@ -33,7 +33,7 @@ pub struct EditOptions {
     /// Whether to validate the change without making it.
     #[serde(default)]
     pub dry_run: bool,
-    /// The operator's reason for removing listeners or backends with live sessions.
+    /// The operator's reason for a change that ends live sessions, stops a service or cannot be undone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub force: Option<String>,
     /// The description of the new revision.
@@ -57,8 +57,7 @@ pub struct ItemChange<T> {
     pub options: EditOptions,
 }
 
-/// Request to drain, undrain or weight some backends of a group, in one revision. `expected_version` refers to the group,
-/// and `force` has no effect.
+/// Request to drain, undrain or weight some backends of a group, in one revision. `expected_version` refers to the group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
@@ -88,7 +87,7 @@ pub struct EditResponse {
     /// Warnings about new settings that are probably unintended. They are reported for a change of a single item.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// The effect on new connections. Only a dry run, or a change with `keep_serving`, reports it.
+    /// The effect on new connections. Only a dry run reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub forecast: Option<Forecast>,
 }
@@ -137,6 +136,9 @@ pub struct Forecast {
     /// The number of new, changed or undrained backends that were not checked, because there are too many or the check
     /// took too long.
     pub skipped_checks: u32,
+    /// The reason why the change prevents a downgrade or a rollback. Such a change needs `force`, also in a dry run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub irreversible: Option<String>,
 }
 
 /// The backends that receive a listener's new connections.
@@ -151,7 +153,7 @@ pub struct ListenerForecast {
     pub after: u32,
     /// The listener's groups that have no serving backend after the change.
     pub unserved_groups: Vec<String>,
-    /// Whether clients that are served now would fail. `keep_serving` refuses such a change.
+    /// Whether clients that are served now would fail. Such a change needs `force`, also in a dry run.
     pub loses_service: bool,
 }
 

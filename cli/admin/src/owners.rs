@@ -7,6 +7,25 @@ use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::prefix::Prefix;
 use serde::{Deserialize, Serialize};
 
+/// Request to create or replace a service. A request that changes nothing is not replicated.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[cfg_attr(test, derive(schemars::JsonSchema), schemars(rename = "ServiceChange"))]
+pub struct ServiceRequest {
+    /// The whole service.
+    pub spec: ServiceSpec,
+    /// If set, the change is refused unless the service has this generation. With 0, the service must not exist yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected_generation: Option<u64>,
+    /// The preferred VIPs. An address is allocated only if it is free and the service has no VIP of that family yet.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub preferred_vips: Vec<IpAddr>,
+    /// The reason for a change that stops the service or prevents a downgrade. A service with an `origin` needs none,
+    /// because it follows an object that has changed already.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub force: Option<String>,
+}
+
 /// Request to delete a service.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -180,7 +180,7 @@ routes! {
     /// Returns an owner with its services. The owner's own token may also use this route.
     Owner: GET "/v1/owners/{owner}", Viewer, ReadOnly, -> 200 OwnerDocument;
     /// Creates or replaces a service, and allocates its VIPs. The owner's own token may also use this route.
-    PutService: PUT "/v1/owners/{owner}/services/{name}", Editor, Honoured, body(ServiceChange) -> 200 ServiceDocument;
+    PutService: PUT "/v1/owners/{owner}/services/{name}", Editor, Honoured, body(ServiceRequest) -> 200 ServiceDocument;
     /// Deletes a service, whose connections then drain. The owner's own token may also use this route.
     RemoveService: DELETE "/v1/owners/{owner}/services/{name}", Editor, Honoured, body(Option<ServiceRemoval>) -> 200 ChangeResponse;
 

@@ -12,7 +12,7 @@ use holdfast_schema::config::{ClusterSpec, format_millis};
 use serde_json::json;
 
 use super::Context;
-use super::editing::{Force, Note, show_forecast};
+use super::editing::{Note, show_forecast};
 use crate::diff::{self, Change};
 use crate::failure::Failure;
 use crate::operations::coverage;
@@ -42,8 +42,6 @@ pub struct ApplyArgs {
     /// Roll the change back unless `holdfast config confirm` is run within this time (5s to 1d)
     #[arg(long, value_name = "DURATION", value_parser = values::confirm_within)]
     pub confirm_within: Option<u32>,
-    #[command(flatten)]
-    pub force: Force,
     #[command(flatten)]
     pub note: Note,
 }
@@ -129,7 +127,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     if stale {
         return Err(outdated(&checked, &document, &changes));
     }
-    let mut options = args.note.forcible(args.force);
+    let mut options = args.note.options();
     options.confirm_within_ms = args.confirm_within;
     let preview = match args.dry_run || needs_confirmation {
         true => {

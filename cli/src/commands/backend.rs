@@ -8,7 +8,7 @@ use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, Setting, pars
 use serde_json::{Value, json};
 
 use super::discovery::SourceId;
-use super::editing::{Editor, Force, Note};
+use super::editing::{Editor, Note};
 use super::listener::already_exists;
 use super::progress::Progress;
 use super::{Context, backend_drain, discovery, group, node, status, unknown_name};
@@ -87,8 +87,6 @@ pub enum BackendCommand {
     Remove {
         #[command(flatten)]
         id: BackendId,
-        #[command(flatten)]
-        force: Force,
         #[command(flatten)]
         note: Note,
     },
@@ -223,9 +221,9 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             let undrained = editor.adjust(&id, adjustment, |spec| undrain(spec, &id)).await?;
             undrained.print(context.output, &message)
         }
-        BackendCommand::Remove { id, force, note } => {
+        BackendCommand::Remove { id, note } => {
             let message = format!("backend {id} removed");
-            editor(note.forcible(force))
+            editor(note.options())
                 .edit(Item::Backend { id: &id, needs_group: false }, &message, |spec| {
                     find(spec, &id)?;
                     group::find(spec, &id.group)?.backends.retain(|b| b.name != id.name);

@@ -6,7 +6,7 @@ use holdfast_admin::{SourceList, SourceStatus};
 use holdfast_schema::config::{ClusterSpec, DiscoverySpec, Settings};
 use serde_json::{Value, json};
 
-use super::editing::{Editor, Force, Note};
+use super::editing::{Editor, Note};
 use super::listener::already_exists;
 use super::{Context, group, unknown_name};
 use crate::failure::Failure;
@@ -48,8 +48,6 @@ pub enum DiscoveryCommand {
     Remove {
         #[command(flatten)]
         id: SourceId,
-        #[command(flatten)]
-        force: Force,
         #[command(flatten)]
         note: Note,
     },
@@ -109,9 +107,9 @@ pub async fn run(context: &Context, command: DiscoveryCommand) -> Result<(), Fai
                 })
                 .await
         }
-        DiscoveryCommand::Remove { id, force, note } => {
+        DiscoveryCommand::Remove { id, note } => {
             let message = format!("discovery source {id} removed");
-            editor(note.forcible(force))
+            editor(note.options())
                 .edit(Item::Group(&id.group), &message, |spec| {
                     find(spec, &id)?;
                     group::find(spec, &id.group)?.discovery.retain(|source| source.name != id.name);

@@ -24,20 +24,16 @@ pub struct Note {
     /// The reason for the change, for `holdfast config history` [default: a summary of the change]
     #[arg(long, short = 'm', value_name = "TEXT", value_parser = values::message)]
     pub message: Option<String>,
-    /// Refuse the change if a listener would lose its last serving backend; new health checks are run first
-    #[arg(long)]
-    pub keep_serving: bool,
+    #[command(flatten)]
+    force: Force,
+    /// Has no effect.
+    #[arg(long = "keep-serving", hide = true)]
+    _keep_serving: bool,
 }
 
 impl Note {
-    /// The options of a command without `--force`.
     pub fn options(self) -> Options {
-        Options { message: self.message, keep_serving: self.keep_serving, ..Options::default() }
-    }
-
-    /// The options of a command that has `--force`.
-    pub fn forcible(self, force: Force) -> Options {
-        Options { force: force.force, ..self.options() }
+        Options { message: self.message, force: self.force.force, ..Options::default() }
     }
 }
 

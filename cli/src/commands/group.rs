@@ -4,7 +4,7 @@ use clap::Subcommand;
 use holdfast_schema::config::{ClusterSpec, GroupSpec, Settings};
 use serde_json::json;
 
-use super::editing::{Editor, Force, Note};
+use super::editing::{Editor, Note};
 use super::listener::already_exists;
 use super::{Context, unknown_name};
 use crate::diff::health as health_text;
@@ -51,8 +51,6 @@ pub enum GroupCommand {
         #[arg(value_parser = values::name)]
         name: String,
         #[command(flatten)]
-        force: Force,
-        #[command(flatten)]
         note: Note,
     },
 }
@@ -86,9 +84,9 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
                 })
                 .await
         }
-        GroupCommand::Remove { name, force, note } => {
+        GroupCommand::Remove { name, note } => {
             let message = format!("group {name} removed");
-            editor(note.forcible(force))
+            editor(note.options())
                 .edit(Item::Group(&name), &message, |spec| {
                     find(spec, &name)?;
                     edit::require_unused(spec, &name)?;

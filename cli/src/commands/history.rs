@@ -12,7 +12,7 @@ use holdfast_schema::cluster::Cause;
 use hyper::Method;
 use serde_json::json;
 
-use super::editing::{Force, Note, show_forecast};
+use super::editing::{Note, show_forecast};
 use super::{Context, apply};
 use crate::client::Response;
 use crate::describe::history::{message_text, notes_text, time_text, user_text};
@@ -52,8 +52,6 @@ pub struct RollbackArgs {
     /// Do not ask for confirmation
     #[arg(long, short = 'y')]
     yes: bool,
-    #[command(flatten)]
-    force: Force,
     #[command(flatten)]
     note: Note,
 }
@@ -199,8 +197,7 @@ pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Fail
         true if asks => output.note(&diff::print(&changes)),
         true => {}
     }
-    let options = args.note.forcible(args.force);
-    let path = options.path(client, "/v1/config/rollback").await?;
+    let options = args.note.options();
     let send = async |dry_run| {
         let request = RollbackRequest {
             revision: to,
@@ -209,7 +206,7 @@ pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Fail
             force: options.force.clone(),
             note: options.note(),
         };
-        client.send::<EditResponse>(Method::POST, &path, &request).await
+        client.send::<EditResponse>(Method::POST, "/v1/config/rollback", &request).await
     };
     if asks {
         show_forecast(*output, send(true).await?.value.forecast.as_ref(), &mut report);

@@ -5,7 +5,7 @@ use holdfast_schema::config::{ClusterSpec, ListenerSpec, ReplicateAfter, format_
 use holdfast_schema::flow::Protocol;
 use serde_json::json;
 
-use super::editing::{Editor, Force, Note};
+use super::editing::{Editor, Note};
 use super::{Context, unknown_name};
 use crate::failure::Failure;
 use crate::flags::{self, ChangedListener, Flags, Unset};
@@ -38,8 +38,6 @@ pub enum ListenerCommand {
         #[command(flatten)]
         unset: Unset,
         #[command(flatten)]
-        force: Force,
-        #[command(flatten)]
         note: Note,
     },
     /// Remove a listener; refused while it has sessions, unless forced
@@ -47,8 +45,6 @@ pub enum ListenerCommand {
         /// The listener's name
         #[arg(value_parser = values::name)]
         name: String,
-        #[command(flatten)]
-        force: Force,
         #[command(flatten)]
         note: Note,
     },
@@ -72,10 +68,10 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
                 })
                 .await
         }
-        ListenerCommand::Set { name, flags, unset, force, note } => {
+        ListenerCommand::Set { name, flags, unset, note } => {
             unset.validate::<ChangedListener, ChangedListener>()?;
             let message = format!("listener {name} changed");
-            editor(note.forcible(force))
+            editor(note.options())
                 .edit(Item::Listener(&name), &message, |spec| {
                     let listener = find(spec, &name)?;
                     // Apply the options twice. `--unset` restores a key's default, which may depend on a key that the
@@ -87,9 +83,9 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
                 })
                 .await
         }
-        ListenerCommand::Remove { name, force, note } => {
+        ListenerCommand::Remove { name, note } => {
             let message = format!("listener {name} removed");
-            editor(note.forcible(force))
+            editor(note.options())
                 .edit(Item::Listener(&name), &message, |spec| {
                     find(spec, &name)?;
                     spec.listeners.retain(|l| l.name != name);

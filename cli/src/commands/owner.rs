@@ -9,7 +9,7 @@ use holdfast_schema::config::{ClusterSpec, OwnerSpec};
 use hyper::Method;
 use serde_json::json;
 
-use super::editing::{Force, Note};
+use super::editing::Note;
 use super::listener::already_exists;
 use super::{Context, node, unknown_name};
 use crate::failure::Failure;
@@ -42,8 +42,6 @@ pub enum OwnerCommand {
         #[command(flatten)]
         unset: Unset,
         #[command(flatten)]
-        force: Force,
-        #[command(flatten)]
         note: Note,
     },
     /// Remove an owner's grant; refused while it has services, unless forced
@@ -51,8 +49,6 @@ pub enum OwnerCommand {
         /// The owner's name
         #[arg(value_parser = values::name)]
         name: String,
-        #[command(flatten)]
-        force: Force,
         #[command(flatten)]
         note: Note,
     },
@@ -98,19 +94,19 @@ pub async fn run(context: &Context, command: OwnerCommand) -> Result<(), Failure
             };
             commit(context, note.options(), format!("owner {name} added"), &add).await
         }
-        OwnerCommand::Set { name, flags, unset, force, note } => {
+        OwnerCommand::Set { name, flags, unset, note } => {
             unset.validate::<ChangedOwner, ChangedOwner>()?;
             let set = |spec: &mut ClusterSpec| {
                 let index = position(spec, &name)?;
                 unset.apply::<ChangedOwner>(&mut spec.owners[index]);
                 flags.apply(&mut spec.owners[index])
             };
-            commit(context, note.forcible(force), format!("owner {name} changed"), &set).await
+            commit(context, note.options(), format!("owner {name} changed"), &set).await
         }
-        OwnerCommand::Remove { name, force, note } => {
+        OwnerCommand::Remove { name, note } => {
             let remove =
                 |spec: &mut ClusterSpec| position(spec, &name).map(|at| _ = spec.owners.remove(at));
-            commit(context, note.forcible(force), format!("owner {name} removed"), &remove).await
+            commit(context, note.options(), format!("owner {name} removed"), &remove).await
         }
     }
 }

@@ -10,7 +10,7 @@ use hyper::Method;
 
 use super::Context;
 use super::certificate::{self, KEY_OPTIONS, SourceArgs};
-use super::editing::{Editor, Force, Note};
+use super::editing::{Editor, Note};
 use super::node::no_cluster;
 use crate::failure::Failure;
 use crate::operations::edit;
@@ -61,8 +61,6 @@ pub struct SiteArgs {
     source: SourceArgs,
     #[command(flatten)]
     note: Note,
-    #[command(flatten)]
-    force: Force,
 }
 
 fn protocol(word: &str) -> Result<ListenerProtocol, &'static str> {
@@ -123,9 +121,8 @@ pub async fn run(context: &Context, SiteCommand::Add(args): SiteCommand) -> Resu
         certificate,
         source,
         note,
-        force,
     } = args;
-    let (client, options) = (&context.client, note.forcible(force));
+    let (client, options) = (&context.client, note.options());
     let is_new = !source.chain.is_empty() || !source.acme.is_empty();
     if (protocol == ListenerProtocol::Https) != (is_new || certificate.is_some()) {
         return Err(match protocol {

@@ -7,7 +7,8 @@ const MAX_LINES: usize = 10;
 
 /// Returns each line, and whether it is a warning.
 pub fn lines(forecast: &Forecast) -> Vec<(bool, String)> {
-    let Forecast { listeners, failed_checks, passed_checks, skipped_checks } = forecast;
+    let Forecast { listeners, failed_checks, passed_checks, skipped_checks, irreversible } =
+        forecast;
     // Omit listeners that have neither backends nor unserved groups, such as a listener that only redirects.
     let mut listeners = Vec::from_iter(
         listeners.iter().filter(|l| l.before + l.after > 0 || !l.unserved_groups.is_empty()),
@@ -45,5 +46,6 @@ pub fn lines(forecast: &Forecast) -> Vec<(bool, String)> {
             ),
         ));
     }
+    lines.extend(irreversible.clone().map(|reason| (true, reason)));
     lines
 }

@@ -2,7 +2,8 @@
 //!
 //! A LIP stays with its director until that director is removed, the LIP leaves the configured pool, or
 //! `lips-per-director` is reduced. The LIP is then quarantined, because sessions may still use it. It can be assigned
-//! again only after a `ReleaseLip` command has ended the quarantine, or to a director that joins.
+//! again only after a `ReleaseLip` command has ended the quarantine, or to a director that joins. From format 12, its
+//! former owner takes it back at once, because that director has opened all its sessions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,8 +40,8 @@ fn families(format: Format) -> &'static [fn(&IpAddr) -> bool] {
 }
 
 /// Returns an error message if the pool has too few addresses for this number of directors. Quarantined addresses do
-/// not count as available, unless they are `inherited`.
-pub(super) fn shortage(
+/// not count as available, unless they are `inherited` or their former owners would take them back.
+pub fn shortage(
     cluster: &ClusterState,
     spec: &ClusterSpec,
     directors: usize,
@@ -53,7 +54,13 @@ pub(super) fn shortage(
     let needed = directors * usize::from(spec.lips_per_director);
     families(format).iter().find_map(|family| {
         let size = pool(spec, &reserved).filter(family).count();
-        let taken = |ip: &IpAddr| lips.get(ip).is_some_and(|a| a.quarantined) && !inherited.contains(ip);
+        let returning: BTreeSet<IpAddr> =
+            cluster.members.keys().flat_map(|id| reclaimable(cluster, spec, *id, *family)).collect();
+        let taken = |ip: &IpAddr| {
+            lips.get(ip).is_some_and(|a| a.quarantined)
+                && !inherited.contains(ip)
+                && !returning.contains(ip)
+        };
         let quarantined = pool(spec, &reserved).filter(family).filter(taken).count();
         let has_any = size > 0 || format < Format::THIRD;
         (has_any && needed > size - quarantined).then(|| {
@@ -64,6 +71,22 @@ pub(super) fn shortage(
             )
         })
     })
+}
+
+/// The quarantined LIPs of one family that a director takes back under the configuration `spec`.
+fn reclaimable(
+    cluster: &ClusterState,
+    spec: &ClusterSpec,
+    director: DirectorId,
+    family: fn(&IpAddr) -> bool,
+) -> Vec<IpAddr> {
+    let is_usable = |ip: &IpAddr| family(ip) && spec.lip_pool.iter().any(|p| p.contains(*ip));
+    let kept = owned(&cluster.lips, director).filter(is_usable).count();
+    let missing = usize::from(spec.lips_per_director).saturating_sub(kept);
+    let former = cluster.extensions.former_lip_owners.iter();
+    let own = former.filter(|(_, owner)| **owner == director).map(|(ip, _)| *ip);
+    let is_quarantined = |ip: &IpAddr| cluster.lips.get(ip).is_some_and(|a| a.quarantined);
+    own.filter(is_usable).filter(is_quarantined).take(missing).collect()
 }
 
 /// The quarantined LIPs that a joining director receives. It learns their sessions from the store before it uses any of
@@ -89,6 +112,30 @@ pub(super) fn inheritance(cluster: &ClusterState) -> Vec<IpAddr> {
 
 /// Updates the assignment of LIPs to match the current members and configuration.
 pub(super) fn assign(cluster: &mut ClusterState) {
+    if cluster.format < Format::TWELFTH {
+        return distribute(cluster);
+    }
+    let reserved = lan::reserved(cluster);
+    for director in Vec::from_iter(cluster.members.keys().copied()) {
+        for family in families(cluster.format) {
+            let own = reclaimable(cluster, &cluster.spec, director, *family);
+            for ip in own.into_iter().filter(|ip| !reserved.contains(ip)) {
+                cluster
+                    .lips
+                    .insert(ip, LipAssignment { owner: Some(director), quarantined: false });
+            }
+        }
+    }
+    let owners = cluster.lips.iter().filter_map(|(ip, lip)| Some((*ip, lip.owner?)));
+    cluster.extensions.former_lip_owners.extend(owners);
+    distribute(cluster);
+    let lips = &cluster.lips;
+    let is_quarantined = |ip: &IpAddr| lips.get(ip).is_some_and(|a| a.quarantined);
+    cluster.extensions.former_lip_owners.retain(|ip, _| is_quarantined(ip));
+}
+
+/// Quarantines the LIPs that their owners must give up, and assigns free addresses to the directors that lack some.
+fn distribute(cluster: &mut ClusterState) {
     let reserved = lan::reserved(cluster);
     let ClusterState { lips, spec, members, format, .. } = cluster;
     let in_pool = |ip: &IpAddr| spec.lip_pool.iter().any(|p| p.contains(*ip));

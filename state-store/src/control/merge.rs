@@ -106,6 +106,7 @@ fn value(cluster: &ClusterState, kind: &str, name: &str) -> Option<Value> {
                 header_mac_pending: _,
                 skipped_from: _,
                 former: _,
+                former_lip_owners: _,
                 secret,
             },
     } = cluster;

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use super::member::Member;
 use super::query::confirm_leadership;
 use super::{Store, unexpected};
+use crate::blocking;
 use crate::codec;
 use crate::codec::wire::{Address, ControlEntry, Proposal, Request, Response};
 use crate::control;
@@ -181,7 +182,8 @@ impl Store {
             }
         }
         let mut proposal = proposal.clone();
-        if let Some(refusal) = self.validate_as_leader(member, &mut proposal).await {
+        if let Some(refusal) = self.validate_as_leader(member, &mut proposal, guard.is_some()).await
+        {
             return Attempt::Decided(ControlOutcome::Refused(refusal));
         }
         // A removed director must not receive the new keys. Its machine may have been stolen, and the theft may be
@@ -231,17 +233,22 @@ impl Store {
     }
 
     /// Makes the checks that only the leader can make before it proposes: checks that need a clock or liveness data,
-    /// and rules that may differ between software releases.
+    /// and rules that may differ between software releases. `is_exclusive` states that the caller holds the validation
+    /// lock.
     async fn validate_as_leader(
         &self,
         member: &Member,
         proposal: &mut Proposal,
+        is_exclusive: bool,
     ) -> Option<Refusal> {
         let view = self.shared.published.view()?;
-        control::edits::checks::stamp(&view.cluster, &mut proposal.command);
-        if let Some(refusal) =
+        let mut validate = || {
+            control::edits::checks::stamp(&view.cluster, &mut proposal.command);
             control::objection(&self.with_current_subnets(&view.cluster), &proposal.command)
-        {
+        };
+        // Validating a large configuration must not delay health checks.
+        let objection = if is_exclusive { blocking::in_place(validate) } else { validate() };
+        if let Some(refusal) = objection {
             return Some(refusal);
         }
         match &proposal.command {

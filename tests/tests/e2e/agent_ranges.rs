@@ -64,7 +64,8 @@ fn tunnel_and_toa_ranges_survive_failover_and_drain() -> Result<()> {
             survivor.holdfast(&format!("listener set {name} --ports 8081-8089"))
         })?;
     }
-    let mut drain = Background::start(&mut survivor.command("backend drain any-port b1 --wait"))?;
+    let mut drain =
+        Background::start(&mut survivor.command("backend drain any-port b1 --wait --force test"))?;
     drain.wait_for_text(TIMEOUT, "waiting for sessions to end")?;
     // By now, every director has also removed port 8090 from the listeners.
     streams.iter().try_for_each(check_request)?;

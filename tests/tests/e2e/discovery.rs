@@ -226,7 +226,7 @@ fn discovered_backends_serve_drain_and_survive_failures() -> Result<()> {
 
     // A change of the configuration keeps discovered backends that have sessions.
     let (long, _) = scene.connect("file")?;
-    scene.holdfast("discovery set file app --weight 9 --drain")?;
+    scene.holdfast("discovery set file app --weight 9 --drain --force test")?;
     let backend = scene.holdfast("backend list file")?["backends"][0].take();
     ensure!(backend["weight"] == 9 && backend["draining"] == true, "{backend}");
     net::echo(&long, b'x').context("the long connection is broken")?;

@@ -91,7 +91,7 @@ impl<'a> Flows<'a> {
         // Drain the backends, so that no new session can be opened. A UDP flow then continues only if its session
         // survives.
         for (group, _) in &self.exchanges {
-            self.lab.holdfast(&format!("backend drain {group} b1"))?;
+            self.lab.holdfast(&format!("backend drain {group} b1 --force test"))?;
         }
         let killed = self.failover.kill()?;
         killed.finish(self.exchanges)?;

@@ -81,3 +81,48 @@ fn check_history(directors: &[Director]) -> Result<()> {
     assert_eq!((&restored["spec"]["name"], restored["spec"].get("priority")), (&json!("b1"), None));
     Ok(())
 }
+
+#[test]
+fn change_that_stops_a_service_needs_force() -> Result<()> {
+    let lab = Lab::serving(3, 1, 1, &[])?;
+    let mut cluster = Cluster::of(&lab);
+    let d1 = &lab.directors[0];
+    let closed = PORT + 9;
+    d1.holdfast(&format!("group add g --health tcp --health-port {closed}"))?;
+    for n in 0..3 {
+        d1.holdfast(&format!("backend add g b{n} {}", lab.echo(0, PORT + n)?))?;
+    }
+    d1.holdfast("group add empty")?;
+    d1.holdfast(&format!("listener add l --vip {} --port {PORT} --group g", lab.spare_vips[0]))?;
+    d1.holdfast(&format!("group set g --health-port {PORT}"))?;
+    cluster.wait_until_applied(&[])?;
+
+    let wrong_check = format!("group set g --health-port {closed}");
+    for line in [&wrong_check, "config rollback --yes", "config rollback --dry-run"] {
+        d1.attempt(line)?.expect(6, "listener l would have no serving backend in group g; g/b0")?;
+    }
+    d1.attempt("listener set l --group empty")?.expect(6, "in group empty")?;
+
+    // Each director takes another backend out of service at the same time. The last change must see the others.
+    let lines = ["backend drain g b0", "backend set g b1 --weight 0", "backend remove g b2"];
+    let attempt = |(line, director): (&str, &Director)| Ok(director.attempt(line)?.code);
+    let codes = concurrently(lines.into_iter().zip(&lab.directors), attempt)?;
+    ensure!(codes.iter().sum::<i32>() == 6, "{codes:?}");
+    let refused = lines[codes.iter().position(|code| *code == 6).context("no refusal")?];
+    d1.attempt(&format!("{refused} --keep-serving"))?.expect(6, "--force REASON")?;
+    d1.holdfast(&format!("{refused} --force test"))?;
+    d1.holdfast("config rollback --yes")?;
+    cluster.wait_until_applied(&[])?;
+    d1.holdfast("listener remove l")?;
+
+    cluster.kill("d3")?;
+    until("d3 is down", TIMEOUT, || Ok(!d1.node("d3")?.up))?;
+    eventually("the drain is refused", TIMEOUT, || {
+        let drain = d1.attempt("node drain d2 --no-wait")?;
+        ensure!(drain.code != 0, "d2 is draining");
+        drain.expect(6, "switching d2 off would leave no majority").map(drop)
+    })?;
+    d1.holdfast("node drain d2 --no-wait --force test")?;
+    drop(cluster);
+    lab.down()
+}

@@ -123,7 +123,7 @@ fn drains_include_the_proxies_and_their_requests() -> Result<()> {
 
     // Directors have no session with the backend, so only the proxies' reports keep the drain waiting.
     let sockets = site.open(UPGRADE, 101)?;
-    let early = d3.attempt("backend drain site b1 --wait --timeout 5s")?;
+    let early = d3.attempt("backend drain site b1 --wait --timeout 5s --force test")?;
     early.expect(TIMED_OUT, &format!("({CONNECTIONS} open)"))?;
     assert_eq!(cluster.holdfast("session count --backend site/b1")?["total"], CONNECTIONS);
     site.open(GET, 503)?;

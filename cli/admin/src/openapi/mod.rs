@@ -82,9 +82,8 @@ impl Operation {
                 })
             })
         });
-        let dry_run =
-            (self.route.dry_run() == DryRun::Honoured).then_some(["DryRun", "KeepServing"]);
-        let common = dry_run.into_iter().flatten().chain(["Strict"]);
+        let dry_run = (self.route.dry_run() == DryRun::Honoured).then_some("DryRun");
+        let common = dry_run.into_iter().chain(["Strict"]);
         let common =
             common.map(|name| json!({ "$ref": format!("#/components/parameters/{name}") }));
         in_path.chain(in_query).chain(common).collect()
@@ -155,7 +154,6 @@ fn description() -> Value {
     let switch = |name: &str, text: &str| json!({ "name": name, "in": "query", "description": text, "schema": { "type": "boolean" } });
     let dry_run =
         "Validates the change without making it. Releases before 0.5.0 ignore this parameter.";
-    let keep_serving = "Refuses a change that leaves a listener without a serving backend. Releases before 0.5.0 ignore this parameter.";
     let strict = "Refuses unknown fields and parameters, instead of listing them in the response's `request_warnings`.";
     json!({
         "openapi": "3.1.0",
@@ -166,7 +164,6 @@ fn description() -> Value {
             "schemas": schemas,
             "parameters": {
                 "DryRun": switch("dry_run", dry_run),
-                "KeepServing": switch("keep_serving", keep_serving),
                 "Strict": switch("strict", strict),
             },
             "responses": responses,

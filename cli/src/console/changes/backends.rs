@@ -9,7 +9,7 @@ use hyper::Method;
 use serde_json::json;
 
 use super::items::{Submission, within_group};
-use super::{Force, Plan, index_of};
+use super::{Plan, index_of};
 use crate::console::forms::fields::Fieldset;
 use crate::console::forms::{Edits, HEALTH_PREFIX};
 use crate::console::problem::Problem;
@@ -86,7 +86,7 @@ pub async fn weights(visit: &Visit) -> Result<Plan, Problem> {
             &[],
         );
     }
-    Ok(Plan { force: Force::Never, ..plan })
+    Ok(plan)
 }
 
 /// Plans to drain a backend if `draining` is true, and otherwise to undrain it.
@@ -122,6 +122,5 @@ pub async fn drain(visit: &Visit, draining: bool) -> Result<Plan, Problem> {
         plan.forecast.as_ref().is_some_and(|f| f.passed_checks > 0 || !f.failed_checks.is_empty());
     let undrained = (is_checked && !draining)
         .then(|| BackendId { group: group_name.to_owned(), name: name.to_owned() });
-    Ok(Plan { force: Force::Never, undrained, ..plan }
-        .command(&["backend", verb, group_name, name], &[]))
+    Ok(Plan { undrained, ..plan }.command(&["backend", verb, group_name, name], &[]))
 }

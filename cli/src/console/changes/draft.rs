@@ -128,16 +128,12 @@ async fn has_item_routes(visit: &Visit) -> Result<bool, Problem> {
     Ok(identify(&visit.login.client).await?.is_some())
 }
 
-/// Sends the plan's request as a dry run. The dry run sets `force`, so that the director counts the sessions that would
-/// end instead of refusing the change.
+/// Sends the plan's request as a dry run. The dry run sets `force`, so that the director describes the harm
+/// instead of refusing the change.
 async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
     let mut body = plan.body.clone();
     body["dry_run"] = true.into();
-    // Do not set `force` on a PATCH, because the role `deployer` may not use `force`. A PATCH only drains a backend or
-    // changes its weight.
-    if plan.method != Method::PATCH {
-        body["force"] = "preview in the console".into();
-    }
+    body["force"] = "preview in the console".into();
     let response = visit
         .login
         .client
@@ -145,6 +141,9 @@ async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
         .await?
         .value;
     plan.forecast = response.forecast;
+    if plan.loses_service() || plan.forecast.as_ref().is_some_and(|f| f.irreversible.is_some()) {
+        plan.force = Force::Required;
+    }
     if let Some(count) = response.ended_sessions {
         if !count.missing.is_empty() {
             plan.warnings.push(format!(

@@ -99,9 +99,9 @@ impl Plan {
     }
 
     /// Whether the director predicts that the change takes the last serving backend from any group of a working
-    /// listener, or gives such a listener a group without one. `None` if the director made no prediction.
-    fn loses_service(&self) -> Option<bool> {
-        Some(self.forecast.as_ref()?.listeners.iter().any(|listener| listener.loses_service))
+    /// listener, or gives such a listener a group without one.
+    fn loses_service(&self) -> bool {
+        self.forecast.iter().flat_map(|f| &f.listeners).any(|listener| listener.loses_service)
     }
 
     async fn send(&self, client: &Client, body: &Value, is_forced: bool) -> Result<Value, Failure> {
@@ -111,12 +111,7 @@ impl Plan {
         if let Some(certificate) = &self.certificate {
             client.send::<Value>(Method::POST, "/v1/certificates", certificate).await?;
         }
-        // Ask the director to refuse the change if it would leave a listener unserved. Skip this check if the review
-        // warned about that and the user forced the change.
-        let keeps_serving = self.loses_service().is_some_and(|loses| !(loses && is_forced));
-        let path =
-            format!("{}{}", self.path, if keeps_serving { "?keep_serving=true" } else { "" });
-        let result = client.send::<Value>(self.method.clone(), &path, body).await;
+        let result = client.send::<Value>(self.method.clone(), &self.path, body).await;
         if let (Err(failure), Some(CertificateAddRequest { name, .. })) =
             (&result, &self.certificate)
             && client
@@ -199,8 +194,7 @@ async fn apply(visit: &Visit) -> Result<Markup, Problem> {
     })?;
     let mut body = plan.body.clone();
     if plan.has_message {
-        body["note"] =
-            json!({ "message": message.or(force.clone().filter(|_| plan.force == Force::Never)) });
+        body["note"] = json!({ "message": message });
     }
     if let Some(reason) = force.as_deref().filter(|_| plan.force != Force::Never) {
         body["force"] = reason.into();

@@ -75,16 +75,13 @@ pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Marku
     let skips_checks = plan.undrained.is_some()
         && (plan.forecast.as_ref().is_some_and(is_unready)
             || refusal.is_some_and(|problem| problem.code == "deadline"));
-    let needs_reason = needs_force || skips_checks || plan.loses_service() == Some(true);
-    let flags = [
-        (plan.undrained.is_some() && !skips_checks, " --wait"),
-        (plan.loses_service() == Some(false), " --keep-serving"),
-        (needs_force, " --force REASON"),
-    ];
+    let needs_reason = needs_force || skips_checks;
+    let flags =
+        [(plan.undrained.is_some() && !skips_checks, " --wait"), (needs_force, " --force REASON")];
     let flags: String =
         flags.into_iter().filter_map(|(applies, flag)| applies.then_some(flag)).collect();
     let lines = plan.forecast.as_ref().map(forecast::lines).unwrap_or_default();
-    let alarm = if plan.loses_service() == Some(true) { Tone::Bad } else { Tone::Warn };
+    let alarm = if plan.loses_service() { Tone::Bad } else { Tone::Warn };
     let line = |words: &Vec<String>| {
         let words: Vec<String> = words.iter().map(|word| quoted(word)).collect();
         format!("holdfast {}{flags}", words.join(" "))

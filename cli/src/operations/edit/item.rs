@@ -251,8 +251,7 @@ impl<'c> Editor<'c> {
         path: &str,
         request: &impl Serialize,
     ) -> Result<Committed, Failure> {
-        let path = self.options.path(self.client, path).await?;
-        let Response { json, value } = self.client.send(method, &path, request).await?;
+        let Response { json, value } = self.client.send(method, path, request).await?;
         let EditResponse { revision, message, unchanged, notes, .. } = value;
         self.notes.extend(notes);
         Ok(match unchanged {

@@ -31,8 +31,6 @@ const MAX_ATTEMPTS: u32 = 5;
 pub struct Options {
     pub force: Option<String>,
     pub message: Option<String>,
-    /// Whether the director must refuse a change that would leave a listener unable to serve.
-    pub keep_serving: bool,
     /// The time within which the change must be confirmed.
     pub confirm_within_ms: Option<u32>,
 }
@@ -47,15 +45,6 @@ impl Options {
         (self.message.is_some() && !current.keeps_history).then(|| {
             "the message is not recorded: the cluster keeps a history only from format 6".to_owned()
         })
-    }
-
-    /// Appends the query parameter `keep_serving` to a request's path, if that option is set.
-    pub async fn path(&self, client: &Client, path: &str) -> Result<String, Failure> {
-        if !self.keep_serving {
-            return Ok(path.to_owned());
-        }
-        require_level(client, FORECAST_KEY_LEVEL, "--keep-serving").await?;
-        Ok(format!("{path}?keep_serving=true"))
     }
 }
 
@@ -122,8 +111,7 @@ pub async fn put(
     spec: ClusterSpec,
     options: Options,
 ) -> Result<Response<ChangeResponse>, Failure> {
-    let path = options.path(client, "/v1/config").await?;
-    client.send(Method::PUT, &path, &request(client, current, spec, options).await?).await
+    client.send(Method::PUT, "/v1/config", &request(client, current, spec, options).await?).await
 }
 
 /// Asks the cluster whether it would accept this configuration. A rejection is returned as the same error that [`put`]
@@ -134,9 +122,8 @@ pub async fn validate_on_cluster(
     spec: ClusterSpec,
     options: Options,
 ) -> Result<Option<EditResponse>, Failure> {
-    let path = options.path(client, "/v1/config/check").await?;
     let change = request(client, current, spec, options).await?;
-    match client.send(Method::POST, &path, &change).await {
+    match client.send(Method::POST, "/v1/config/check", &change).await {
         Ok(response) => Ok(Some(response.value)),
         Err(failure) if failure.code() == "not-found" => Ok(None),
         Err(failure) => Err(failure),

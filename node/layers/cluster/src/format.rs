@@ -151,7 +151,8 @@ pub fn status(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> FormatS
     }
 }
 
-/// Switches to the newest format that all members can read, if `feature` needs that. A hold prevents the switch.
+/// Switches to a newer format if `feature` needs that. The new format is the previous release's, if that suffices, so
+/// that a downgrade stays possible. A hold prevents the switch.
 pub async fn require(
     node: &Node,
     hold: &FormatHold,
@@ -165,7 +166,10 @@ pub async fn require(
     ask_tie_breaker(node, hold, &cluster).await;
     let readable = readable_by_all(&cluster, |member| newest_readable(node, hold, member));
     match readable.ok().flatten().filter(|to| *to >= needed && holders(node, hold, &cluster).is_empty()) {
-        Some(to) => switch(node, &cluster, to, feature).await,
+        Some(to) => {
+            let sufficient = needed.max(Format(Format::NEWEST.0 - 1));
+            switch(node, &cluster, to.min(sufficient), feature).await
+        }
         None => Err(StoreError::Refused(Refusal {
             code: RefusalCode::Precondition,
             message: format!(

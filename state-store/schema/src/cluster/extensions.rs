@@ -5,7 +5,7 @@
 //! replicas must produce the same bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -54,6 +54,9 @@ pub struct Extensions {
     /// The secret that has replaced those of a stolen machine. (Since format 11.)
     #[serde(skip_serializing_if = "is_default")]
     pub secret: Option<ClusterSecret>,
+    /// The directors that have lost quarantined LIPs through a change of the configuration. (Since format 12.)
+    #[serde(skip_serializing_if = "is_default")]
+    pub former_lip_owners: BTreeMap<IpAddr, DirectorId>,
 }
 
 /// A removed member.
@@ -104,6 +107,10 @@ impl Extensions {
     /// Whether all fields have their defaults, so that a layout before format 10 can represent the state.
     pub fn is_empty(&self) -> bool {
         is_default(self)
+    }
+
+    pub(super) fn needs_format_12(&self) -> bool {
+        !self.former_lip_owners.is_empty()
     }
 
     pub(super) fn needs_format_11(&self) -> bool {

@@ -15,6 +15,9 @@ use crate::layout;
 impl ClusterState {
     /// The oldest format that can represent this state. Directors that support that format can read the state.
     pub fn layout(&self) -> Format {
+        if self.extensions.needs_format_12() {
+            return Format::TWELFTH;
+        }
         let mut sources = self.discovery.groups.values().flat_map(|sources| sources.values());
         if self.extensions.needs_format_11()
             || self.certificates.layout() == Format::ELEVENTH

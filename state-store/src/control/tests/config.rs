@@ -240,6 +240,34 @@ fn lips_keep_their_owner_and_are_quarantined_before_reuse() {
 }
 
 #[test]
+fn reverted_change_returns_lips_to_their_owners() {
+    let good = ClusterSpec { lip_pool: pool("10.99.0.0/30"), ..spec() };
+    let mistyped = ClusterSpec { lip_pool: pool("10.98.0.0/30"), ..spec() };
+    for change in [mistyped, ClusterSpec { lips_per_director: 1, ..good.clone() }] {
+        let mut cluster = Cluster::of(2);
+        let owners =
+            |c: &Cluster| [1, 2].map(|n| Vec::from_iter(c.record.cluster.lips_of(DirectorId(n))));
+        cluster.configure(good.clone()).unwrap();
+        let original = owners(&cluster);
+        cluster.configure(change.clone()).unwrap();
+        let changed = owners(&cluster);
+        cluster.configure(good.clone()).unwrap();
+        assert_eq!(owners(&cluster), original);
+        cluster.configure(change).unwrap();
+        assert_eq!(owners(&cluster), changed);
+    }
+}
+
+#[test]
+fn former_lip_owners_are_not_recorded_in_format_11() {
+    let mut cluster = Cluster::of(2);
+    cluster.record.cluster.format = Format::ELEVENTH;
+    cluster.configure(spec()).unwrap();
+    cluster.configure(ClusterSpec { lip_pool: pool("10.98.0.0/28"), ..spec() }).unwrap();
+    assert!(cluster.record.cluster.layout() <= Format::ELEVENTH);
+}
+
+#[test]
 fn ids_are_stable_and_never_reused() {
     let mut cluster = Cluster::of(1);
     cluster.configure(spec()).unwrap();

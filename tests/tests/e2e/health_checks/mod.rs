@@ -173,7 +173,7 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
     smtp.signal("STOP")?;
     drop((dnsmasq, protected_redis));
     director.holdfast("backend set grpc b --service other")?;
-    director.holdfast("backend set proxied b --proxy-header none")?;
+    director.holdfast("backend set proxied b --proxy-header none --force test")?;
     // Incomplete handshakes do make MariaDB block the director.
     for _ in 0..5 {
         net::connect(&director.netns, lab.server(0, 3306), TIMEOUT)?;

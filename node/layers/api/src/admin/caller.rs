@@ -62,8 +62,6 @@ pub struct Caller {
     pub identity: Identity,
     /// Whether the request must change nothing.
     pub dry_run: bool,
-    /// Whether to refuse a change that would leave a listener without serving backends.
-    pub keep_serving: bool,
     /// Receives the revision that the request creates, for the audit log.
     pub created_revision: Arc<OnceLock<u64>>,
 }

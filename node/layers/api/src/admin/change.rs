@@ -1,9 +1,10 @@
 //! Applies changes to the configuration or to a service. Every API handler for such a change calls [`make`], so no
-//! handler can skip authorisation or ignore `dry_run`.
+//! handler can skip authorisation or the guards, or ignore `dry_run`.
 
 use std::sync::Arc;
 
 use holdfast_admin::{ErrorCode, Forecast, Role};
+use holdfast_node_cluster::format;
 use holdfast_schema::cluster::{ClusterState, ControlCommand, ControlOutcome, RequestId};
 use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
@@ -12,7 +13,7 @@ use holdfast_state_store::{StoreError, control};
 use super::caller::Caller;
 use super::cluster::COMMAND_TIMEOUT;
 use super::error::{ApiError, into_revision};
-use super::{exposure, forecast, history};
+use super::{exposure, forecast, history, way_back};
 use crate::features::Api;
 
 /// The result of a change, or the predicted result of a dry run.
@@ -21,20 +22,39 @@ pub struct Made {
     pub revision: u64,
     /// The cluster's state. It may already include later changes.
     pub cluster: Arc<ClusterState>,
-    /// The predicted effect, if the caller needs it.
+    /// The predicted effect, if the request is a dry run.
     pub forecast: Option<Forecast>,
 }
 
-/// Checks that the caller is authorised to apply `command` to `cluster`. Unless the request is a dry run,
-/// this function then proposes the command and waits until this director has applied it.
+/// Whether a change is refused if it stops a working service or ends the way back.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Guards {
+    Enforced,
+    Waived,
+}
+
+impl Guards {
+    /// The guards of a request with this field `force`.
+    pub fn unless(force: &Option<String>) -> Guards {
+        if force.is_some() { Guards::Waived } else { Guards::Enforced }
+    }
+}
+
+/// Checks that the caller is authorised to apply `command` to `cluster`, and that the change passes the guards. Unless
+/// the request is a dry run, this function then proposes the command and waits until this director has applied it. If
+/// `cluster` assumes a newer format, the switch is made just before the proposal.
 pub async fn make(
     api: &Api,
     caller: &Caller,
     cluster: &ClusterState,
     command: ControlCommand,
+    guards: Guards,
 ) -> Result<Made, ApiError> {
-    let (role, mut forecast) = (caller.identity.role, None);
-    if role < Role::Admin || caller.dry_run || caller.keep_serving {
+    let role = caller.identity.role;
+    let in_use = api.node.cluster().ok_or(StoreError::NotMember)?.format;
+    let switches_format = cluster.format > in_use;
+    let is_guarded = guards == Guards::Enforced;
+    if role < Role::Admin || caller.dry_run || is_guarded || switches_format {
         let new = predict(&api.node.store.with_current_subnets(cluster), command.clone())?;
         if role < Role::Admin {
             // If the pending revision is not confirmed, a rollback restores the previous health checks without an
@@ -50,17 +70,29 @@ pub async fn make(
                 caller.require(Role::Admin, &change)?;
             }
         }
-        // Verify the caller's rights before computing the forecast, because the forecast runs the new health checks.
-        if caller.keep_serving || caller.dry_run && !matches!(command, ControlCommand::Service(_)) {
+        let irreversible = way_back::obstacle(in_use, cluster, &new);
+        if is_guarded {
+            way_back::require(irreversible.clone())?;
+        }
+        // A forecast runs the new health checks, so it must follow the check of the caller's rights.
+        let mut forecast = None;
+        if caller.dry_run && !matches!(command, ControlCommand::Service(_)) {
+            forecast = Some(Forecast { irreversible, ..forecast::of(api, cluster, &new).await });
+        } else if is_guarded && forecast::is_risky(api, cluster, &new) {
             forecast = Some(forecast::of(api, cluster, &new).await);
         }
-        forecast.iter().filter(|_| caller.keep_serving).try_for_each(forecast::require_service)?;
+        if is_guarded && let Some(forecast) = &forecast {
+            forecast::require_service(forecast)?;
+        }
         if caller.dry_run {
             return Ok(Made { revision: new.revision, cluster: Arc::new(new), forecast });
         }
     }
+    if switches_format {
+        format::require(&api.node, &api.format_hold, cluster.format, "this configuration").await?;
+    }
     let revision = commit(api, caller, command).await?;
-    Ok(Made { revision, forecast, cluster: api.node.cluster().ok_or(StoreError::NotMember)? })
+    Ok(Made { revision, forecast: None, cluster: api.node.cluster().ok_or(StoreError::NotMember)? })
 }
 
 /// Predicts the state after a command, by running the Raft leader's checks and then applying the command to a copy.

@@ -332,12 +332,19 @@ pub async fn drain(
 
 async fn begin_drain(api: Api, member: Member, request: DrainRequest) -> Result<(), ApiError> {
     let force = request.force.clone();
-    if !matches!(member.state, MemberState::Draining | MemberState::Drained) {
+    let begins = !matches!(member.state, MemberState::Draining | MemberState::Drained);
+    if begins {
         quorum::require(&api.node).await?;
         if force.is_none() {
             wait_for_protection(&api, &member).await;
         }
         ensure_others_serve(&api, &member, force.as_deref())?;
+    }
+    // A repeated drain is checked too, because its success tells a script that the machine may be switched off.
+    if force.is_none() {
+        quorum::require_without(&api.node, &member).await?;
+    }
+    if begins {
         set_state(&api, &member, MemberState::Draining, force).await?;
     }
     proxies::drain_with(&api, &member, &request).await

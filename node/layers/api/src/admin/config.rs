@@ -32,7 +32,7 @@ use holdfast_schema::session::ForwardingMode;
 use holdfast_state_store::{StoreError, control};
 
 use super::caller::Caller;
-use super::change::make;
+use super::change::{Guards, make};
 use super::change_summary::summarise;
 use super::changed_items;
 use super::error::ApiError;
@@ -83,7 +83,7 @@ pub async fn change(
     let submitted = SubmittedChange::read(request)?;
     let cluster = latest(&api).await?;
     let change = submitted.complete(&cluster)?;
-    let cluster = switch_format_for(&api, &caller, cluster, &change.spec).await?;
+    let cluster = assume_format_for(&api, &caller, cluster, &change.spec);
     // Skip this check if the change expects another revision, so that `replace` reports the revision conflict instead.
     if change.expected_revision == cluster.revision {
         control::revisions::require_none_pending(&cluster)?;
@@ -118,28 +118,23 @@ pub(super) async fn latest(api: &Api) -> Result<Arc<ClusterState>, ApiError> {
     Ok(api.node.cluster().ok_or(StoreError::NotMember)?)
 }
 
-/// Switches the format if an admin's valid configuration needs format 11, and returns the resulting state. A dry run only
-/// assumes the switch.
-pub(super) async fn switch_format_for(
+/// Returns the state in the format that an admin's configuration needs, if the cluster can switch to that format.
+/// [`make`] then refuses or makes the switch.
+pub(super) fn assume_format_for(
     api: &Api,
     caller: &Caller,
     cluster: Arc<ClusterState>,
     spec: &ClusterSpec,
-) -> Result<Arc<ClusterState>, ApiError> {
-    let format = Format::ELEVENTH;
-    let is_needed =
-        cluster.format < format && spec.required_format() == format && validate(spec).is_empty();
-    if !is_needed
+) -> Arc<ClusterState> {
+    let format = spec.required_format();
+    if format <= cluster.format
+        || format < Format::ELEVENTH
         || caller.identity.role < Role::Admin
         || !format::status(&api.node, &api.format_hold, &cluster).waits_for.is_empty()
     {
-        return Ok(cluster);
+        return cluster;
     }
-    if caller.dry_run {
-        return Ok(Arc::new(ClusterState { format, ..ClusterState::clone(&cluster) }));
-    }
-    format::require(&api.node, &api.format_hold, format, "this configuration").await?;
-    latest(api).await
+    Arc::new(ClusterState { format, ..ClusterState::clone(&cluster) })
 }
 
 /// Describes each tunnel from this director to a backend whose MTU is too small.
@@ -189,8 +184,9 @@ pub(super) async fn replace(
     // sessions that the change would end.
     control::require_revision(cluster, expected)?;
     let message = message.unwrap_or_else(|| summarise(&cluster.spec, &spec));
+    let guards = Guards::unless(&force);
     let new = NewRevision { expected, spec, cause, author, message, force, confirm_within_ms };
-    let made = make(api, caller, cluster, whole_command(cluster, new)).await?;
+    let made = make(api, caller, cluster, whole_command(cluster, new), guards).await?;
     Ok(EditResponse { forecast: made.forecast, ..response(caller, made.revision, ended_sessions) })
 }
 

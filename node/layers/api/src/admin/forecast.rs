@@ -1,5 +1,5 @@
-//! Predicts which backends serve each listener after a change. Backends that are new, undrained or checked differently
-//! get a health check first, because their current health does not predict their health after the change.
+//! Predicts which backends serve each listener after a change. Backends that are new, unchecked, undrained or checked
+//! differently get a health check first, because their current health does not predict their health after the change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use futures_util::future::join_all;
 use holdfast_admin::{CheckResult, ErrorCode, Forecast, ListenerForecast};
 use holdfast_node_backends::health::runner::tracking;
-use holdfast_node_backends::health::target::Listeners;
+use holdfast_node_backends::health::target::{Listeners, Target};
 use holdfast_node_http::proxies::{Unusable, status, used_groups};
 use holdfast_schema::availability::Transitions;
 use holdfast_schema::cluster::{BackendId, ClusterState, Group, PROXY_GROUP, name_list};
@@ -42,9 +42,18 @@ fn reliable(api: &Api, cluster: &ClusterState) -> Healthy {
     healthy.filter(|id| !is_falling(id) && unusable.causes(*id).next().is_none()).collect()
 }
 
-/// Checks the backends that `new` adds, undrains or gives a different health check, and stores the results in
-/// `healthy`.
-async fn try_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Healthy) -> Forecast {
+/// A backend whose health after the change is unknown.
+struct Due {
+    /// Orders the checks, so that healthy backends come first and the groups take turns.
+    rank: (bool, usize),
+    id: BackendId,
+    target: Target,
+}
+
+/// Lists the backends that have no result yet, or that `new` adds, undrains or gives a different health check. Adds
+/// the backends without a check to `healthy`.
+fn due_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Healthy) -> Vec<Due> {
+    let health = api.health.view_for(!api.node.has_leader());
     let (old_listeners, listeners, mut due) = (Listeners::of(old), Listeners::of(new), Vec::new());
     for (name, group) in new.groups.iter().filter(|(name, _)| *name != PROXY_GROUP) {
         let mut former =
@@ -62,25 +71,30 @@ async fn try_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Hea
             });
             match targets.target(&backend.spec) {
                 None => _ = healthy.insert(backend.id),
-                Some(target) if before.as_ref() == Some(&target) => {}
-                Some(target) => due.push((
-                    (!healthy.contains(&backend.id), due.len() - first),
-                    backend.id,
-                    target,
-                )),
+                Some(target)
+                    if before.as_ref() == Some(&target)
+                        && health.healthy.contains_key(&backend.id) => {}
+                Some(target) => {
+                    let rank = (!healthy.contains(&backend.id), due.len() - first);
+                    due.push(Due { rank, id: backend.id, target });
+                }
             }
         }
     }
-    // Only `MAX_CHECKS` backends are checked. Sort so that healthy backends come first and the groups take turns.
-    due.sort_by_key(|(rank, ..)| *rank);
+    due
+}
+
+/// Runs at most [`MAX_CHECKS`] of the checks, and stores the results in `healthy`.
+async fn try_checks(api: &Api, mut due: Vec<Due>, healthy: &mut Healthy) -> Forecast {
+    due.sort_by_key(|check| check.rank);
     let checks: Vec<_> = due
         .iter()
         .take(MAX_CHECKS)
-        .map(|(.., target)| api.health.runner.try_check(target))
+        .map(|check| api.health.runner.try_check(&check.target))
         .collect();
     let mut results = join_all(checks).await.into_iter();
     let (mut forecast, mut groups) = (Forecast::default(), BTreeMap::new());
-    for (_, id, target) in &due {
+    for Due { id, target, .. } in &due {
         let result = results.next().flatten();
         let passes = match &result {
             Some(result) => {
@@ -99,9 +113,6 @@ async fn try_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Hea
             }
             None => forecast.skipped_checks += 1,
         }
-    }
-    for (id, tracked) in tracking::resolve(new) {
-        _ = if healthy.contains(&tracked.id) { healthy.insert(id) } else { healthy.remove(&id) };
     }
     forecast
 }
@@ -124,10 +135,49 @@ fn serving<'c>(
 
 /// Predicts the effect of the change from `old` to `new`.
 pub async fn of(api: &Api, old: &ClusterState, new: &ClusterState) -> Forecast {
-    let (mut healthy, health) = (reliable(api, old), api.health.current());
-    let before = serving(old, &healthy, &health.transitions);
-    let mut forecast = try_checks(api, [old, new], &mut healthy).await;
-    let after = serving(new, &healthy, &health.transitions);
+    let before = reliable(api, old);
+    let mut after = before.clone();
+    let due = due_checks(api, [old, new], &mut after);
+    let checks = try_checks(api, due, &mut after).await;
+    let listeners = effects([old, new], &before, after, &api.health.current().transitions);
+    Forecast { listeners, ..checks }
+}
+
+/// Whether the change would stop a service if all new checks failed. Any other change need not wait for checks.
+pub fn is_risky(api: &Api, old: &ClusterState, new: &ClusterState) -> bool {
+    let before = reliable(api, old);
+    let mut after = before.clone();
+    for check in due_checks(api, [old, new], &mut after) {
+        after.remove(&check.id);
+    }
+    let listeners = effects([old, new], &before, after, &api.health.current().transitions);
+    listeners.iter().any(|listener| listener.loses_service)
+}
+
+/// Whether the change only drains the writer of a group with `single-active` while another backend can take over. That
+/// backend becomes available when it is promoted, which follows the drain.
+fn is_switchover(old: Option<&Group>, new: Option<&Group>) -> bool {
+    let (Some(old), Some(new)) = (old, new) else { return false };
+    let mut remaining = new.backends.values().filter(|b| b.is_available(&|_| true)).peekable();
+    new.spec.single_active
+        && old.spec.health == new.spec.health
+        && remaining.peek().is_some()
+        && remaining.all(|backend| old.backends.get(&backend.spec.name) == Some(backend))
+}
+
+/// Describes the listeners that change, given the healthy backends before and after the change.
+fn effects(
+    [old, new]: [&ClusterState; 2],
+    was_healthy: &Healthy,
+    mut healthy: Healthy,
+    transitions: &Transitions,
+) -> Vec<ListenerForecast> {
+    for (id, tracked) in tracking::resolve(new) {
+        _ = if healthy.contains(&tracked.id) { healthy.insert(id) } else { healthy.remove(&id) };
+    }
+    let before = serving(old, was_healthy, transitions);
+    let after = serving(new, &healthy, transitions);
+    let mut listeners = Vec::new();
     // A renamed listener keeps its clients, so its old version is found by address, ports and protocol.
     let fronts: BTreeMap<_, _> =
         old.spec.listeners.iter().map(|l| ((l.front(), l.transport()), l)).collect();
@@ -144,15 +194,20 @@ pub async fn of(api: &Api, old: &ClusterState, new: &ClusterState) -> Forecast {
         }
         let unserved = || has.iter().filter(|(_, count)| **count == 0).map(|(group, _)| *group);
         let served = was.is_some() && (had.is_empty() || had.values().any(|count| *count > 0));
-        forecast.listeners.push(ListenerForecast {
+        let is_lost = |group: &str| match had.get(group) {
+            Some(0) => false,
+            Some(_) if was == is => !is_switchover(old.groups.get(group), new.groups.get(group)),
+            _ => true,
+        };
+        listeners.push(ListenerForecast {
             name: name.clone(),
             before: had.values().sum(),
             after: has.values().sum(),
             unserved_groups: unserved().map(str::to_owned).collect(),
-            loses_service: served && unserved().any(|group| had.get(group) != Some(&0)),
+            loses_service: served && unserved().any(is_lost),
         });
     }
-    forecast
+    listeners
 }
 
 /// The number of serving backends in each of a listener's groups. All numbers are 0 if the listener needs a proxy and
@@ -187,22 +242,8 @@ pub fn require_service(forecast: &Forecast) -> Result<(), ApiError> {
             .first_key_value()
             .map(|(name, reason)| format!("; {name} fails its check: {reason}")),
     );
-    let hint =
-        "nothing was changed; correct the change, or first repair, undrain or add another backend";
+    let hint = "nothing was changed; correct the change, first repair, undrain or add another backend, or repeat with --force REASON";
     Err(ApiError::new(ErrorCode::Precondition, message, hint))
-}
-
-/// Returns a warning if the change between `states` took the group's last healthy backend out of service.
-pub fn note(api: &Api, states: [&ClusterState; 2], group: &str) -> Option<String> {
-    let health = api.health.current();
-    let serves = states.map(|cluster| {
-        let mut backends =
-            cluster.groups.get(group).into_iter().flat_map(|group| group.backends.values());
-        backends.any(|backend| backend.is_available(&|id| health.healthy.get(&id) == Some(&true)))
-    });
-    (serves == [true, false]).then(|| {
-        format!("group {group} has no serving backend now (--keep-serving refuses such a change)")
-    })
 }
 
 /// `POST /v1/groups/{group}/backends/{name}/check`

@@ -52,8 +52,7 @@ pub async fn admit(
         record.token = token.as_ref().map(|token| token.name.clone());
         let identity = authenticate(&api, &origin, token.as_ref())?;
         let created_revision = record.revision.clone();
-        let caller =
-            Caller { origin, identity, dry_run: false, keep_serving: false, created_revision };
+        let caller = Caller { origin, identity, dry_run: false, created_revision };
         serve(&api, route, caller, &mut record, request, next).await
     };
     let mut response = response.await.into_response();
@@ -190,8 +189,7 @@ async fn run(
     let body = body.map_err(|e| bad_request(format!("cannot read the body: {e}")))?;
     let query = parts.uri.query().unwrap_or_default().to_owned();
     let input = tokio::task::spawn_blocking(move || Input::read(route, &query, body));
-    let Input { query, body, dry_run, keep_serving, warnings } =
-        input.await.map_err(internal)??;
+    let Input { query, body, dry_run, warnings } = input.await.map_err(internal)??;
     (record.dry_run, record.ignored_fields) = (dry_run.then(|| route.dry_run()), warnings.len());
     if record.dry_run == Some(DryRun::Refused) {
         let (method, path) = (route.method(), route.path());
@@ -199,7 +197,7 @@ async fn run(
     }
     parts.uri = format!("{}?{query}", parts.uri.path()).parse().map_err(bad_request)?;
     let changes_nothing = dry_run || route.dry_run() == DryRun::ReadOnly;
-    parts.extensions.insert(Caller { dry_run: changes_nothing, keep_serving, ..caller });
+    parts.extensions.insert(Caller { dry_run: changes_nothing, ..caller });
     let mut response = next.run(Request::from_parts(parts, body.into())).await;
     if let Some(first) = warnings.first() {
         let value = format!("299 - {first:?}").try_into().map_err(internal)?;

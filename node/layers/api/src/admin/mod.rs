@@ -40,5 +40,7 @@ mod stolen;
 pub mod tls;
 mod tokens;
 mod tunnel_mtu;
+mod validation;
+mod way_back;
 
 pub use cluster::MAX_TOKEN_LIFETIME_S;

@@ -8,7 +8,7 @@ use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::extract::{Path, State};
 use holdfast_admin::{
     ChangeResponse, ErrorCode, OwnerDocument, OwnerList, ServiceChange, ServiceDocument,
-    ServiceRemoval,
+    ServiceRemoval, ServiceRequest,
 };
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, Service, ServiceCommand, ServiceName,
@@ -19,12 +19,12 @@ use holdfast_state_store::StoreError;
 use holdfast_state_store::control::services::{self, checks};
 
 use super::caller::Caller;
-use super::change::make;
+use super::change::{Guards, make};
 use super::cluster::body;
 use super::config::{latest, tunnel_mtu_problems};
 use super::error::ApiError;
 use super::omitted_keys::{read_bytes, unmap_prefixes};
-use super::{changed_items, key_support, quorum, service_problems};
+use super::{changed_items, key_support, quorum, service_problems, way_back};
 use crate::features::Api;
 
 /// `status` warns this long before an owner's last token expires.
@@ -101,16 +101,21 @@ pub async fn put_service(
     State(api): State<Api>,
     caller: Caller,
     Path((owner, name)): Path<(String, String)>,
-    request: Result<Json<ServiceChange>, JsonRejection>,
+    request: Result<Json<ServiceRequest>, JsonRejection>,
 ) -> Result<Json<ServiceDocument>, ApiError> {
-    let (name, mut change) = (ServiceName { owner, name }, body(request)?);
+    let name = ServiceName { owner, name };
+    let ServiceRequest { spec, expected_generation, preferred_vips, force } = body(request)?;
+    // A controller mirrors an object that has changed already, so a refusal would only keep stale backends in use.
+    let guards = if spec.origin.is_empty() { Guards::unless(&force) } else { Guards::Waived };
+    let mut change = ServiceChange { spec, expected_generation, preferred_vips };
     change.spec.listeners.iter_mut().for_each(unmap_prefixes);
     let mut cluster = latest(&api).await?;
     services::require_generation(&cluster, &name, change.expected_generation)?;
     if cluster.services.get(&name).is_none_or(|old| old.spec != change.spec) {
         let scope = checks::scope(&cluster.spec, &change.spec, &[]);
         let old = cluster.services.get(&name).map(|s| checks::scope(&cluster.spec, &s.spec, &[]));
-        changed_items::require_unredacted(&old.unwrap_or_default(), &scope)?;
+        let old = old.unwrap_or_default();
+        changed_items::require_unredacted(&old, &scope)?;
         // The cluster's format needs no separate check. This call fails unless the owner is declared, and every format
         // that supports owners also supports this command.
         checks::check_service(&api.node.store.with_current_subnets(&cluster), &name, &change)?;
@@ -119,8 +124,12 @@ pub async fn put_service(
             return Err(ApiError::new(ErrorCode::Invalid, problem, "nothing was changed"));
         }
         quorum::require(&api.node).await?;
+        if guards == Guards::Enforced {
+            way_back::require(way_back::newer_key(cluster.format, &old, &scope))?;
+        }
         let command = ServiceCommand::Put(name.clone(), Box::new(change));
-        cluster = make(&api, &caller, &cluster, ControlCommand::Service(command)).await?.cluster;
+        cluster =
+            make(&api, &caller, &cluster, ControlCommand::Service(command), guards).await?.cluster;
     }
     let service = cluster.services.get(&name).ok_or_else(|| services::unknown(&name))?;
     let mut document = service_document(&name, service);
@@ -150,7 +159,8 @@ pub async fn remove_service(
         false => format!("removed service {name}; its connections drain"),
     };
     let command = ServiceCommand::Delete(name, removal.expected_generation);
-    let made = make(&api, &caller, &cluster, ControlCommand::Service(command)).await?;
+    let made =
+        make(&api, &caller, &cluster, ControlCommand::Service(command), Guards::Waived).await?;
     Ok(Json(ChangeResponse { revision: made.revision, message }))
 }
 

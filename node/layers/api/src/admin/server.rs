@@ -3,6 +3,7 @@
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
+use std::sync::Arc;
 
 use axum::extract::DefaultBodyLimit;
 use axum::handler::Handler;
@@ -18,7 +19,7 @@ use super::error::ApiError;
 use super::{
     backup, certificates, cluster, config, directors, discovery, explain_request, forecast, guard,
     history, input, inspect, items, machines, owners, persistence, proxies, recovery, sessions,
-    status, stolen, tokens,
+    status, stolen, tokens, validation,
 };
 use crate::features::Api;
 
@@ -104,10 +105,15 @@ fn handler(route: Route) -> MethodRouter<Api> {
 /// The routes of the API. Each request must carry its [`Origin`].
 pub(super) fn router(api: Api) -> Router {
     let guard = |route| from_fn_with_state((api.clone(), route), guard::admit);
+    let turns = Arc::new(validation::Turns::default());
     let mut router = Router::new();
     for &route in Route::ALL {
         // Disable axum's default limit, because `guard::admit` limits the size of the body.
-        let handler: MethodRouter<Api> = handler(route).route_layer(DefaultBodyLimit::disable());
+        let mut handler: MethodRouter<Api> =
+            handler(route).route_layer(DefaultBodyLimit::disable());
+        if validation::is_needed(route) {
+            handler = handler.route_layer(from_fn_with_state(turns.clone(), validation::take_turn));
+        }
         router = router.route(route.path(), handler.route_layer(guard(Some(route))));
     }
     router

@@ -35,6 +35,10 @@ impl Samples {
                 is_informed: false,
             })),
             secret: (self.0 >= 11).then(secret),
+            former_lip_owners: (self.0 >= 12)
+                .then(|| (socket(31).ip(), DirectorId(32)))
+                .into_iter()
+                .collect(),
             tie_breaker: self.members().pop().map(|member| Member { id: DirectorId(16), ..member }),
             stopped: [DirectorId(17)].into(),
             merging: Merging {

@@ -1,8 +1,8 @@
 //! Checks the names in a request's query and body before its handler runs, so that no input is dropped unnoticed. This
 //! module does no I/O.
 //!
-//! Every route accepts the switches `dry_run` and `strict`, in the query or at the top level of the body. Routes that
-//! make changes also accept `keep_serving`. This module removes the switches and fills in defaults for omitted fields.
+//! Every route accepts the switches `dry_run` and `strict`, in the query or at the top level of the body. This module
+//! removes the switches and fills in defaults for omitted fields.
 
 mod shapes;
 #[cfg(test)]
@@ -12,7 +12,7 @@ mod unique;
 use std::collections::HashSet;
 
 use axum::body::Bytes;
-use holdfast_admin::{DryRun, ErrorCode, Route, json_defaults};
+use holdfast_admin::{ErrorCode, Route, json_defaults};
 use holdfast_schema::config::closest;
 use serde_json::{Map, Value};
 
@@ -25,9 +25,8 @@ const MAX_UNKNOWN: usize = 100;
 
 /// Pairs of a switch's name and a word that a client may use for it. If an unknown name resembles the word, the switch
 /// is suggested. The last two words are what other products' APIs call a dry run.
-const SWITCHES: [(&str, &str); 5] = [
+const SWITCHES: [(&str, &str); 4] = [
     ("strict", "strict"),
-    ("keep_serving", "keepserving"),
     ("dry_run", "dryrun"),
     ("dry_run", "validateonly"),
     ("dry_run", "onlyvalidate"),
@@ -42,8 +41,6 @@ pub struct Input {
     pub body: Bytes,
     /// Whether the client has requested a dry run.
     pub dry_run: bool,
-    /// Whether the request has the switch `keep_serving`.
-    pub keep_serving: bool,
     /// Describes each field or parameter that is ignored. If several items of one type have the same ignored field, it
     /// is reported once.
     pub warnings: Vec<String>,
@@ -74,10 +71,8 @@ impl Input {
         let sent = fields.len();
         let dry_run = take_switch("dry_run", &mut parameters, &mut fields)?;
         let is_strict = take_switch("strict", &mut parameters, &mut fields)?;
-        let keep_serving = take_switch("keep_serving", &mut parameters, &mut fields)?;
-        if keep_serving && route.dry_run() == DryRun::Refused {
-            return Err(refusal("this route does not support `keep_serving`"));
-        }
+        // This switch has no effect, but clients of earlier releases send it.
+        take_switch("keep_serving", &mut parameters, &mut fields)?;
         let mut walk = Walk { is_strict, ..Walk::default() };
         for name in &shapes.read_only {
             if fields.remove(name).is_some() && name != "version" {
@@ -97,7 +92,7 @@ impl Input {
             body = serde_json::to_vec(&fields).map_err(|e| refusal(e.to_string()))?.into();
         }
         let query = serde_urlencoded::to_string(&parameters).map_err(|e| refusal(e.to_string()))?;
-        Ok(Input { query, body, dry_run, keep_serving, warnings })
+        Ok(Input { query, body, dry_run, warnings })
     }
 }
 

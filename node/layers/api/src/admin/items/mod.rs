@@ -207,8 +207,6 @@ pub async fn adjust_backends(
     request: Result<Json<BackendAdjustments>, JsonRejection>,
 ) -> Edited {
     let BackendAdjustments { backends, options } = body(request)?;
-    // Ignore `force`. An adjustment removes nothing, so it must not be recorded as a forced change.
-    let options = EditOptions { force: None, ..options };
     let edit = |cluster: &ClusterState| {
         for (name, change) in &backends {
             check_adjustment(cluster, &group, name, change)?;

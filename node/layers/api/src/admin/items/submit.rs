@@ -15,10 +15,11 @@ use holdfast_state_store::control::edits::checks::{Scope, basis, version};
 use holdfast_state_store::control::revisions::require_none_pending;
 
 use crate::admin::caller::Caller;
+use crate::admin::change::Guards;
 use crate::admin::change_summary::summarise;
 use crate::admin::cluster::COMMAND_TIMEOUT;
 use crate::admin::error::ApiError;
-use crate::admin::{change, config, forecast};
+use crate::admin::{change, config};
 use crate::features::Api;
 
 /// The longest pause before another attempt, in milliseconds. Pauses are random, so that competing requests do not
@@ -44,16 +45,16 @@ pub async fn submit(
                 ("nothing to change".to_owned(), config::response(caller, cluster.revision, None));
             return Ok(Json(EditResponse { unchanged: true, message, ..same }));
         }
-        let cluster = config::switch_format_for(api, caller, cluster.clone(), &scope.new).await?;
+        let cluster = config::assume_format_for(api, caller, cluster.clone(), &scope.new);
         let ended_sessions = check(api, caller, &cluster, (&edit, &scope), options).await?;
-        let mut notes = notes(&cluster, &scope, message.is_some());
+        let notes = notes(&cluster, &scope, message.is_some());
+        let needs_others = options.force.is_none() && withdraws_backend(&cluster, &edit);
+        // An undrain or a positive weight is harmless, and need not examine the whole configuration.
+        let is_harmless = is_adjustment(&edit) && !needs_others;
+        let guards = if is_harmless { Guards::Waived } else { Guards::unless(&options.force) };
         // An edit with a `basis` fails if its item has changed concurrently. An adjustment (a drain, undrain or new
-        // weight) is valid in any state of the backends, so it needs a basis only if the request sets
-        // `expected_version` or `keep_serving`.
-        let is_based =
-            !is_adjustment(&edit) || options.expected_version.is_some() || caller.keep_serving;
-        let adjusted =
-            if let Edit::AdjustBackends { group, .. } = &edit { Some(group.clone()) } else { None };
+        // weight) needs a basis only if the request sets `expected_version`, or if it relies on the other backends.
+        let is_based = !is_adjustment(&edit) || options.expected_version.is_some() || needs_others;
         let new = NewEdit {
             basis: is_based.then(|| basis(&cluster, &edit)),
             edit,
@@ -62,18 +63,10 @@ pub async fn submit(
             message: message.clone().unwrap_or_else(|| summarise(&scope.old, &scope.new)),
             force: options.force.clone(),
         };
-        match change::make(api, caller, &cluster, command(&cluster, new, caller.keep_serving)?)
-            .await
-        {
+        let command = command(&cluster, new, needs_others)?;
+        match change::make(api, caller, &cluster, command, guards).await {
             Ok(made) => {
                 let done = config::response(caller, made.revision, ended_sessions);
-                if made.forecast.is_none() {
-                    notes.extend(
-                        adjusted.and_then(|group| {
-                            forecast::note(api, [&cluster, &made.cluster], &group)
-                        }),
-                    );
-                }
                 return Ok(Json(EditResponse { notes, forecast: made.forecast, ..done }));
             }
             Err(error)
@@ -101,6 +94,26 @@ fn notes(cluster: &ClusterState, scope: &Scope<'_>, has_message: bool) -> Vec<St
 
 fn is_adjustment(edit: &Edit) -> bool {
     matches!(edit, Edit::AdjustBackends { .. })
+}
+
+/// Whether an edit of single backends may take one out of service, so that its group needs the others.
+fn withdraws_backend(cluster: &ClusterState, edit: &Edit) -> bool {
+    let in_service = |group: &str, name: &str| {
+        cluster.backend_named(group, name).filter(|backend| backend.is_available(&|_| true))
+    };
+    match edit {
+        Edit::AdjustBackends { backends, .. } => {
+            backends.values().any(|new| new.draining == Some(true) || new.weight == Some(0))
+        }
+        Edit::RemoveBackend { group, name } => in_service(group, name).is_some(),
+        Edit::PutBackend { group, backend: new } => {
+            in_service(group, &new.name).is_some_and(|old| {
+                let is_same = old.spec.address == new.address && old.spec.health == new.health;
+                new.draining || new.weight == 0 || !is_same
+            })
+        }
+        _ => false,
+    }
 }
 
 /// Validates an edit on this director before it is proposed. For a dry run, returns the sessions that the edit would
@@ -165,12 +178,12 @@ fn require_version(
 fn command(
     cluster: &ClusterState,
     new: NewEdit,
-    keep_serving: bool,
+    needs_others: bool,
 ) -> Result<ControlCommand, ApiError> {
-    // `keep_serving` refuses an edit that would take a listener out of service. A concurrent change to another item
-    // could invalidate that check. Such an edit therefore replaces the whole configuration, so that it conflicts with
-    // any concurrent change. A backend adjustment does not need this, because its `basis` covers the whole group.
-    if cluster.format >= Format::SEVENTH && (!keep_serving || is_adjustment(&new.edit)) {
+    // The `basis` of a backend does not cover the other backends, so two directors could each remove one of the last
+    // two. Such an edit replaces the whole configuration, so that it conflicts with any concurrent change. The basis of
+    // an adjustment covers the whole group.
+    if cluster.format >= Format::SEVENTH && (!needs_others || is_adjustment(&new.edit)) {
         return Ok(ControlCommand::Revision(RevisionCommand::Edit(Box::new(new))));
     }
     let NewEdit { edit, author, message, force, .. } = new;
