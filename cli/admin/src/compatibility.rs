@@ -13,6 +13,10 @@ use serde_json::Value;
 
 use crate::Route;
 
+/// The endings of the names that are accepted without effect, and are therefore no longer documented. The tests of the
+/// programs check that these names are accepted.
+const HIDDEN: &[&str] = &[": --keep-serving", "query parameter: keep_serving"];
+
 fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
@@ -131,7 +135,9 @@ fn public_names_of_earlier_releases_still_exist() {
     let promised: BTreeSet<String> = lists.lines().map(str::to_owned).collect();
     let lines = |names: BTreeSet<String>| String::from_iter(names.into_iter().map(|n| n + "\n"));
     assert!(promised.len() >= 2_899, "the list of promised names is incomplete");
-    let missing = lines(&promised - &existing);
+    let mut missing = &promised - &existing;
+    missing.retain(|name| !HIDDEN.iter().any(|end| name.ends_with(end)));
+    let missing = lines(missing);
     assert!(
         missing.is_empty(),
         "names promised in docs/reference/compatibility.md are missing:\n{missing}"

@@ -74,3 +74,9 @@ fn returned_version_becomes_the_expected_version() {
     let input = read(Route::PutListener, "strict=true", json!({ "version": "a" })).unwrap();
     assert_eq!(&input.body[..], br#"{"expected_version":"a"}"#);
 }
+
+#[test]
+fn former_switch_is_accepted_without_warning() {
+    let input = Input::read(Route::RemoveListener, "keep_serving=true&strict=true", Bytes::new());
+    assert!(input.unwrap().warnings.is_empty());
+}
