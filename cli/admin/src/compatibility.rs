@@ -15,7 +15,8 @@ use crate::Route;
 
 /// The endings of the names that are accepted without effect, and are therefore no longer documented. The tests of the
 /// programs check that these names are accepted.
-const HIDDEN: &[&str] = &[": --keep-serving", "query parameter: keep_serving"];
+const HIDDEN: &[&str] =
+    &[": --keep-serving", ": --keep-drains", "undrain: --wait", "query parameter: keep_serving"];
 
 fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")

@@ -270,6 +270,9 @@ pub struct ConfigDocument {
     /// ignores `note` and `confirm_within_ms` in a change.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keeps_history: bool,
+    /// The drains that a whole configuration began, as `GROUP/BACKEND`. A new configuration can end only these.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeSet::is_empty")]
+    pub declared_drains: holdfast_schema::config::DrainNames,
 }
 
 /// Request to replace the configuration.

@@ -60,6 +60,8 @@ struct Reader {
     revision: Option<u64>,
     has_unnamed_group: bool,
     pool_has_errors: bool,
+    /// The groups that have no `health` table.
+    unchecked_groups: HashSet<String>,
     /// The rules that have errors, by the indexes of listener and rule. They are kept, so that the positions of the
     /// other rules are correct in messages.
     invalid_rules: HashSet<(usize, usize)>,
@@ -141,6 +143,7 @@ impl Reader {
         for table in top.tables("group") {
             self.group(&table);
         }
+        self.spec.derive_checks(|group| self.unchecked_groups.contains(&group.name));
         self.spec.owners = self.items(top, "owner", |index| Location::Owner(index, ""));
     }
 
@@ -176,6 +179,9 @@ impl Reader {
             group.backends = ignored.items(table, "backend", |_| Location::Cluster("")).into();
             group.discovery = ignored.items(table, "discovery", |_| Location::Cluster(""));
             return;
+        }
+        if health.is_none() {
+            self.unchecked_groups.insert(group.name.clone());
         }
         for table in [Some(table), health.as_ref()].into_iter().flatten() {
             self.note_spans(table, Location::Group(index, ""));

@@ -210,7 +210,7 @@ impl Service {
                 "proxies do not end the connections of an unhealthy server",
             );
         }
-        (options.retries, options.persistence_table) = (0, None);
+        (options.retries, options.persistence_table) = (None, None);
         options.reset_dead_after_ms = ListenerOptions::default().reset_dead_after_ms;
     }
 

@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use holdfast_admin::{ConfigDocument, Status};
 use holdfast_config::{CheckedCluster, check_cluster};
-use holdfast_schema::cluster::name_list;
 use holdfast_schema::config::{ClusterSpec, format_millis};
 use serde_json::json;
 
@@ -33,9 +32,8 @@ pub struct ApplyArgs {
     /// Apply the file even if the configuration has changed since the file's `revision`
     #[arg(long)]
     pub overwrite: bool,
-    /// Keep backends and sources drained although the file does not drain them
-    #[arg(long)]
-    pub keep_drains: bool,
+    #[arg(long = "keep-drains", hide = true)]
+    _keep_drains: bool,
     /// Do not ask for confirmation
     #[arg(long, short = 'y')]
     pub yes: bool,
@@ -70,11 +68,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let path = args.file.path();
     let mut checked = check(&path)?;
     let document = edit::current(client).await?.value;
-    let mut with_drains = checked.spec.clone();
-    let drains = drift::keep_drains(&document.spec, &mut with_drains);
-    if args.keep_drains {
-        checked.spec = with_drains;
-    }
+    let kept = drift::keep_drains(&document, &mut checked.spec);
     let changes = diff::changes(&document.spec, &checked.spec);
     let uncovered = coverage::notes(client, &document.spec, &checked.spec, true).await;
     let mut report = json!({
@@ -86,18 +80,10 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     if !uncovered.is_empty() {
         report["certificate_notes"] = json!(uncovered);
     }
-    if !drains.is_empty() {
-        let names = name_list(drains.iter().map(String::as_str));
-        let (field, line) = match args.keep_drains {
-            true => ("kept_drains", format!("note: the drain of {names} is kept")),
-            false => (
-                "ended_drains",
-                format!("warning: this file ends the drain of {names}; --keep-drains keeps it"),
-            ),
-        };
-        report[field] = json!(drains);
+    if let Some(note) = drift::kept_note(&kept) {
+        report["kept_drains"] = json!(kept);
         if !output.is_json() {
-            output.note(&line);
+            output.note(&note);
         }
     }
     let stale = !args.overwrite
@@ -206,12 +192,10 @@ async fn is_lan(context: &Context) -> bool {
 
 /// Implements `holdfast config diff`, which compares a file with the current configuration without applying the file.
 /// Returns whether they differ.
-pub async fn compare(context: &Context, path: &Path, keep_drains: bool) -> Result<bool, Failure> {
+pub async fn compare(context: &Context, path: &Path) -> Result<bool, Failure> {
     let mut spec = check(path)?.spec;
     let document = edit::current(&context.client).await?.value;
-    if keep_drains {
-        drift::keep_drains(&document.spec, &mut spec);
-    }
+    drift::keep_drains(&document, &mut spec);
     let changes = drift::changes(&context.client, &document.spec, spec).await?;
     let report = json!({ "revision": document.revision, "changes": changes });
     context.output.result(&report, || match changes.is_empty() {

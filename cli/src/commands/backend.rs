@@ -70,15 +70,14 @@ pub enum BackendCommand {
         #[command(flatten)]
         note: Note,
     },
-    /// Resume sending new sessions to a drained backend
+    /// Resume sending new sessions to a drained backend, once it has passed new health checks
     Undrain {
         #[command(flatten)]
         id: DrainedBackend,
-        /// First wait until the backend has passed `rise` new health checks in a row
-        #[arg(long)]
-        wait: bool,
-        /// How long to wait; the backend stays drained after a timeout
-        #[arg(long, default_value = "2m", value_name = "DURATION", value_parser = values::time, requires = "wait")]
+        #[arg(long = "wait", hide = true)]
+        _wait: bool,
+        /// How long to wait for a successful health check; the backend stays drained after a timeout
+        #[arg(long, default_value = "2m", value_name = "DURATION", value_parser = values::time)]
         timeout: u32,
         #[command(flatten)]
         note: Note,
@@ -206,9 +205,10 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             );
             start_drain(context, &id, deadline, note).await?.print(context.output, &message)
         }
-        BackendCommand::Undrain { id, wait, timeout, note } => {
+        BackendCommand::Undrain { id, timeout, note, .. } => {
             let id = BackendId::from(id);
-            if wait {
+            let options = note.options();
+            if options.force.is_none() {
                 let mut progress = Progress::new(context.output);
                 readiness::wait(&context.client, &id, timeout, |state| {
                     progress.show(&format!("{id}: waiting: {state}"), state.to_owned())
@@ -217,7 +217,7 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             }
             let message = format!("backend {id} is no longer draining");
             let adjustment = BackendAdjustment { draining: Some(false), ..Default::default() };
-            let editor = editor(note.options());
+            let editor = editor(options);
             let undrained = editor.adjust(&id, adjustment, |spec| undrain(spec, &id)).await?;
             undrained.print(context.output, &message)
         }

@@ -19,6 +19,7 @@ use crate::describe::history::{message_text, notes_text, time_text, user_text};
 use crate::diff;
 use crate::failure::Failure;
 use crate::operations::coverage;
+use crate::operations::drift;
 use crate::operations::edit;
 use crate::operations::problems::pending_text;
 use crate::table::Table;
@@ -37,9 +38,8 @@ pub struct DiffArgs {
     /// Exit with 8 if there is a difference
     #[arg(long)]
     exit_code: bool,
-    /// Ignore the drains that `holdfast apply --keep-drains` would keep
-    #[arg(long)]
-    keep_drains: bool,
+    #[arg(long = "keep-drains", hide = true)]
+    _keep_drains: bool,
 }
 
 #[derive(Args, Debug)]
@@ -81,7 +81,7 @@ async fn print_difference(context: &Context, args: DiffArgs) -> Result<bool, Fai
     let from = match (number, args.to) {
         // An existing file whose name is a number is still read as a file.
         (Some(from), to) if to.is_some() || !path.is_file() => from,
-        (_, None) => return apply::compare(context, &path, args.keep_drains).await,
+        (_, None) => return apply::compare(context, &path).await,
         (_, Some(_)) => {
             return Err(Failure::usage(
                 "a file can be compared only with the current revision",
@@ -90,13 +90,10 @@ async fn print_difference(context: &Context, args: DiffArgs) -> Result<bool, Fai
         }
     };
     let old = fetch(context, from).await?.value;
-    let mut new = match args.to {
+    let new = match args.to {
         Some(to) => fetch(context, to).await?.value,
         None => edit::current(&context.client).await?.value,
     };
-    if args.keep_drains {
-        crate::operations::drift::keep_drains(&old.spec, &mut new.spec);
-    }
     let changes = diff::changes(&old.spec, &new.spec);
     let report = json!({ "from": from, "revision": new.revision, "changes": changes });
     context.output.result(&report, || match changes.is_empty() {
@@ -177,7 +174,11 @@ pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Fail
         Some(revision) => revision,
         None => previous_revision(context, &current).await?,
     };
-    let restored = fetch(context, to).await?.value.spec;
+    let mut restored = fetch(context, to).await?.value.spec;
+    let kept = drift::keep_drains(&current, &mut restored);
+    if let Some(note) = drift::kept_note(&kept).filter(|_| !output.is_json()) {
+        output.note(&note);
+    }
     let changes = diff::changes(&current.spec, &restored);
     let mut report = json!({
         "revision": current.revision,

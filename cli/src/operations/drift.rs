@@ -1,10 +1,9 @@
 //! Compares a cluster file with the running configuration, which also contains the operators' drains.
 
-use std::collections::HashMap;
-
 use holdfast_admin::redact::{self};
-use holdfast_admin::{CompareRequest, Comparison};
-use holdfast_schema::config::{ClusterSpec, REDACTED, parse_endpoint};
+use holdfast_admin::{CompareRequest, Comparison, ConfigDocument};
+use holdfast_schema::cluster::name_list;
+use holdfast_schema::config::{ClusterSpec, DrainNames, REDACTED};
 use hyper::Method;
 use serde_json::json;
 
@@ -12,44 +11,16 @@ use crate::client::Client;
 use crate::diff::{self, Change, ChangeKind};
 use crate::failure::Failure;
 
-/// Copies the drains in `current` into `file`. Returns the backends and sources that applying `file` would otherwise
-/// have undrained.
-pub fn keep_drains(current: &ClusterSpec, file: &mut ClusterSpec) -> Vec<String> {
-    let (groups, mut kept): (HashMap<_, _>, _) =
-        (current.groups.iter().map(|group| (&group.name, group)).collect(), Vec::new());
-    for group in &mut file.groups {
-        let Some(old) = groups.get(&group.name) else { continue };
-        let drained: HashMap<_, _> = old
-            .backends
-            .iter()
-            .filter(|b| b.draining)
-            .map(|b| (&b.name, b.drain_deadline_ms))
-            .collect();
-        for backend in group.backends.iter_mut().filter(|backend| !backend.draining) {
-            if let Some(deadline_ms) = drained.get(&backend.name) {
-                (backend.draining, backend.drain_deadline_ms) = (true, *deadline_ms);
-                kept.push(format!("{}/{}", group.name, backend.name));
-            }
-        }
-        for source in &mut group.discovery {
-            let Some(old) = old.discovery.iter().find(|old| old.name == source.name) else {
-                continue;
-            };
-            let declared = source.clone();
-            for address in old
-                .drained
-                .iter()
-                .filter_map(|entry| parse_endpoint(entry.split_whitespace().next()?).ok())
-            {
-                if source.drain_of(address).is_none() {
-                    source.drain(address, old.drain_of(address).flatten());
-                }
-            }
-            source.draining |= old.draining;
-            kept.extend((*source != declared).then(|| format!("{}/{}", group.name, source.name)));
-        }
-    }
-    kept
+/// Copies the drains that commands began into `file`, as the director does. Returns those that `file` lacked.
+pub fn keep_drains(current: &ConfigDocument, file: &mut ClusterSpec) -> DrainNames {
+    current.spec.keep_drains(file, &current.declared_drains)
+}
+
+/// The note about the drains that a change keeps.
+pub fn kept_note(kept: &DrainNames) -> Option<String> {
+    let names = name_list(kept.iter().map(String::as_str));
+    let note = format!("note: the drain of {names} is kept; `holdfast backend undrain` ends it");
+    Some(note).filter(|_| !kept.is_empty())
 }
 
 /// Returns the changes that applying `file` would make. If the secrets in `current` are redacted, asks the director to

@@ -1,4 +1,4 @@
-//! Waits until a backend has passed new health checks. Checks that began before the wait do not count.
+//! Waits until a backend is healthy and passes a new health check.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::failure::Failure;
 /// The longest pause between two checks.
 const MAX_INTERVAL_MS: u32 = 2_000;
 
-/// Waits until the backend has passed `rise` health checks in a row. `progress` receives the state after each check.
+/// Waits until the backend passes a check. `progress` receives the cause of each failure.
 pub async fn wait(
     client: &Client,
     id: &BackendId,
@@ -21,47 +21,37 @@ pub async fn wait(
     mut progress: impl FnMut(&str),
 ) -> Result<(), Failure> {
     let path = Item::Backend { id, needs_group: false }.path() + "/check";
-    let (mut passed, mut state) = (0, None);
-    let checks =
-        async {
-            loop {
-                let result = match client.send::<CheckResult>(Method::POST, &path, &()).await {
-                    // After the first result, count an unavailable director as a failed check instead of giving up,
-                    // because another director may respond to the next request.
-                    Err(failure)
-                        if state.is_some()
-                            && matches!(failure.code(), "unreachable" | "unavailable") =>
-                    {
-                        CheckResult {
-                            failure: Some(failure.message().to_owned()),
-                            rise: 1,
-                            interval_ms: MAX_INTERVAL_MS,
-                        }
-                    }
-                    response => response?.value,
-                };
-                passed = if result.failure.is_some() { 0 } else { passed + 1 };
-                if passed >= result.rise.max(1) {
-                    return Ok(());
+    let mut state = None;
+    let checks = async {
+        loop {
+            let mut pause_ms = MAX_INTERVAL_MS;
+            let cause = match client.send::<CheckResult>(Method::POST, &path, &()).await {
+                Ok(response) => {
+                    pause_ms = pause_ms.min(response.value.interval_ms);
+                    response.value.failure
                 }
-                progress(state.insert(
-                    result.failure.unwrap_or_else(|| {
-                        format!("{passed} of {} checks have passed", result.rise)
-                    }),
-                ));
-                tokio::time::sleep(Duration::from_millis(
-                    result.interval_ms.min(MAX_INTERVAL_MS).into(),
-                ))
-                .await;
-            }
-        };
+                Err(failure) => match failure.code() {
+                    // The backend has no check, or its source no longer lists it.
+                    "precondition" | "not-found" => None,
+                    // Another director may respond to the next request.
+                    "unreachable" | "unavailable" if state.is_some() => {
+                        Some(failure.message().to_owned())
+                    }
+                    _ => return Err(failure),
+                },
+            };
+            let Some(cause) = cause else { return Ok(()) };
+            progress(state.insert(cause));
+            tokio::time::sleep(Duration::from_millis(pause_ms.into())).await;
+        }
+    };
     let result = tokio::time::timeout(Duration::from_millis(timeout_ms.into()), checks).await;
     result.unwrap_or_else(|_| {
-        let (after, state) =
-            (format_millis(timeout_ms), state.as_deref().unwrap_or("no check has ended"));
+        let after = format_millis(timeout_ms);
+        let state = state.as_deref().unwrap_or("no check has ended");
         Err(Failure::deadline(
             format!("backend {id} is not ready after {after}: {state}"),
-            "it was not undrained; repair the server, and try again",
+            "it was not undrained; repair the server and try again, or use --force REASON",
         ))
     })
 }

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use holdfast_admin::ClusterStatus;
 use holdfast_schema::config::{
-    CheckType, ClusterSpec, GroupSpec, ListenerProtocol, ListenerSpec, RequestBody, RuleSpec,
-    Settings,
+    CheckType, ClusterSpec, GroupSpec, HealthCheck, ListenerProtocol, ListenerSpec, RequestBody,
+    RuleSpec, Settings,
 };
 use holdfast_schema::format::Format;
 
@@ -74,15 +74,14 @@ impl Site {
         let mut group = GroupSpec::new(name);
         let port = port.unwrap_or(if protocol.is_proxied() { 80 } else { address.port() });
         servers::add(&mut group, list, Some(port)).map_err(|cause| ("servers", cause))?;
-        let check = &mut group.health.check;
-        if protocol == ListenerProtocol::Udp {
-            check.kind = CheckType::Udp;
-        } else if let Some(path) = path {
-            (check.kind, check.path) =
-                (if group.backend_tls { CheckType::Https } else { CheckType::Http }, path);
-        } else {
-            check.tls = group.backend_tls;
-        }
+        let listener = ListenerSpec::new(name, address.ip(), address.port(), protocol, name);
+        group.health.check = match path.filter(|_| protocol != ListenerProtocol::Udp) {
+            Some(path) => {
+                let kind = if group.backend_tls { CheckType::Https } else { CheckType::Http };
+                HealthCheck { kind, path, ..Default::default() }
+            }
+            None => group.default_check(&[&listener]),
+        };
         Ok(Site {
             group,
             protocol,

@@ -1,12 +1,13 @@
 //! Tests the commands that change one listener, group or backend. The fake director supports the API routes for single
 //! items.
 
-use holdfast_admin::ErrorCode;
+use holdfast_admin::{CheckResult, ErrorCode};
 use serde_json::{Value, json};
 
 use crate::fake::{FakeDirector, Reply, done, error, example, ok, read_item};
 
 const BACKEND: &str = "/v1/groups/web/backends/web-1";
+const CHECK: &str = "POST /v1/groups/web/backends/web-1/check";
 
 /// A director with the example configuration, in which `web-1` drains with a deadline. `write` supplies the reply to
 /// every write request.
@@ -17,6 +18,7 @@ fn director(write: impl Fn() -> Reply + Send + 'static) -> FakeDirector {
         (backend.draining, backend.drain_deadline_ms) = (true, Some(9_000));
         match request.line().as_str() {
             "GET /v1/config" => ok(&json!({ "revision": 7, "spec": spec })),
+            CHECK => ok(&CheckResult::default()),
             _ => read_item(&spec, request).unwrap_or_else(&write),
         }
     })
@@ -33,18 +35,21 @@ fn requests(command: &str) -> (String, Value) {
 #[test]
 fn deployment_commands_send_only_an_adjustment() {
     let patch = "PATCH /v1/groups/web/backends";
-    for (command, reads, change) in [
-        ("set web web-1 --weight 5", false, json!({ "weight": 5 })),
-        ("undrain web web-1", false, json!({ "draining": false })),
-        ("drain web web-1", true, json!({ "draining": true, "drain_deadline_ms": 9_000 })),
+    let read = format!("GET {BACKEND}");
+    for (command, first, change) in [
+        ("set web web-1 --weight 5", None, json!({ "weight": 5 })),
+        ("undrain web web-1", Some(CHECK), json!({ "draining": false })),
+        ("undrain web web-1 --wait", Some(CHECK), json!({ "draining": false })),
+        ("undrain web web-1 --force broken", None, json!({ "draining": false })),
+        ("drain web web-1", Some(&read), json!({ "draining": true, "drain_deadline_ms": 9_000 })),
         (
             "drain web web-1 --deadline 1m",
-            false,
+            None,
             json!({ "draining": true, "drain_deadline_ms": 60_000 }),
         ),
     ] {
         let (lines, body) = requests(&format!("backend {command}"));
-        assert_eq!(lines, if reads { format!("GET {BACKEND}, {patch}") } else { patch.into() });
+        assert_eq!(lines, first.map_or(patch.into(), |first| format!("{first}, {patch}")));
         assert_eq!(body["backends"], json!({ "web-1": change }));
     }
 }

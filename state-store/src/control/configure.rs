@@ -43,6 +43,10 @@ pub(super) fn configure(
         spec.groups.iter().map(|g| (g.name.clone(), assign_group_ids(cluster, g))).collect();
     let listeners: Vec<_> =
         spec.listeners.iter().map(|l| (l.name.clone(), assign_listener_id(cluster, l))).collect();
+    if cluster.format >= Format::TWELFTH {
+        let declared = &mut cluster.extensions.declared_drains;
+        *declared = cluster.spec.declared_drains_after(spec, declared);
+    }
     cluster.spec = spec.clone();
     groups.extend(proxies::group(cluster).map(|group| (group.spec.name.clone(), group)));
     cluster.groups.retain(|name, _| is_owned(name));

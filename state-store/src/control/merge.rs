@@ -100,6 +100,7 @@ fn value(cluster: &ClusterState, kind: &str, name: &str) -> Option<Value> {
             Extensions {
                 choices: _,
                 drains: _,
+                declared_drains: _,
                 tie_breaker: _,
                 stopped: _,
                 merging: _,

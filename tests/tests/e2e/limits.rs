@@ -73,11 +73,11 @@ fn check_retries(cluster: &Cluster, clients: &Clients) -> Result<()> {
             Err(error) => Err(error),
         })
     };
-    let without = refused()?;
-    cluster.holdfast("listener set refusing --retries 1")?;
-    cluster.wait_until_applied(&[])?;
     let with = refused()?;
-    ensure!(without > 0 && with == 0, "{without} refused without a retry, {with} with one");
+    cluster.holdfast("listener set refusing --retries 0")?;
+    cluster.wait_until_applied(&[])?;
+    let without = refused()?;
+    ensure!(without > 0 && with == 0, "{without} refused without a retry, {with} by default");
     until("the retries are counted", TIMEOUT, || {
         Ok(cluster.total("holdfast_core_events_total", &["event=\"syns_retried\""])? > 0.0)
     })

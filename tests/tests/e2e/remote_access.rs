@@ -186,19 +186,19 @@ fn changes_predict_their_effect(laptop: &Laptop, tokens: &[String; 4]) -> Result
         )?
         .ok()?;
     for (token, line, code, text) in [
-        (viewer, "config diff git.toml", 0, "drain: true -> false"),
-        (viewer, "config diff git.toml --exit-code", 8, "drain: true -> false"),
+        (viewer, "config diff git.toml --exit-code", 0, "no difference"),
         (viewer, "config diff git.toml --exit-code --keep-drains", 0, "no difference"),
-        (viewer, "config diff secret.toml --exit-code --keep-drains", 8, "cannot read"),
-        (editor, "apply git.toml --dry-run", 0, "ends the drain of site/b1"),
-        (editor, "apply git.toml --keep-drains", 0, "nothing to change"),
+        (viewer, "config diff secret.toml --exit-code", 8, "cannot read"),
+        (editor, "apply git.toml --dry-run", 0, "the drain of site/b1 is kept"),
+        (editor, "apply git.toml", 0, "nothing to change"),
         (editor, "apply typo.toml --dry-run", 0, "site, serving backends: 2 -> 0"),
-        (editor, "apply typo.toml --keep-drains --keep-serving", 6, "404"),
-        (editor, "group set site --path /typo --keep-serving", 6, "404"),
-        (deployer, "backend drain site b2 --keep-serving", 0, "revision"),
-        (deployer, "backend undrain site b1", 0, "revision"),
-        (deployer, "backend drain site b3 --keep-serving", 6, "no serving backend"),
-        (deployer, "backend undrain site b2 --wait", 0, "revision"),
+        (editor, "apply typo.toml --keep-drains", 6, "404"),
+        (editor, "group set site --path /typo", 6, "404"),
+        (deployer, "backend drain site b2", 0, "revision"),
+        (deployer, "backend undrain site b1 --timeout 1s", 7, "site/b1 is not ready"),
+        (deployer, "backend undrain site b1 --force test", 0, "revision"),
+        (deployer, "backend drain site b3", 6, "no serving backend"),
+        (deployer, "backend undrain site b2", 0, "revision"),
     ] {
         laptop.expect(token, &format!("holdfast {line}"), code, text).context(line)?;
     }

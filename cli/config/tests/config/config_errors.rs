@@ -454,6 +454,7 @@ fn invalid_health_checks_are_refused() {
 fn file_with_warnings_is_accepted() {
     let text = listener_with("protocol = \"udp\"")
         .replace("name = \"b1\"", "name = \"b1\"\nweight = 0")
+        .replace("[[group.backend]]", "health = { type = \"tcp\" }\n[[group.backend]]")
         + "[[group]]\nname = \"spare\"\n";
     let warnings = check_cluster(&text, "c.toml").unwrap().warnings;
     let found: Vec<(usize, &str)> = warnings.iter().map(|w| (w.line, w.message.as_str())).collect();
@@ -462,11 +463,11 @@ fn file_with_warnings_is_accepted() {
         [
             (10, "every backend of group \"web\" has weight 0 or is draining"),
             (
-                9,
+                11,
                 "group \"web\" serves UDP only, but is checked by TCP connections to the same port"
             ),
-            (16, "group \"spare\" has no backends"),
-            (16, "no listener uses group \"spare\""),
+            (17, "group \"spare\" has no backends"),
+            (17, "no listener uses group \"spare\""),
         ]
     );
 }

@@ -105,6 +105,8 @@ fn apply_settings(
     let origin = &service.origin;
     let is_tcp = listener.transport() == Protocol::Tcp;
     listener.mode = service.mode;
+    let can_retry =
+        listener.protocol == ListenerProtocol::Tcp && listener.mode == ForwardingMode::FullNat;
     if let Some(idle) = if is_tcp { service.tcp_idle_ms } else { service.udp_idle_ms } {
         listener.idle_timeout_ms =
             clamp(context, origin, "idle-timeout", idle, &limits::IDLE_TIMEOUT_MS);
@@ -164,8 +166,10 @@ fn apply_settings(
     // client.
     let per_client = options.max_connections_per_client.or(options.max_new_connections_per_client);
     options.client_prefix6 = (listener.vip.is_ipv6() && per_client.is_some()).then_some(128);
-    options.retries =
-        clamp(context, origin, "retries", options.retries.into(), &limits::RETRIES) as u8;
+    // The source programs retry only if they are told to, so the value is written even if it is 0.
+    let retries = options.retries.unwrap_or(0).into();
+    let retries = clamp(context, origin, "retries", retries, &limits::RETRIES) as u8;
+    options.retries = can_retry.then_some(retries);
     options.persistence_table = options.persistence_table.as_deref().map(valid_name);
     options.udp_replies = options.udp_replies.filter(|_| !is_tcp);
     if !is_tcp && options.client_address != ClientAddress::None {

@@ -79,7 +79,7 @@ pub fn translate<'s>(
     service.tcp_idle_ms = proxy::idle_timeout(context, &front.proxy, &back.proxy, false);
     let options = &mut service.options;
     options.scheduler = back.proxy.scheduler.unwrap_or(Scheduler::RoundRobin);
-    options.retries = backend.retries;
+    options.retries = Some(backend.retries);
     options.client_address = backend.client_address;
     options.reset_dead_after_ms = backend.resets_dead.then_some(0);
     sticking::persistence(context, back.section, file.tables, service);

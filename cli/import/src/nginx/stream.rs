@@ -184,7 +184,7 @@ fn server<'s>(
     }
     if settings.next_upstream != Some(false) && service.protocol.is_none() {
         let tries = settings.tries.unwrap_or(u32::MAX).min(servers.servers.len() as u32);
-        options.retries = tries.saturating_sub(1).min(u8::MAX.into()) as u8;
+        options.retries = Some(tries.saturating_sub(1).min(u8::MAX.into()) as u8);
     }
     scope.limit(settings.limit, &mut service);
     Module::Stream.explain_rest(context, &block.children);

@@ -76,10 +76,7 @@ pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Marku
         && (plan.forecast.as_ref().is_some_and(is_unready)
             || refusal.is_some_and(|problem| problem.code == "deadline"));
     let needs_reason = needs_force || skips_checks;
-    let flags =
-        [(plan.undrained.is_some() && !skips_checks, " --wait"), (needs_force, " --force REASON")];
-    let flags: String =
-        flags.into_iter().filter_map(|(applies, flag)| applies.then_some(flag)).collect();
+    let flags = if needs_reason { " --force REASON" } else { "" };
     let lines = plan.forecast.as_ref().map(forecast::lines).unwrap_or_default();
     let alarm = if plan.loses_service() { Tone::Bad } else { Tone::Warn };
     let line = |words: &Vec<String>| {

@@ -168,7 +168,7 @@ impl Core {
         let copy = copy.filter(|_| incarnation.creator == self.table.me());
         let has_syn = side == Side::Client && session.cookie().is_none();
         let refusals = copy.map(|copy| copy.refusals).or(has_syn.then(Refusals::default))?;
-        let refusals = refusals.with(session.backend(), listener.options.retries)?;
+        let refusals = refusals.with(session.backend(), listener.options.retries())?;
         let (tables, key) = (ctx.tables, &session.key());
         let excluded = |id| refusals.backends().contains(&id);
         let chooser =

@@ -11,7 +11,7 @@ use super::director::*;
 use crate::dual_stack::read;
 
 fn retrying(backends: usize, retries: u8) -> Director {
-    Director::new((FullNat, Tcp), &vec![1; backends], |o| o.retries = retries)
+    Director::new((FullNat, Tcp), &vec![1; backends], |o| o.retries = Some(retries))
 }
 
 /// Answers a forwarded SYN with a reset, as a closed port does.
@@ -35,6 +35,14 @@ fn retried_syn_keeps_options_and_connects() {
     assert_eq!(refuse(&mut director, &first).0, Verdict::Drop(DropReason::ReplyDenied));
     assert_eq!(director.complete(from), Ok(backend));
     assert_eq!(director.count(Count::SynsRetried), 1);
+}
+
+#[test]
+fn refused_syn_is_retried_by_default() {
+    let mut director = Director::new((FullNat, Tcp), &[1, 1], |_| {});
+    let first = director.send(&director.syn(client(1, 2_000)));
+    let second = refuse(&mut director, &first);
+    assert_eq!(destination(&second), Ok(3 - destination(&first).unwrap()));
 }
 
 #[test]

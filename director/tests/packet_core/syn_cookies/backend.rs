@@ -94,7 +94,7 @@ fn syn_is_repeated_until_the_client_of_a_silent_backend_is_reset() {
 
 #[test]
 fn refusal_is_retried_and_then_resets_the_client() {
-    let mut rig = Rig::with((false, false), |options| options.retries = 1);
+    let mut rig = Rig::with((false, false), |options| options.retries = Some(1));
     rig.case.cluster.listeners.get_mut("modes-tcp").unwrap().spec.group = "web".into();
     rig.case.lab.install(&rig.case.cluster);
     let (expected, first) = (rig.open(), rig.connection.unwrap().1);

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{BackendId, CertificateContent, DirectorId, GroupId, Member, StorageKeyId};
 use crate::bucket::BucketKey;
+use crate::config::DrainNames;
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
@@ -57,6 +58,9 @@ pub struct Extensions {
     /// The directors that have lost quarantined LIPs through a change of the configuration. (Since format 12.)
     #[serde(skip_serializing_if = "is_default")]
     pub former_lip_owners: BTreeMap<IpAddr, DirectorId>,
+    /// The drains that a whole configuration began, and that another one may therefore end. (Since format 12.)
+    #[serde(skip_serializing_if = "is_default")]
+    pub declared_drains: DrainNames,
 }
 
 /// A removed member.
@@ -110,7 +114,7 @@ impl Extensions {
     }
 
     pub(super) fn needs_format_12(&self) -> bool {
-        !self.former_lip_owners.is_empty()
+        !self.former_lip_owners.is_empty() || !self.declared_drains.is_empty()
     }
 
     pub(super) fn needs_format_11(&self) -> bool {

@@ -148,7 +148,7 @@ impl ListenerSpec {
         let mut options = ListenerOptions {
             client_address: ClientAddress::ProxyV2,
             // A proxy that is stopping refuses new connections before its health check fails.
-            retries: 3,
+            retries: Some(3),
             reset_dead_after_ms: self.options.reset_dead_after_ms.or(Some(RESET_DEAD_AFTER_MS)),
             backend_port: None,
             scheduler: Default::default(),

@@ -79,7 +79,7 @@ settings! {
     since 8 {
         /// How long the backends of a source that lists nothing stay in reserve. It needs format 11.
         "remove-after" remove_after_ms: Option<u32> => Kind::Millis(limits::REMOVE_AFTER_MS),
-            absent("until they become unhealthy");
+            absent("`\"30s\"`");
     }
     other {
         /// See [`Settings::unknown`].
@@ -170,8 +170,12 @@ impl DiscoverySpec {
     /// Returns the address's drain deadline in milliseconds: `Some(None)` if the drain has no deadline, and `None` if
     /// `drained` does not list the address.
     pub fn drain_of(&self, address: SocketAddr) -> Option<Option<u32>> {
-        let mut items = self.drained.iter().filter_map(|text| parse_drained(text));
-        items.find(|(listed, _)| *listed == address).map(|(_, deadline_ms)| deadline_ms)
+        self.drains().find(|(listed, _)| *listed == address).map(|(_, deadline_ms)| deadline_ms)
+    }
+
+    /// The addresses in `drained`, with their deadlines in milliseconds.
+    pub(super) fn drains(&self) -> impl Iterator<Item = (SocketAddr, Option<u32>)> {
+        self.drained.iter().filter_map(|text| parse_drained(text))
     }
 
     /// Lists an address in `drained`.
@@ -190,7 +194,7 @@ impl DiscoverySpec {
 
     /// Whether an item of `drained` has a deadline.
     pub(super) fn has_drain_deadline(&self) -> bool {
-        self.drained.iter().any(|text| matches!(parse_drained(text), Some((_, Some(_)))))
+        self.drains().any(|(_, deadline_ms)| deadline_ms.is_some())
     }
 
     /// The DNS name, key prefix or file name that the source queries.

@@ -26,7 +26,8 @@ settings! {
         /// The group's name, unique among the groups. Listeners without a `group` use the group named `default`.
         "name" name: String = String::new() => Kind::Name, required();
         /// How the backends are checked.
-        "health" health: HealthSpec = HealthSpec::default() => Kind::Table(&HEALTH), absent("`{ type = \"tcp\" }`");
+        "health" health: HealthSpec = HealthSpec::default() => Kind::Table(&HEALTH),
+            absent("the type `udp` if all listeners of the group use UDP, `mysql` for port 3306, and otherwise `tcp`");
         /// The backends.
         "backend" backends: Shared<Vec<BackendSpec>> = Shared::default() => Kind::Tables(&BACKEND), absent("no declared backends");
     }

@@ -21,9 +21,6 @@ const MAX_STEPS: usize = 32;
 /// The length of an MD5 digest and of a SHA-256 digest, in bytes.
 const DIGEST_BYTES: [usize; 2] = [16, 32];
 
-/// The standard port of MySQL and MariaDB.
-const MYSQL_PORT: u16 = 3306;
-
 impl Validator<'_> {
     /// Checks the values of a health check. `item` describes the group or backend that has the check.
     pub(super) fn check_health_values(
@@ -174,7 +171,8 @@ impl Validator<'_> {
                         (cause, set_port)
                     }
                     (_, Some(Some(ports)))
-                        if check.kind == CheckType::Tcp && ports.contains(&MYSQL_PORT) =>
+                        if check.kind == CheckType::Tcp
+                            && ports.contains(&super::defaults::MYSQL_PORT) =>
                     {
                         let cause = "gets `tcp` checks, which MySQL counts as failed connections";
                         let hint =

@@ -181,7 +181,8 @@ settings! {
         "client-prefix6" client_prefix6: Option<u8> => Kind::Integer(limits::PREFIX6_LENGTH), absent("64");
         /// The number of other backends to try when a backend answers a client's SYN with a reset or an ICMP error, or has
         /// not answered when the client repeats the SYN.
-        "retries" retries: u8 => Kind::Integer(limits::RETRIES), only(&[TCP, Only::Is("mode", &["full-nat"])]);
+        "retries" retries: Option<u8> => Kind::Integer(limits::RETRIES),
+            only(&[TCP, Only::Is("mode", &["full-nat"])]), absent("2");
         /// The action for a new connection when no backend is available. `drop`: the client retries until it times
         /// out. `reject`: the client receives a TCP reset or an ICMP port unreachable error.
         "no-backend" no_backend: NoBackend => Kind::OneOf(NoBackend::WORDS);

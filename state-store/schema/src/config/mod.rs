@@ -5,8 +5,10 @@
 
 mod address_groups;
 mod backend;
+mod defaults;
 mod discovery;
 mod discovery_rules;
+mod drains;
 mod duration;
 mod encoding;
 mod format_1;
@@ -46,6 +48,7 @@ mod write;
 pub use address_groups::AddressGroup;
 pub use backend::{BackendSpec, endpoint_text};
 pub use discovery::{AddressFamily, DiscoverySpec, DiscoveryType, EtcdEndpoint};
+pub use drains::DrainNames;
 pub use duration::{DurationError, format_millis, parse_millis};
 pub use forwarding::{groups_of, is_unicast};
 pub use group::{GroupKind, GroupSpec};

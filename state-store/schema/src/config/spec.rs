@@ -57,12 +57,14 @@ impl ClusterSpec {
             let (http, item) =
                 (&listener.options.http, || format!("listener \"{}\"", listener.name));
             collect_above(listener, level, item, &mut used);
-            // These two keys gained new values in later releases, so the required `KEY_LEVEL` depends on the value.
+            // These keys gained new values in later releases, so the required `KEY_LEVEL` depends on the value.
             let decrypts =
                 listener.protocol == super::ListenerProtocol::Tls && !http.certificates.is_empty();
             for (key, since) in [
                 ("certificates", if decrypts { 6 } else { 1 }),
                 ("redirect", http.redirect_level()),
+                // At level 8, 0 is the default, which a director omits when it stores or sends the configuration.
+                ("retries", if listener.options.retries == Some(0) { 9 } else { 1 }),
             ] {
                 used.extend((since > level.max(1)).then(|| UsedKey {
                     key: key.into(),

@@ -42,9 +42,24 @@ pub(super) fn apply(cluster: &mut ClusterState, new: &NewEdit) -> Result<(), Ref
         | Edit::RemoveBackend { group, .. } => derive_group(cluster, group),
         Edit::AdjustBackends { group, backends } => adjust_derived(cluster, group, backends),
     }
+    update_declared_drains(cluster, &new.edit);
     cluster.revision += 1;
     lips::assign(cluster);
     Ok(())
+}
+
+/// Forgets the declared drains that an edit has ended, or that its command has taken over.
+fn update_declared_drains(cluster: &mut ClusterState, edit: &Edit) {
+    let declared = &mut cluster.extensions.declared_drains;
+    if declared.is_empty() {
+        return;
+    }
+    *declared = &*declared & &cluster.spec.drains();
+    if let Edit::AdjustBackends { group, backends } = edit {
+        for (name, _) in backends.iter().filter(|(_, change)| change.draining.is_some()) {
+            declared.remove(&GroupSpec::drain_name(group, name));
+        }
+    }
 }
 
 /// Applies an edit to a configuration, without validating the result. A refusal leaves the configuration unchanged.

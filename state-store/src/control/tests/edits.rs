@@ -28,7 +28,7 @@ pub(crate) fn weight(name: &str, weight: u16) -> Edit {
     adjust(name, BackendAdjustment { weight: Some(weight), ..Default::default() })
 }
 
-fn drain(name: &str, drain_deadline_ms: Option<u32>) -> Edit {
+pub(super) fn drain(name: &str, drain_deadline_ms: Option<u32>) -> Edit {
     adjust(name, BackendAdjustment { weight: None, draining: Some(true), drain_deadline_ms })
 }
 
@@ -80,7 +80,7 @@ impl Cluster {
         command(edit, Some(basis), None)
     }
 
-    fn lead(&mut self, mut command: ControlCommand) -> Result<(), RefusalCode> {
+    pub(super) fn lead(&mut self, mut command: ControlCommand) -> Result<(), RefusalCode> {
         stamp(&self.record.cluster, &mut command);
         self.propose(command).map(drop).map_err(|refusal| refusal.code)
     }
@@ -109,6 +109,8 @@ fn edit_has_effect_of_whole_configuration() {
         assert_eq!(outcome, expected.map(drop).map_err(|refusal| refusal.code), "{edit:?}");
         edited.record.cluster.requests.clear();
         replaced.record.cluster.requests.clear();
+        // The one intended difference is that an edit declares no drain.
+        replaced.record.cluster.extensions.declared_drains.clear();
         assert_eq!(edited.record, replaced.record, "{edit:?}");
         accepted += usize::from(outcome.is_ok());
     }

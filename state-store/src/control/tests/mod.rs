@@ -3,6 +3,7 @@
 mod certificates;
 mod config;
 mod discovery;
+mod drains;
 pub(crate) mod edits;
 mod extensions;
 mod format;

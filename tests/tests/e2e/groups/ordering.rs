@@ -84,7 +84,7 @@ pub fn check_retries(lab: &Lab, cluster: &Cluster, clients: &Clients) -> Result<
     let _servers = Server::on_all(lab, 9002)?;
     net::filter(lab.backend(), "input", "tcp dport 9002 reject with icmpx type admin-prohibited;")?;
     net::filter(&lab.backends[1].netns, "input", "tcp dport 9002 drop;")?;
-    let text = service("retry", 9002, "scheduler = 'first'\nretries = 2", NO_CHECKS);
+    let text = service("retry", 9002, "scheduler = 'first'", NO_CHECKS);
     apply(cluster, &(text + &backends(lab, 9002, "")), &[])?;
     let from = [(); 12].map(|()| clients.new_address());
     for connection in clients.begin(&from, Target::Tcp(front(9002)))? {

@@ -212,9 +212,6 @@ impl Path {
         options.allow = given.allow.clone();
         options.persistence_ms = inputs.service.affinity_ms();
         options.persistence_table = options.persistence_ms.map(|_| "clients".to_owned());
-        if self.mode == FullNat && protocol == Protocol::Tcp {
-            options.retries = 2;
-        }
         if self.uses_node_ports {
             let missing = || format!("port {number} has no nodePort; set one");
             options.backend_port = Some(port.node_port.ok_or_else(missing)?);

@@ -35,6 +35,7 @@ use super::caller::Caller;
 use super::change::{Guards, make};
 use super::change_summary::summarise;
 use super::changed_items;
+use super::drains;
 use super::error::ApiError;
 use super::history;
 use super::key_support;
@@ -55,6 +56,7 @@ pub async fn read(State(api): State<Api>) -> Result<Json<ConfigDocument>, ApiErr
         spec: cluster.spec.clone(),
         key_level: Some(KEY_LEVEL),
         keeps_history: cluster.format >= Format::SIXTH,
+        declared_drains: cluster.extensions.declared_drains.clone(),
     }))
 }
 
@@ -64,13 +66,15 @@ pub async fn compare(
     State(api): State<Api>,
     request: Result<Json<CompareRequest>, JsonRejection>,
 ) -> Result<Json<Comparison>, ApiError> {
-    let [given, current] = [super::cluster::body(request)?.spec, latest(&api).await?.spec.clone()]
-        .map(|mut spec| {
-            spec.listeners.sort_by(|a, b| a.name.cmp(&b.name));
-            spec.groups.sort_by(|a, b| a.name.cmp(&b.name));
-            spec.owners.sort_by(|a, b| a.name.cmp(&b.name));
-            spec
-        });
+    let mut given = super::cluster::body(request)?.spec;
+    let cluster = latest(&api).await?;
+    cluster.spec.keep_drains(&mut given, &cluster.extensions.declared_drains);
+    let [given, current] = [given, cluster.spec.clone()].map(|mut spec| {
+        spec.listeners.sort_by(|a, b| a.name.cmp(&b.name));
+        spec.groups.sort_by(|a, b| a.name.cmp(&b.name));
+        spec.owners.sort_by(|a, b| a.name.cmp(&b.name));
+        spec
+    });
     Ok(Json(Comparison { equal: given == current }))
 }
 
@@ -168,8 +172,10 @@ pub(super) async fn replace(
     change: ConfigChange,
     cause: Cause,
 ) -> Result<EditResponse, ApiError> {
-    let ConfigChange { expected_revision: expected, spec, force, note, confirm_within_ms, .. } =
-        change;
+    let ConfigChange {
+        expected_revision: expected, mut spec, force, note, confirm_within_ms, ..
+    } = change;
+    let kept = cluster.spec.keep_drains(&mut spec, &cluster.extensions.declared_drains);
     let (author, message) = describe(api, caller, note.unwrap_or_default()).await?;
     if let Some(within_ms) = confirm_within_ms {
         if !CONFIRM_WITHIN_MS.contains(&within_ms) {
@@ -183,11 +189,15 @@ pub(super) async fn replace(
     // Require that `cluster` is the expected revision, because it is used to check the caller's rights and to find the
     // sessions that the change would end.
     control::require_revision(cluster, expected)?;
+    if !caller.dry_run {
+        drains::await_checks(api, cluster, &spec).await?;
+    }
     let message = message.unwrap_or_else(|| summarise(&cluster.spec, &spec));
     let guards = Guards::unless(&force);
     let new = NewRevision { expected, spec, cause, author, message, force, confirm_within_ms };
     let made = make(api, caller, cluster, whole_command(cluster, new), guards).await?;
-    Ok(EditResponse { forecast: made.forecast, ..response(caller, made.revision, ended_sessions) })
+    let done = response(caller, made.revision, ended_sessions);
+    Ok(EditResponse { notes: Vec::from_iter(drains::note(&kept)), forecast: made.forecast, ..done })
 }
 
 /// Builds the command that replaces the whole configuration. The kind of command depends on the cluster's format.

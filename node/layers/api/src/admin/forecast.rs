@@ -256,11 +256,7 @@ pub async fn check_backend(
     let mut result = api.health.runner.check_now(id).await.ok_or_else(|| {
         let message =
             format!("backend {group}/{name} has no health check, so its readiness is unknown");
-        ApiError::new(
-            ErrorCode::Precondition,
-            message,
-            "give its group a check, or undrain it without --wait",
-        )
+        ApiError::new(ErrorCode::Precondition, message, "give its group a check")
     })?;
     if api.health.current().healthy.get(&id) != Some(&true) {
         result

@@ -189,7 +189,7 @@ async fn run(
     let body = body.map_err(|e| bad_request(format!("cannot read the body: {e}")))?;
     let query = parts.uri.query().unwrap_or_default().to_owned();
     let input = tokio::task::spawn_blocking(move || Input::read(route, &query, body));
-    let Input { query, body, dry_run, warnings } = input.await.map_err(internal)??;
+    let Input { query, body, dry_run, warnings, omits_check } = input.await.map_err(internal)??;
     (record.dry_run, record.ignored_fields) = (dry_run.then(|| route.dry_run()), warnings.len());
     if record.dry_run == Some(DryRun::Refused) {
         let (method, path) = (route.method(), route.path());
@@ -198,6 +198,7 @@ async fn run(
     parts.uri = format!("{}?{query}", parts.uri.path()).parse().map_err(bad_request)?;
     let changes_nothing = dry_run || route.dry_run() == DryRun::ReadOnly;
     parts.extensions.insert(Caller { dry_run: changes_nothing, ..caller });
+    parts.extensions.insert(omits_check);
     let mut response = next.run(Request::from_parts(parts, body.into())).await;
     if let Some(first) = warnings.first() {
         let value = format!("299 - {first:?}").try_into().map_err(internal)?;

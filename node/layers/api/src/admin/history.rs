@@ -85,7 +85,13 @@ pub async fn read(
         ApiError::new(ErrorCode::BadRequest, "the revision must be a whole number", "")
     })?;
     let spec = spec_of(&api, revision).await?;
-    Ok(Json(ConfigDocument { revision, spec, key_level: Some(KEY_LEVEL), keeps_history: true }))
+    Ok(Json(ConfigDocument {
+        revision,
+        spec,
+        key_level: Some(KEY_LEVEL),
+        keeps_history: true,
+        declared_drains: Default::default(),
+    }))
 }
 
 /// `POST /v1/config/rollback`

@@ -12,6 +12,7 @@ mod cluster;
 mod config;
 pub mod directors;
 mod discovery;
+mod drains;
 pub mod error;
 mod explain_request;
 mod exposure;

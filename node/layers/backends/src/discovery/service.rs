@@ -102,18 +102,15 @@ impl Leader {
         let before = std::mem::take(&mut self.unlisted);
         for (name, group) in &cluster.groups {
             for source in &group.spec.discovery {
-                let Some((ms, state)) =
-                    source.remove_after_ms.zip(cluster.discovery.source(name, &source.name))
-                else {
-                    continue;
-                };
+                let Some(state) = cluster.discovery.source(name, &source.name) else { continue };
+                let time = Duration::from_millis(source.remove_after_ms().into());
                 let addresses = state.backends.iter().filter(|(_, backend)| backend.unlisted);
                 for backend in addresses.filter_map(|(address, _)| {
                     group.backends.get(&discovered_name(&source.name, *address))
                 }) {
                     let since =
                         before.get(&backend.id).map_or_else(Instant::now, |(since, _)| *since);
-                    self.unlisted.insert(backend.id, (since, Duration::from_millis(ms.into())));
+                    self.unlisted.insert(backend.id, (since, time));
                 }
             }
         }

@@ -84,7 +84,7 @@ impl Samples {
             mss: n.is_multiple_of(2).then_some(1_400),
             // The tagged layout encodes every key in the same way, so a few keys of different types suffice.
             ports: NumberSet::new([83..=83, 8_000..=8_100]).filter(|_| n == 3),
-            retries: u8::from(n == 3),
+            retries: (n == 3).then_some(1),
             ..Default::default()
         };
         covering_range([tunnels.len(), addresses.len()]).map(option).collect()

@@ -39,6 +39,7 @@ impl Samples {
                 .then(|| (socket(31).ip(), DirectorId(32)))
                 .into_iter()
                 .collect(),
+            declared_drains: (self.0 >= 12).then(|| "web/b1".to_owned()).into_iter().collect(),
             tie_breaker: self.members().pop().map(|member| Member { id: DirectorId(16), ..member }),
             stopped: [DirectorId(17)].into(),
             merging: Merging {

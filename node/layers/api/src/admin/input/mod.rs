@@ -44,7 +44,13 @@ pub struct Input {
     /// Describes each field or parameter that is ignored. If several items of one type have the same ignored field, it
     /// is reported once.
     pub warnings: Vec<String>,
+    /// Whether the body is a group without `health`.
+    pub omits_check: OmitsCheck,
 }
+
+/// Tells a handler that the client omitted a group's health check, whose default depends on the group's listeners.
+#[derive(Clone, Copy, Debug)]
+pub struct OmitsCheck(pub bool);
 
 fn refusal(message: impl Into<String>) -> ApiError {
     let hint = "nothing was changed; `GET /v1/openapi.json` describes the fields";
@@ -82,6 +88,8 @@ impl Input {
         walk.object(&shapes.query, &parameters, Place::Query(&shapes.body))?;
         walk.object(&shapes.body, &fields, Place::Body(&shapes.query))?;
         let warnings = walk.warnings;
+        let has_check = fields.get("spec").is_some_and(|spec| spec.get("health").is_some());
+        let omits_check = OmitsCheck(route == Route::PutGroup && !has_check);
         let complete = match route {
             Route::PutListener => json_defaults::listener,
             Route::PutGroup => json_defaults::group,
@@ -92,7 +100,7 @@ impl Input {
             body = serde_json::to_vec(&fields).map_err(|e| refusal(e.to_string()))?.into();
         }
         let query = serde_urlencoded::to_string(&parameters).map_err(|e| refusal(e.to_string()))?;
-        Ok(Input { query, body, dry_run, warnings })
+        Ok(Input { query, body, dry_run, warnings, omits_check })
     }
 }
 

@@ -2,10 +2,10 @@
 
 mod submit;
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::extract::{Path, State};
+use axum::{Extension, Json};
 use holdfast_admin::{
     BackendAdjustment, BackendAdjustments, EditOptions, EditResponse, ErrorCode, ItemDocument,
     ItemList,
@@ -20,6 +20,7 @@ use super::caller::Caller;
 use super::cluster::body;
 use super::config::latest;
 use super::error::ApiError;
+use super::input::OmitsCheck;
 use super::omitted_keys::{SubmittedItem, read_bytes};
 use crate::features::Api;
 use submit::submit;
@@ -137,11 +138,20 @@ pub async fn put_group(
     State(api): State<Api>,
     caller: Caller,
     Path(name): Path<String>,
+    Extension(OmitsCheck(omits_check)): Extension<OmitsCheck>,
     request: Body,
 ) -> Edited {
     let item = SubmittedItem::<GroupSpec>::read(request)?;
     require_name(&name, &item.change.spec.name)?;
-    let edit = |cluster: &ClusterState| Ok(Edit::PutGroup(Box::new(item.complete(cluster))));
+    let edit = |cluster: &ClusterState| {
+        let mut group = item.complete(cluster);
+        if omits_check {
+            let listeners = cluster.spec.listeners.iter();
+            let users = Vec::from_iter(listeners.filter(|l| l.groups().contains(&name.as_str())));
+            group.health.check = group.default_check(&users);
+        }
+        Ok(Edit::PutGroup(Box::new(group)))
+    };
     submit(&api, &caller, &item.change.options, edit).await
 }
 
@@ -179,14 +189,7 @@ pub async fn put_backend(
         let backend = Box::new(item.complete(cluster, &group));
         Ok(Edit::PutBackend { group: group.clone(), backend })
     };
-    let was_draining = api
-        .node
-        .cluster()
-        .is_some_and(|c| c.backend_named(&group, &name).is_some_and(|b| b.spec.draining));
-    let mut done = submit(&api, &caller, &item.change.options, edit).await?;
-    let ends_drain = was_draining && !item.change.spec.draining;
-    done.notes.extend(ends_drain.then(|| format!("this change ends the drain of {group}/{name}")));
-    Ok(done)
+    submit(&api, &caller, &item.change.options, edit).await
 }
 
 /// `DELETE /v1/groups/GROUP/backends/NAME`

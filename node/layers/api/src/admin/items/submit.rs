@@ -1,6 +1,7 @@
 //! Checks an edit and proposes it. If another request changes the same item meanwhile, the edit is checked and proposed
 //! again.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use axum::Json;
@@ -8,7 +9,9 @@ use holdfast_admin::{EditOptions, EditResponse, ErrorCode, SessionCount};
 use holdfast_schema::cluster::{
     Cause, ClusterState, ControlCommand, Edit, NewEdit, NewRevision, RevisionCommand,
 };
-use holdfast_schema::config::{validate, warnings};
+use holdfast_schema::config::{
+    ClusterSpec, DrainNames, GroupSpec, HealthCheck, validate, warnings,
+};
 use holdfast_schema::format::Format;
 use holdfast_state_store::control::edits::change_spec;
 use holdfast_state_store::control::edits::checks::{Scope, basis, version};
@@ -19,7 +22,7 @@ use crate::admin::change::Guards;
 use crate::admin::change_summary::summarise;
 use crate::admin::cluster::COMMAND_TIMEOUT;
 use crate::admin::error::ApiError;
-use crate::admin::{change, config};
+use crate::admin::{change, config, drains};
 use crate::features::Api;
 
 /// The longest pause before another attempt, in milliseconds. Pauses are random, so that competing requests do not
@@ -34,20 +37,39 @@ pub async fn submit(
     edit_of: impl Fn(&ClusterState) -> Result<Edit, ApiError>,
 ) -> Result<Json<EditResponse>, ApiError> {
     let (author, message) = config::describe(api, caller, options.note.clone()).await?;
-    let started = Instant::now();
+    let mut started = Instant::now();
+    let mut awaits_checks = !caller.dry_run;
     loop {
         let cluster = config::latest(api).await?;
-        let edit = edit_of(&cluster)?;
-        let scope = Scope::of(&cluster, &edit)?;
+        let mut edit = edit_of(&cluster)?;
+        // A caller that names the item's version has seen its drains, and ends them on purpose.
+        let kept = match options.expected_version {
+            Some(_) => DrainNames::new(),
+            None => drains::keep_in_edit(&cluster, &mut edit),
+        };
+        let mut scope = Scope::of(&cluster, &edit)?;
         require_version(&cluster, &edit, options.expected_version.as_deref())?;
-        if scope.new == *scope.old {
-            let (message, same) =
-                ("nothing to change".to_owned(), config::response(caller, cluster.revision, None));
-            return Ok(Json(EditResponse { unchanged: true, message, ..same }));
+        if scope.new == *scope.old && !drains::takes_over(&cluster, &edit) {
+            return Ok(Json(EditResponse {
+                unchanged: true,
+                message: "nothing to change".to_owned(),
+                notes: Vec::from_iter(drains::note(&kept)),
+                ..config::response(caller, cluster.revision, None)
+            }));
         }
+        if std::mem::take(&mut awaits_checks)
+            && drains::await_checks(api, &cluster, &scope.new).await?
+        {
+            // The cluster may have changed during the checks.
+            started = Instant::now();
+            continue;
+        }
+        let derived = derive_checks(&edit, &mut scope);
         let cluster = config::assume_format_for(api, caller, cluster.clone(), &scope.new);
         let ended_sessions = check(api, caller, &cluster, (&edit, &scope), options).await?;
-        let notes = notes(&cluster, &scope, message.is_some());
+        let whole = (!derived.is_empty()).then(|| scope.new.clone());
+        let mut notes = notes(&cluster, &scope, message.is_some());
+        notes.extend(derived.into_iter().chain(drains::note(&kept)));
         let needs_others = options.force.is_none() && withdraws_backend(&cluster, &edit);
         // An undrain or a positive weight is harmless, and need not examine the whole configuration.
         let is_harmless = is_adjustment(&edit) && !needs_others;
@@ -55,6 +77,9 @@ pub async fn submit(
         // An edit with a `basis` fails if its item has changed concurrently. An adjustment (a drain, undrain or new
         // weight) needs a basis only if the request sets `expected_version`, or if it relies on the other backends.
         let is_based = !is_adjustment(&edit) || options.expected_version.is_some() || needs_others;
+        if needs_others {
+            edit = with_whole_group(edit, &scope.new);
+        }
         let new = NewEdit {
             basis: is_based.then(|| basis(&cluster, &edit)),
             edit,
@@ -63,7 +88,7 @@ pub async fn submit(
             message: message.clone().unwrap_or_else(|| summarise(&scope.old, &scope.new)),
             force: options.force.clone(),
         };
-        let command = command(&cluster, new, needs_others)?;
+        let command = command(&cluster, new, whole)?;
         match change::make(api, caller, &cluster, command, guards).await {
             Ok(made) => {
                 let done = config::response(caller, made.revision, ended_sessions);
@@ -173,21 +198,50 @@ fn require_version(
     Err(ApiError::new(ErrorCode::RevisionConflict, message, "read it, and repeat your change"))
 }
 
-/// Builds the control command for an edit. Before format 7, the command contains the whole configuration, so it
-/// conflicts with any concurrent change.
+/// Turns an edit of one backend into an edit of its group. The `basis` of a backend does not cover the other backends,
+/// so two directors could otherwise each remove one of the last two.
+fn with_whole_group(edit: Edit, new: &ClusterSpec) -> Edit {
+    let (Edit::PutBackend { group, .. } | Edit::RemoveBackend { group, .. }) = &edit else {
+        return edit;
+    };
+    let changed = new.groups.iter().find(|candidate| candidate.name == *group);
+    changed.map_or(edit, |group| Edit::PutGroup(Box::new(group.clone())))
+}
+
+/// Gives the default check to the groups that get their first listener and whose check was never set. Returns a note
+/// for each group whose check changes.
+fn derive_checks(edit: &Edit, scope: &mut Scope<'_>) -> Vec<String> {
+    let Edit::PutListener(listener) = edit else { return Vec::new() };
+    let mut first: HashSet<&str> = listener.groups().into_iter().collect();
+    for group in scope.old.listeners.iter().flat_map(|listener| listener.groups()) {
+        first.remove(group);
+    }
+    let is_unset = |group: &GroupSpec| {
+        first.contains(group.name.as_str())
+            && group.health.check == HealthCheck::default()
+            && group.backends.iter().all(|backend| backend.health.is_empty())
+    };
+    let note = |group: &GroupSpec| {
+        let check = &group.health.check;
+        let kind = if check.tls { "TLS" } else { check.kind.word() };
+        format!("group {} now has the {kind} check, which suits this listener", group.name)
+    };
+    scope.new.derive_checks(is_unset).into_iter().map(note).collect()
+}
+
+/// Builds the control command for an edit. If the edit changes further items, `whole` is the resulting configuration.
+/// Then, and before format 7, the command contains the whole configuration, so it conflicts with any concurrent change.
 fn command(
     cluster: &ClusterState,
     new: NewEdit,
-    needs_others: bool,
+    whole: Option<ClusterSpec>,
 ) -> Result<ControlCommand, ApiError> {
-    // The `basis` of a backend does not cover the other backends, so two directors could each remove one of the last
-    // two. Such an edit replaces the whole configuration, so that it conflicts with any concurrent change. The basis of
-    // an adjustment covers the whole group.
-    if cluster.format >= Format::SEVENTH && (!needs_others || is_adjustment(&new.edit)) {
+    if cluster.format >= Format::SEVENTH && whole.is_none() {
         return Ok(ControlCommand::Revision(RevisionCommand::Edit(Box::new(new))));
     }
     let NewEdit { edit, author, message, force, .. } = new;
-    let (expected, mut spec, cause) = (cluster.revision, cluster.spec.clone(), Cause::Change);
+    let (expected, cause) = (cluster.revision, Cause::Change);
+    let mut spec = whole.unwrap_or_else(|| cluster.spec.clone());
     change_spec(&mut spec, &edit)?;
     let new =
         NewRevision { expected, spec, cause, author, message, force, confirm_within_ms: None };
@@ -237,7 +291,7 @@ mod tests {
         let new = NewEdit { edit, basis: None, validated: None, author, message, force: None };
         for format in [Format::FIFTH, Format::SIXTH, Format::SEVENTH] {
             cluster.format = format;
-            assert_eq!(command(&cluster, new.clone(), false).unwrap().required_format(), format);
+            assert_eq!(command(&cluster, new.clone(), None).unwrap().required_format(), format);
         }
     }
 }

@@ -1,0 +1,84 @@
+//! Resolves the defaults that are not a type's zero value or that depend on other items. Files, commands, the admin
+//! API, the console and Kubernetes all get them from here.
+//!
+//! The encoding omits a key that has its type's default. A key with another default is therefore an `Option`, and is
+//! read through its method.
+
+use std::collections::HashMap;
+
+use super::{
+    CheckType, ClusterSpec, DiscoverySpec, GroupSpec, HealthCheck, ListenerOptions, ListenerSpec,
+};
+use crate::flow::Protocol;
+
+const RETRIES: u8 = 2;
+const REMOVE_AFTER_MS: u32 = 30_000;
+pub(super) const MYSQL_PORT: u16 = 3306;
+
+impl ListenerOptions {
+    /// The `retries` in force. Only TCP listeners with full NAT can retry.
+    pub fn retries(&self) -> u8 {
+        self.retries.unwrap_or(RETRIES)
+    }
+}
+
+impl DiscoverySpec {
+    /// The `remove-after` in force.
+    pub fn remove_after_ms(&self) -> u32 {
+        self.remove_after_ms.unwrap_or(REMOVE_AFTER_MS)
+    }
+}
+
+impl GroupSpec {
+    /// The check that suits the group and the listeners that use it.
+    pub fn default_check(&self, listeners: &[&ListenerSpec]) -> HealthCheck {
+        let is_udp = |listener: &&ListenerSpec| listener.transport() == Protocol::Udp;
+        let is_mysql = |listener: &&ListenerSpec| self.is_mysql_for(listener);
+        let kind = if listeners.is_empty() {
+            CheckType::Tcp
+        } else if listeners.iter().all(is_udp) {
+            CheckType::Udp
+        } else if listeners.iter().all(is_mysql) {
+            // MySQL blocks a host that repeatedly connects without logging in.
+            CheckType::Mysql
+        } else {
+            CheckType::Tcp
+        };
+        HealthCheck { kind, tls: self.backend_tls && kind == CheckType::Tcp, ..Default::default() }
+    }
+
+    /// Whether a listener sends all its connections to MySQL's port.
+    fn is_mysql_for(&self, listener: &ListenerSpec) -> bool {
+        let declared = self.backends.iter().map(|backend| backend.address.port());
+        let discovered = self.discovery.iter().map(|source| source.port.unwrap_or(0));
+        let mut ports: Vec<u16> = declared.chain(discovered).collect();
+        if ports.is_empty() {
+            ports.push(0);
+        }
+        let target = |port| listener.backend_ports((listener.vip, port).into()).only();
+        listener.protocol == super::ListenerProtocol::Tcp
+            && ports.into_iter().all(|port| target(port) == Some(MYSQL_PORT))
+    }
+}
+
+impl ClusterSpec {
+    /// Gives the default check to each group that `selects` accepts. Returns the groups whose check has changed.
+    pub fn derive_checks(&mut self, selects: impl Fn(&GroupSpec) -> bool) -> Vec<&GroupSpec> {
+        let mut users: HashMap<&str, Vec<&ListenerSpec>> = HashMap::new();
+        for listener in self.listeners.iter() {
+            for group in listener.groups() {
+                users.entry(group).or_default().push(listener);
+            }
+        }
+        let mut changed = Vec::new();
+        for group in self.groups.iter_mut().filter(|group| selects(group)) {
+            let listeners = users.get(group.name.as_str()).map_or(&[][..], Vec::as_slice);
+            let check = group.default_check(listeners);
+            if group.health.check != check {
+                group.health.check = check;
+                changed.push(&*group);
+            }
+        }
+        changed
+    }
+}
