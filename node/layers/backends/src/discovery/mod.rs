@@ -6,7 +6,8 @@
 //!
 //! `dns`, `etcd` and `file` query one source each, and `poll` repeats the queries. `recent` completes partial DNS
 //! answers. `rules` and `plan` turn the answers into changes of the cluster's state, which `service` proposes.
-//! `sessions` finds the vanished backends that can be removed, and [`report`] presents the state to operators.
+//! `reserve` limits the time of unlisted backends, `sessions` finds the vanished backends that can be removed, and
+//! [`report`] presents the state to operators.
 //! [`departed`] removes the former backends of the owners' services in the same way.
 
 mod answer;
@@ -18,6 +19,7 @@ mod plan;
 mod poll;
 mod recent;
 pub mod report;
+mod reserve;
 mod rules;
 mod service;
 pub mod sessions;

@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use holdfast_node_cluster::Node;
 use holdfast_schema::cluster::{
-    BackendId, ClusterState, ControlCommand, ControlOutcome, SourceUpdate, discovered_name,
+    BackendId, ClusterState, ControlCommand, ControlOutcome, SourceUpdate,
 };
 use tokio::time::Instant;
 
 use super::plan::{self, Inputs};
 use super::poll::Pollers;
+use super::reserve::Reserve;
 use super::{Discovery, sessions};
 
 /// The minimum interval between two iterations of the discovery loop. It limits the rate of Raft proposals.
@@ -46,7 +47,11 @@ struct Leader {
 pub async fn run(discovery: Arc<Discovery>) {
     let (node, mut leader) = (&discovery.node, None::<Leader>);
     let (mut changes, mut alone_from) = (node.changes(), None);
+    let mut reserve = Reserve::default();
     loop {
+        if let Some(cluster) = node.cluster() {
+            reserve.observe(&cluster);
+        }
         let has_leader = node.store.groups().first().is_none_or(|control| control.leader.is_some());
         alone_from = alone_from.or(Some(Instant::now() + LEADERLESS)).filter(|_| !has_leader);
         let until_alone = alone_from.map(|at| at.saturating_duration_since(Instant::now()));
@@ -69,7 +74,7 @@ pub async fn run(discovery: Arc<Discovery>) {
             continue;
         };
         let leader = leader.get_or_insert_with(|| Leader::new(term));
-        leader.step(&discovery, cluster).await;
+        leader.step(&discovery, cluster, &reserve).await;
         tokio::time::sleep(STEP_INTERVAL).await;
         if leader.planned.is_some() {
             let expiries = leader.unlisted.values().map(|(since, time)| *since + *time);
@@ -98,25 +103,20 @@ impl Leader {
     }
 
     /// Starts and ends the timers of `remove-after`. A new leader starts them again.
-    fn time_unlisted(&mut self, cluster: &ClusterState) {
+    fn time_unlisted(&mut self, cluster: &ClusterState, reserve: &Reserve) {
         let before = std::mem::take(&mut self.unlisted);
-        for (name, group) in &cluster.groups {
-            for source in &group.spec.discovery {
-                let Some(state) = cluster.discovery.source(name, &source.name) else { continue };
-                let time = Duration::from_millis(source.remove_after_ms().into());
-                let addresses = state.backends.iter().filter(|(_, backend)| backend.unlisted);
-                for backend in addresses.filter_map(|(address, _)| {
-                    group.backends.get(&discovered_name(&source.name, *address))
-                }) {
-                    let since =
-                        before.get(&backend.id).map_or_else(Instant::now, |(since, _)| *since);
-                    self.unlisted.insert(backend.id, (since, time));
-                }
-            }
+        for (id, time) in reserve.limits(cluster) {
+            let since = before.get(&id).map_or_else(Instant::now, |(since, _)| *since);
+            self.unlisted.insert(id, (since, time));
         }
     }
 
-    async fn step(&mut self, discovery: &Arc<Discovery>, cluster: Arc<ClusterState>) {
+    async fn step(
+        &mut self,
+        discovery: &Arc<Discovery>,
+        cluster: Arc<ClusterState>,
+        reserve: &Reserve,
+    ) {
         let node = &discovery.node;
         let planned = self.planned.take().filter(|(planned, _)| Arc::ptr_eq(planned, &cluster));
         if planned.is_none() {
@@ -125,7 +125,7 @@ impl Leader {
             // checking the sessions of all directors.
             self.vanished = self.term.map(|_| sessions::vanished(&cluster)).unwrap_or_default();
             self.idle_before.retain(|id| self.vanished.contains(id));
-            self.time_unlisted(&cluster);
+            self.time_unlisted(&cluster, reserve);
         }
         let expired = self.unlisted.iter().filter(|(_, (since, time))| since.elapsed() >= *time);
         let expired: BTreeSet<BackendId> = expired.map(|(id, _)| *id).collect();
