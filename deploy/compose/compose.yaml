@@ -7,6 +7,8 @@ x-container: &container
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   tmpfs: [/run]
+  # By default, Docker lets a container's log fill the disk.
+  logging: {driver: json-file, options: {max-size: 50m, max-file: "4"}}
 
 services:
   director:

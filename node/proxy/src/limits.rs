@@ -52,7 +52,15 @@ pub(crate) const REPLAY_BYTES: usize = 64 << 10;
 /// The size up to which a buffered request body stays in memory.
 pub(crate) const BUFFER_MEMORY: usize = 64 << 10;
 /// The space that buffered bodies leave free on their disk, unless a tenth of the disk is less.
-pub(crate) const DISK_RESERVE: u64 = 1 << 30;
+const DISK_RESERVE: u64 = 1 << 30;
+
+/// The number of bytes that can be written to a disk while `reserves` times its reserve stays free. A director on this
+/// machine may keep its data on the same disk.
+pub(crate) fn spare_bytes(disk: &nix::sys::statvfs::Statvfs, reserves: u64) -> u64 {
+    let [size, free] = [disk.blocks(), disk.blocks_available()]
+        .map(|blocks| blocks.saturating_mul(disk.fragment_size()));
+    if size == 0 { u64::MAX } else { free.saturating_sub(reserves * DISK_RESERVE.min(size / 10)) }
+}
 /// The number of threads on which one worker reads and writes files, and checks passwords.
 pub(crate) const BLOCKING_THREADS: usize = 16;
 /// The default of `max-queued`.

@@ -15,7 +15,7 @@ use nix::sys::statvfs::fstatvfs;
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::limits::{BUFFER_MEMORY, DISK_RESERVE};
+use crate::limits::{BUFFER_MEMORY, spare_bytes};
 use crate::metrics::Metrics;
 
 /// The time between two warnings.
@@ -73,11 +73,7 @@ impl Spool {
         reserved
             .map_err(|_| io::Error::other("the buffered bodies have reached --buffer-limit"))?;
         body.length += added;
-        // A director on this machine may keep its data on the same disk.
-        let disk = fstatvfs(&body.file)?;
-        let [size, free] = [disk.blocks(), disk.blocks_available()]
-            .map(|blocks| blocks.saturating_mul(disk.fragment_size()));
-        if size > 0 && free < added + DISK_RESERVE.min(size / 10) {
+        if spare_bytes(&fstatvfs(&body.file)?, 1) < added {
             return Err(io::Error::other("the disk is nearly full"));
         }
         data.iter().try_for_each(|part| body.file.write_all(part))?;

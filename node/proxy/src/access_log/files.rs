@@ -7,9 +7,11 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{Flock, FlockArg};
+use nix::sys::statvfs::statvfs;
 use time::OffsetDateTime;
 
 use super::writer::Sink;
+use crate::limits::spare_bytes;
 
 /// The file that stores a directory's retention in days, so that the logs of a removed listener expire too.
 const DAYS_FILE: &str = ".days";
@@ -20,11 +22,48 @@ pub(super) struct Files {
     max_bytes: u64,
     /// The number of bytes that can be appended before the files must be measured again.
     room: u64,
+    /// Measures how much the logs in a directory may grow.
+    spare: fn(&Path) -> u64,
+    /// The number of bytes that were deleted to keep the disk's reserve, and have not been written again.
+    freed: u64,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Log {
+    name: String,
+    path: PathBuf,
+    size: u64,
+}
+
+/// Logs leave twice the reserve, so that request bodies can still be buffered on the same disk.
+fn spare_on_disk(directory: &Path) -> u64 {
+    // The first write creates the directory.
+    let disk = directory.ancestors().find_map(|path| statvfs(path).ok());
+    disk.map_or(u64::MAX, |disk| spare_bytes(&disk, 2))
+}
+
+/// Deletes files until `bytes` bytes are freed, and returns the number freed. The files of the current hour are kept.
+fn delete_oldest(logs: BTreeSet<Log>, bytes: u64, hour: u64) -> u64 {
+    let current = file_name(hour);
+    let mut freed = 0;
+    for log in logs {
+        if freed < bytes && log.name < current && fs::remove_file(log.path).is_ok() {
+            freed += log.size;
+        }
+    }
+    freed
 }
 
 impl Files {
     pub fn new(directory: PathBuf) -> Files {
-        Files { directory, days: BTreeMap::new(), max_bytes: u64::MAX, room: 0 }
+        Files {
+            directory,
+            days: BTreeMap::new(),
+            max_bytes: u64::MAX,
+            room: 0,
+            spare: spare_on_disk,
+            freed: 0,
+        }
     }
 
     /// Limits the total size of all listeners' files.
@@ -32,31 +71,45 @@ impl Files {
         Files { max_bytes, ..self }
     }
 
-    /// Deletes the oldest log files until another `bytes` bytes fit within the size limit. The files of the current
-    /// hour are never deleted.
-    fn reserve(&mut self, bytes: u64, hour: u64) -> io::Result<()> {
+    /// Lists the files of all listeners, oldest first.
+    fn logs(&self) -> BTreeSet<Log> {
+        let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
+        let files = entries(&self.directory).flat_map(|listener| entries(&listener.path()));
+        BTreeSet::from_iter(files.filter_map(|file| {
+            let name = file.file_name().into_string().ok().filter(|name| is_log(name))?;
+            Some(Log { name, path: file.path(), size: file.metadata().ok()?.len() })
+        }))
+    }
+
+    /// Deletes the oldest log files until another `bytes` bytes fit within the size limit.
+    fn keep_limit(&mut self, bytes: u64, hour: u64) -> io::Result<()> {
         if bytes > self.room {
-            let entries = |path: &Path| fs::read_dir(path).into_iter().flatten().flatten();
-            let logs = entries(&self.directory)
-                .flat_map(|listener| entries(&listener.path()))
-                .filter_map(|file| {
-                    let name = file.file_name().into_string().ok().filter(|name| is_log(name))?;
-                    Some((name, file.path(), file.metadata().ok()?.len()))
-                });
-            let (logs, current) = (BTreeSet::from_iter(logs), file_name(hour));
-            let mut used: u64 = logs.iter().map(|(.., size)| size).sum();
-            for (name, path, size) in logs {
-                if used + bytes > self.max_bytes && name < current && fs::remove_file(path).is_ok()
-                {
-                    used -= size;
-                }
-            }
-            self.room = self.max_bytes.saturating_sub(used);
+            let logs = self.logs();
+            let used: u64 = logs.iter().map(|log| log.size).sum();
+            let freed = delete_oldest(logs, (used + bytes).saturating_sub(self.max_bytes), hour);
+            self.room = self.max_bytes.saturating_sub(used - freed);
         }
         self.room = self
             .room
             .checked_sub(bytes)
             .ok_or_else(|| io::Error::other("this hour's files have reached --log-limit"))?;
+        Ok(())
+    }
+
+    /// Keeps the logs from growing into the disk's reserve: new lines then replace the oldest ones. No more is deleted
+    /// than is written, so that another program that fills the disk does not erase the logs.
+    fn keep_reserve(&mut self, bytes: u64, hour: u64) -> io::Result<()> {
+        if bytes <= (self.spare)(&self.directory) {
+            self.freed = 0;
+            return Ok(());
+        }
+        if bytes > self.freed {
+            self.freed += delete_oldest(self.logs(), bytes - self.freed, hour);
+        }
+        self.freed = self
+            .freed
+            .checked_sub(bytes)
+            .ok_or_else(|| io::Error::other("the disk is nearly full"))?;
         Ok(())
     }
 
@@ -106,7 +159,8 @@ impl Files {
 
 impl Sink for Files {
     fn append(&mut self, listener: &str, hour: u64, lines: &mut &[u8]) -> io::Result<()> {
-        self.reserve(lines.len() as u64, hour)?;
+        self.keep_limit(lines.len() as u64, hour)?;
+        self.keep_reserve(lines.len() as u64, hour)?;
         let path = self.directory.join(listener).join(file_name(hour));
         self.open(listener, &path)
             .and_then(|file| append_lines(file, lines, File::write_all))
@@ -183,5 +237,26 @@ mod tests {
         assert_eq!(result.unwrap_err().kind(), ErrorKind::StorageFull);
         assert_eq!(fs::read_to_string(&log).unwrap(), "torn\none\n");
         assert_eq!(lines, b"two\nthree\n");
+    }
+
+    #[test]
+    fn logs_do_not_grow_into_the_reserve() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut files = Files::new(directory.path().into());
+        let append = |files: &mut Files, hour, mut lines: &[u8]| {
+            let is_written = files.append("web", hour, &mut lines).is_ok();
+            (is_written, Vec::from_iter(files.logs().iter().map(|log| log.size)))
+        };
+        files.spare = |_| u64::MAX;
+        append(&mut files, 0, b"a\nb\n");
+        append(&mut files, 1, b"c\n");
+        // Another program has filled the disk.
+        files.spare = |_| 0;
+        assert_eq!(append(&mut files, 2, b"d\n"), (true, vec![2, 2]));
+        assert_eq!(append(&mut files, 2, b"e\n"), (true, vec![2, 4]));
+        assert_eq!(append(&mut files, 2, b"f\n"), (true, vec![6]));
+        assert_eq!(append(&mut files, 2, b"g\n"), (false, vec![6]));
+        files.spare = |_| 2;
+        assert_eq!(append(&mut files, 2, b"g\n"), (true, vec![8]));
     }
 }

@@ -71,7 +71,7 @@ pub struct RunOptions {
     /// The directory for the files of access logs.
     #[arg(long, value_name = "DIR", default_value = "/var/log/holdfast-proxy")]
     pub log_dir: PathBuf,
-    /// The limit on the total size of the access log files, such as `10G`; the oldest hours are deleted first.
+    /// The limit on the total size of the access log files, such as `10G`; they always leave a reserve on their disk.
     #[arg(long, value_name = "SIZE", default_value = "unlimited", value_parser = size)]
     pub log_limit: u64,
     /// The directory with password files and error pages.
