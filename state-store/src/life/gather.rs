@@ -104,7 +104,10 @@ impl Gathering {
             }
             _ if epochs.len() + 1 < self.peers.len() => Step::Wait(reasons.join("; ")),
             Some(first) if *first != self.me => Step::Wait(format!("{first} creates the cluster")),
-            _ if before.as_ref() == Some(&epochs) => self.attempt(Step::Found),
+            _ if before.as_ref() == Some(&epochs) => {
+                self.epochs = before;
+                self.attempt(Step::Found)
+            }
             _ => {
                 self.epochs = Some(epochs);
                 Step::Wait("no peer has a cluster; confirming that".to_owned())

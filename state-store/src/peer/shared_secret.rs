@@ -42,6 +42,20 @@ impl SharedSecret {
         }
         Ok(SharedSecret(text.to_owned()))
     }
+
+    /// Whether the secret looks like the output of a generator, and not like words. That is so if it is hexadecimal, or
+    /// if it changes between lower case, upper case and other characters at every third position. Random base64 does so
+    /// at two of three.
+    pub fn looks_random(&self) -> bool {
+        let bytes = self.0.as_bytes();
+        let class = |byte: u8| [byte.is_ascii_lowercase(), byte.is_ascii_uppercase()];
+        // The separators of a phrase do not count as changes.
+        let letters = Vec::from_iter(bytes.iter().filter(|byte| byte.is_ascii_alphanumeric()));
+        let changes = letters.windows(2).filter(|pair| class(*pair[0]) != class(*pair[1])).count();
+        let is_hexadecimal =
+            letters.len() >= MIN_CHARACTERS && letters.iter().all(|byte| byte.is_ascii_hexdigit());
+        is_hexadecimal || 3 * changes >= bytes.len()
+    }
 }
 
 /// One end of a connection. It sends and receives one message, because each direction has only one nonce.
@@ -108,6 +122,20 @@ mod tests {
     use super::*;
 
     const SECRET: &str = "6d1f0c9be27a48d3a5c4f7091e3b82d6";
+
+    #[test]
+    fn only_generated_secrets_look_random() {
+        for (secret, is_random) in [
+            (SECRET, true),
+            ("3f2b8c1e-7a94-4d06-b5e3-90c1d7a2f648", true),
+            ("q7Lr0Zk/xW3mVb9TfA+cYe1HsJ8uNd5GpKo2RiB4wXE=", true),
+            ("holdfast-production-cluster-secret", false),
+            ("HoldfastProductionClusterSecret2027", false),
+            ("correct_horse_battery_staple_1234!", false),
+        ] {
+            assert_eq!(SharedSecret::parse(secret).unwrap().looks_random(), is_random, "{secret}");
+        }
+    }
 
     #[test]
     fn weak_secrets_are_refused() {

@@ -32,6 +32,8 @@ const TOKEN_LIFETIME: Duration = Duration::from_secs(600);
 const MAX_REQUESTS: usize = 64;
 const SHARDS: u16 = 64;
 
+const GUESSABLE: &str = "the secret could be guessed; replace it on all machines with the output of `openssl rand -hex 32`";
+
 /// The settings that all machines of a cluster share.
 #[derive(Clone)]
 pub struct Peers {
@@ -58,6 +60,9 @@ impl Store {
     /// Makes this machine a member unless it is one, and replies to its peers. Returns only after an error.
     pub fn gather(&self, source: PeerSource) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move {
+            if source().is_ok_and(|peers| !peers.secret.looks_random()) {
+                tracing::warn!("{GUESSABLE}");
+            }
             let me = self.shared.config.listen;
             let listener = TcpListener::bind(endpoint(me)).await;
             let listener = listener.map_err(|e| {
@@ -94,7 +99,13 @@ impl Store {
         note("asking the peers");
         while self.phase() == Phase::Waiting {
             let step = match source() {
-                Ok(peers) => self.round(&peers, state).await,
+                Ok(peers) => match self.round(&peers, state).await {
+                    // A cluster that already has such a secret must still be able to replace its machines.
+                    Step::Found if !peers.secret.looks_random() => {
+                        Step::Wait(format!("no cluster is created, because {GUESSABLE}"))
+                    }
+                    step => step,
+                },
                 Err(reason) => Step::Wait(reason),
             };
             let (reason, pause) = match step {
