@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use http_body_util::Full;
@@ -14,7 +14,7 @@ use hyper::server::conn::http1;
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
@@ -22,6 +22,28 @@ const MAX_REQUEST_BYTES: usize = 16 << 10;
 /// The maximum number of concurrent scrapes. Further scrapes are refused.
 const MAX_SCRAPES: usize = 4;
 const SCRAPE_LIMITS: Limits = Limits { connections: 128, duration: Duration::from_secs(60) };
+
+/// The maximum number of large pages that wait for their clients, and the size above which a page is large.
+const MAX_UNREAD: usize = 2 * MAX_SCRAPES;
+const LARGE_PAGE_BYTES: usize = 1 << 20;
+
+/// The connections that hold a large page, oldest first. Each is represented by the signal that closes it.
+#[derive(Default)]
+struct Unread(Mutex<VecDeque<Weak<Notify>>>);
+
+impl Unread {
+    /// Adds a connection. At the limit, it replaces the oldest one, so that stalled clients cannot block a scrape.
+    fn add(&self, close: Weak<Notify>) {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|close| close.strong_count() > 0);
+        all.push_back(close);
+        if all.len() > MAX_UNREAD
+            && let Some(oldest) = all.pop_front().and_then(|close| close.upgrade())
+        {
+            oldest.notify_one();
+        }
+    }
+}
 
 /// The limits of a server.
 #[derive(Clone, Copy)]
@@ -62,16 +84,27 @@ pub async fn serve<F: Future<Output = Page> + Send + 'static>(
     evicted: impl Fn(),
     stop: impl Future,
 ) {
-    let service = hyper::service::service_fn(move |request: Request<Incoming>| {
-        let allowed = matches!(*request.method(), Method::GET | Method::HEAD);
-        let page = allowed.then(|| page(request.uri().path()));
-        async {
-            Ok::<_, Infallible>(response(match page {
-                Some(page) => page.await,
-                None => Page::Text(StatusCode::METHOD_NOT_ALLOWED, "use GET or HEAD\n".into()),
-            }))
-        }
-    });
+    let unread = Arc::new(Unread::default());
+    let service = move |close: Weak<Notify>| {
+        let page = page.clone();
+        let unread = unread.clone();
+        hyper::service::service_fn(move |request: Request<Incoming>| {
+            let allowed = matches!(*request.method(), Method::GET | Method::HEAD);
+            let page = allowed.then(|| page(request.uri().path()));
+            let unread = unread.clone();
+            let close = close.clone();
+            async move {
+                let page = match page {
+                    Some(page) => page.await,
+                    None => Page::Text(StatusCode::METHOD_NOT_ALLOWED, "use GET or HEAD\n".into()),
+                };
+                if matches!(&page, Page::Metrics(text) if text.len() > LARGE_PAGE_BYTES) {
+                    unread.add(close);
+                }
+                Ok::<_, Infallible>(response(page))
+            }
+        })
+    };
     let mut builder = http1::Builder::new();
     builder.keep_alive(false).half_close(true).max_buf_size(MAX_REQUEST_BYTES);
     let mut open = VecDeque::<JoinHandle<_>>::new();
@@ -94,8 +127,15 @@ pub async fn serve<F: Future<Output = Page> + Send + 'static>(
             oldest.abort();
             evicted();
         }
-        let connection = builder.serve_connection(TokioIo::new(stream), service.clone());
-        open.push_back(tokio::spawn(timeout(limits.duration, connection)));
+        let close = Arc::new(Notify::new());
+        let connection =
+            builder.serve_connection(TokioIo::new(stream), service(Arc::downgrade(&close)));
+        open.push_back(tokio::spawn(async move {
+            tokio::select! {
+                _ = timeout(limits.duration, connection) => {}
+                () = close.notified() => {}
+            }
+        }));
     }
     drop(listener);
     let finished = async {
@@ -192,5 +232,21 @@ mod tests {
             let response = request(address, line).await;
             assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{response}");
         }
+    }
+
+    #[tokio::test]
+    async fn oldest_unread_page_is_dropped() {
+        const PAGE_BYTES: usize = 16 << 20;
+        let (address, listener) = bind().await;
+        tokio::spawn(serve_metrics(listener, || Ok("x".repeat(PAGE_BYTES)), |_| None));
+        let mut stalled = Vec::new();
+        for _ in 0..=MAX_UNREAD {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(b"GET /metrics HTTP/1.1\r\nHost: d1\r\n\r\n").await.unwrap();
+            stream.read_u8().await.unwrap();
+            stalled.push(stream);
+        }
+        assert!(until_closed(stalled.remove(0)).await.len() < PAGE_BYTES);
+        assert!(until_closed(stalled.remove(0)).await.len() > PAGE_BYTES);
     }
 }
