@@ -199,7 +199,7 @@ pub fn json(response: &mut Value) {
         Value::String(string) => *string = text(string),
         Value::Array(items) => items.iter_mut().for_each(json),
         Value::Object(fields) => fields.iter_mut().for_each(|(name, field)| match name.as_str() {
-            "spec" => settings(field, None, &free_text_fields()),
+            "spec" => settings(field, None, &free_text_fields(), &mut value),
             _ => json(field),
         }),
         _ => {}
@@ -213,13 +213,36 @@ fn free_text_fields() -> HashMap<&'static str, &'static str> {
     fields.chain(free_text_keys(&[&HEALTH, &STEP]).map(|key| (key.name, key.name))).collect()
 }
 
-fn settings(json: &mut Value, key: Option<&str>, keys: &HashMap<&str, &str>) {
+/// Redacts configurations so that they can still be compared: each secret gets a number, which is the same only for
+/// equal secrets.
+pub fn numbered(specs: &mut Value) {
+    let mut numbers = HashMap::new();
+    settings(specs, None, &free_text_fields(), &mut |key, text| {
+        let redacted = value(key, text);
+        if redacted == text {
+            return redacted;
+        }
+        let next = numbers.len() + 1;
+        format!("{redacted}#{}", numbers.entry(text.to_owned()).or_insert(next))
+    });
+}
+
+fn settings(
+    json: &mut Value,
+    key: Option<&str>,
+    keys: &HashMap<&str, &str>,
+    redact: &mut dyn FnMut(&str, &str) -> String,
+) {
     match (json, key) {
-        (Value::String(string), Some(key)) => *string = value(key, string),
-        (Value::Array(items), _) => items.iter_mut().for_each(|item| settings(item, key, keys)),
+        (Value::String(string), Some(key)) => *string = redact(key, string),
+        (Value::Array(items), _) => {
+            for item in items {
+                settings(item, key, keys, redact);
+            }
+        }
         (Value::Object(fields), _) => {
             for (name, field) in fields {
-                settings(field, keys.get(name.as_str()).copied(), keys);
+                settings(field, keys.get(name.as_str()).copied(), keys, redact);
             }
         }
         _ => {}

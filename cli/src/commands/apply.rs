@@ -69,7 +69,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let mut checked = check(&path)?;
     let document = edit::current(client).await?.value;
     let kept = drift::keep_drains(&document, &mut checked.spec);
-    let changes = diff::changes(&document.spec, &checked.spec);
+    let changes = diff::printable(&document.spec, &checked.spec);
     let uncovered = coverage::notes(client, &document.spec, &checked.spec, true).await;
     let mut report = json!({
         "revision": document.revision,

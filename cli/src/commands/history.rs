@@ -94,7 +94,7 @@ async fn print_difference(context: &Context, args: DiffArgs) -> Result<bool, Fai
         Some(to) => fetch(context, to).await?.value,
         None => edit::current(&context.client).await?.value,
     };
-    let changes = diff::changes(&old.spec, &new.spec);
+    let changes = diff::printable(&old.spec, &new.spec);
     let report = json!({ "from": from, "revision": new.revision, "changes": changes });
     context.output.result(&report, || match changes.is_empty() {
         true => format!("no difference between revisions {from} and {}", new.revision),
@@ -179,7 +179,7 @@ pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Fail
     if let Some(note) = drift::kept_note(&kept).filter(|_| !output.is_json()) {
         output.note(&note);
     }
-    let changes = diff::changes(&current.spec, &restored);
+    let changes = diff::printable(&current.spec, &restored);
     let mut report = json!({
         "revision": current.revision,
         "restores": to,

@@ -3,6 +3,7 @@
 
 #[cfg(test)]
 mod completeness;
+mod secrets;
 mod values;
 
 use std::collections::BTreeMap;
@@ -12,6 +13,7 @@ use holdfast_schema::config::{
     BackendSpec, CheckType, ClusterSpec, DiscoverySpec, GroupSpec, HealthSpec, Keys, ListenerSpec,
     OwnerSpec, RuleSpec, Settings, endpoint_text, format_millis,
 };
+pub use secrets::printable;
 use serde::Serialize;
 use values::{key_change, list_change, shown};
 

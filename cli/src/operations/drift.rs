@@ -31,19 +31,19 @@ pub async fn changes(
     file: ClusterSpec,
 ) -> Result<Vec<Change>, Failure> {
     if !json!(current).to_string().contains(REDACTED) {
-        return Ok(diff::changes(current, &file));
+        return Ok(diff::printable(current, &file));
     }
     let request = CompareRequest { spec: file };
     let mut visible = json!(request);
     redact::json(&mut visible);
     let visible: CompareRequest =
         serde_json::from_value(visible).map_err(|e| Failure::error(e.to_string(), ""))?;
-    let changes = diff::changes(current, &visible.spec);
+    let changes = diff::printable(current, &visible.spec);
     match client.send::<Comparison>(Method::POST, "/v1/config/compare", &request).await {
         // A director of an earlier release cannot compare secrets. Compare the file with the redacted configuration
         // instead, in which case every secret counts as changed.
         Err(failure) if matches!(failure.code(), "not-found" | "unsupported") => {
-            Ok(diff::changes(current, &request.spec))
+            Ok(diff::printable(current, &request.spec))
         }
         Ok(response) if changes.is_empty() && !response.value.equal => {
             let details = vec!["a value that your role cannot read differs".to_owned()];

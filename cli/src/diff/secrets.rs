@@ -1,0 +1,48 @@
+//! Keeps secrets out of the differences that commands print to a pipe or a file, such as the log of a pipeline.
+
+use std::io::IsTerminal;
+
+use holdfast_admin::redact;
+use holdfast_schema::config::ClusterSpec;
+use serde_json::json;
+
+use super::{Change, changes};
+
+/// Like [`changes`], but redacts the secrets unless standard output is a terminal.
+pub fn printable(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
+    if std::io::stdout().is_terminal() { changes(old, new) } else { redacted(old, new) }
+}
+
+fn redacted(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
+    let mut both = json!([old, new]);
+    redact::numbered(&mut both);
+    let [old, new]: [ClusterSpec; 2] =
+        serde_json::from_value(both).expect("only free text was replaced");
+    changes(&old, &new)
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_config::{parse_cluster, reference::EXAMPLE_CLUSTER};
+    use holdfast_schema::config::{Keys, Value};
+
+    use super::*;
+    use crate::diff::print;
+
+    #[test]
+    fn changed_secret_is_listed_without_its_value() {
+        let with = |secret: &str| {
+            let mut spec = parse_cluster(EXAMPLE_CLUSTER, "example").unwrap();
+            assert!(spec.listeners[0].set("quic-key", Some(&Value::text(secret))));
+            spec.groups[0].health.check.path = format!("/?key={secret}");
+            spec
+        };
+        assert_eq!(redacted(&with("hunter2"), &with("hunter2")), []);
+        for old in [with("hunter1"), ClusterSpec::default()] {
+            let found = redacted(&old, &with("hunter2"));
+            assert_eq!(found.len(), changes(&old, &with("hunter2")).len());
+            let text = print(&found);
+            assert!(text.contains("quic-key") && !text.contains("hunter"), "{text}");
+        }
+    }
+}
