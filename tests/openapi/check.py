@@ -96,7 +96,8 @@ def inspect_sessions():
 
 def change_service(listener, group):
     document = call("config")
-    owner = {"name": "shop", "vip_pool": ["192.0.2.16/28"], "max_listeners": 9, "drain_deadline_ms": 0}
+    owner = {"name": "shop", "vip_pool": ["192.0.2.16/28"], "max_listeners": 9, "drain_deadline_ms": 0,
+             "backend_subnets": ["0.0.0.0/0"]}
     call("putConfig", {"expected_revision": document["revision"], "spec": document["spec"] | {"owners": [owner]}})
     spec = {"listeners": [listener | {"vip": "192.0.2.17"}], "groups": [group | {"discovery": []}]}
     call("putService", {"spec": spec}, owner="shop", name="web")

@@ -47,7 +47,7 @@ step "set up the director and the node"
 type_at lb2 /test/node.sh
 on lb1 'dpkg --install ./holdfast*.deb && holdfast setup --lan --yes --admin-address 192.0.2.11:7402'
 on lb1 "printf 'kind = \"cluster\"\\nlip-pool = [\"192.0.2.104/31\"]' | holdfast apply -f -"
-on lb1 'holdfast owner add k8s --vip-pool 192.0.2.120-192.0.2.139 && holdfast token add k8s --role owner --owner k8s'
+on lb1 'holdfast owner add k8s --vip-pool 192.0.2.120-192.0.2.139 --backend-subnets 0.0.0.0/0,::/0 && holdfast token add k8s --role owner --owner k8s'
 output_of lb1 | grep -o 'hfa1-[[:graph:]]*' | head -n 1 >token
 await lb2 || fail "the node did not start: $(output_of lb2 | tail -n 4 | paste -s)"
 eventually 300 admin kubectl wait node/lb2 --for condition=Ready

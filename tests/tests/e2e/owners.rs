@@ -21,8 +21,9 @@ fn service_outlives_configuration_changes_and_drains() -> Result<()> {
     let lab = Lab::serving(3, 2, 1, &["--console"])?;
     let (mut cluster, vip, client) = (Cluster::of(&lab), lab.spare_vips[0], lab.client());
     let (d1, first, second) = (&lab.directors[0], lab.echo(0, 8090)?, lab.echo(1, 8090)?);
-    let revision =
-        cluster.holdfast(&format!("owner add shop --vip-pool {vip}/32 --drain-deadline 1h"))?;
+    let revision = cluster.holdfast(&format!(
+        "owner add shop --vip-pool {vip}/32 --backend-subnets 0.0.0.0/0,::/0 --drain-deadline 1h"
+    ))?;
     let revision = revision["revision"].as_u64().context("no revision was printed")?;
     let token = &d1.token("token add shop --role owner --owner shop --expires 2d")?;
     wait_for_status(&cluster, "the last token of owner shop expires", true)?;
@@ -79,7 +80,7 @@ fn service_outlives_configuration_changes_and_drains() -> Result<()> {
     wait_for_rounds([&exchange], 2)?;
     exchange.finish()?;
     wait_for_status(&cluster, "shop:web", false)?;
-    cluster.holdfast("owner add bank --vip-pool 192.0.2.0/28")?;
+    cluster.holdfast("owner add bank --vip-pool 192.0.2.0/28 --backend-subnets 10.0.0.0/8")?;
     cluster.holdfast("owner remove shop")?;
     let owners = cluster.live()[0].request("GET /v1/owners", Some(token), Value::Null)?;
     ensure!(owners == json!({ "owners": [] }), "{owners}");

@@ -261,7 +261,7 @@ fn every_route_has_its_role(
     eventually("the token expires", TIMEOUT, || {
         laptop.expect(&expired, "holdfast status", 4, "has expired")
     })?;
-    cluster.holdfast("owner add owner --vip-pool 192.0.2.0/28")?;
+    cluster.holdfast("owner add owner --vip-pool 192.0.2.0/28 --backend-subnets 0.0.0.0/0,::/0")?;
     let owner = token(cluster, "owner --role owner --owner owner")?;
     for &route in Route::ALL {
         let is_listed = |names: &str| names.split(' ').any(|name| name == format!("{route:?}"));

@@ -131,6 +131,11 @@ impl Upkeep {
         }
         for owner in spec.owners.iter_mut().filter(|owner| owner.name == self.owner) {
             owner.vip_pool = pools.vips.clone().into();
+            // The directors run on the nodes, where kube-proxy already lets a Service reach any address.
+            if owner.backend_subnets.is_empty() {
+                let all = ["0.0.0.0/0", "::/0"].iter().filter_map(|prefix| prefix.parse().ok());
+                owner.backend_subnets = Vec::from_iter(all).into();
+            }
         }
         if spec == current.spec {
             return Ok(());

@@ -183,7 +183,8 @@ fn spec(backend: &str) -> Value {
 }
 
 fn owners(pool: &str) -> Value {
-    json!([{"name": "team", "vip_pool": [pool], "max_listeners": 10, "drain_deadline_ms": 0}])
+    json!([{"name": "team", "vip_pool": [pool], "max_listeners": 10, "drain_deadline_ms": 0,
+        "backend_subnets": ["0.0.0.0/0", "::/0"]}])
 }
 
 fn service(vip: &str, backend: &str) -> Value {

@@ -34,7 +34,7 @@ settings! {
     since 6 {
         /// The prefixes in which the owner's backends must lie.
         "backend-subnets" backend_subnets: PrefixList => Kind::Prefixes,
-            absent("any address that the directors reach");
+            absent("an error, except for an owner from before release 0.7.0, which may use any address");
     }
     other {
         /// See [`Settings::unknown`].

@@ -13,7 +13,7 @@ use holdfast_admin::{
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, Service, ServiceCommand, ServiceName,
 };
-use holdfast_schema::config::{ClusterSpec, limits};
+use holdfast_schema::config::{ClusterSpec, OwnerSpec, limits};
 use holdfast_schema::prefix::Prefix;
 use holdfast_state_store::StoreError;
 use holdfast_state_store::control::services::{self, checks};
@@ -172,8 +172,9 @@ fn first_of(mut all: impl Iterator<Item = String>) -> Option<String> {
     })
 }
 
-/// Fails if a new configuration withdraws a grant that a service uses.
+/// Fails if a new configuration withdraws a grant that a service uses, or lets an owner publish any address.
 pub(super) fn require_grants(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), ApiError> {
+    require_subnets(&cluster.spec, spec)?;
     let known: HashSet<String> = checks::outside_grants(cluster, &cluster.spec).collect();
     let new = checks::outside_grants(cluster, spec).filter(|problem| !known.contains(problem));
     let Some(problem) = first_of(new) else { return Ok(()) };
@@ -182,7 +183,21 @@ pub(super) fn require_grants(cluster: &ClusterState, spec: &ClusterSpec) -> Resu
     Err(ApiError::new(ErrorCode::Precondition, format!("after this change, {problem}"), hint))
 }
 
-/// Warns if a service exceeds its owner's permissions, or if an owner's last token has expired or will expire soon.
+/// Fails if an owner lacks `backend-subnets`, unless it already does: an earlier release did not require the key.
+fn require_subnets(old: &ClusterSpec, new: &ClusterSpec) -> Result<(), ApiError> {
+    let is_unlimited = |owner: &&OwnerSpec| owner.backend_subnets.is_empty();
+    let mut unlimited = new.owners.iter().filter(is_unlimited);
+    let added = unlimited.find(|owner| old.owner(&owner.name).filter(is_unlimited).is_none());
+    let Some(owner) = added else { return Ok(()) };
+    let message = format!(
+        "owner {:?} needs `backend-subnets`, or it could publish any address that the directors reach",
+        owner.name
+    );
+    Err(ApiError::new(ErrorCode::Invalid, message, "list the subnets of its backends"))
+}
+
+/// Warns if an owner has no `backend-subnets`, if a service exceeds its owner's permissions, or if an owner's last
+/// token has expired or will expire soon.
 pub(super) fn warnings(cluster: &ClusterState, now_s: u64) -> Vec<String> {
     let ungranted = first_of(checks::outside_grants(cluster, &cluster.spec));
     let ungranted = ungranted.map(|problem| {
@@ -202,5 +217,28 @@ pub(super) fn warnings(cluster: &ClusterState, now_s: u64) -> Vec<String> {
             "the last token of owner {owner} {state}: create one with `holdfast token add NAME --role owner --owner {owner}`"
         ))
     });
-    ungranted.into_iter().chain(expiring).collect()
+    let unlimited = cluster.spec.owners.iter().filter(|owner| owner.backend_subnets.is_empty());
+    let unlimited = first_of(unlimited.map(|owner| format!("owner {}", owner.name))).map(|owners| {
+        format!("{owners} can publish any address: run `holdfast owner set NAME --backend-subnets PREFIX,...`")
+    });
+    ungranted.into_iter().chain(unlimited).chain(expiring).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_existing_owner_may_lack_backend_subnets() {
+        let with = |subnets: &[&str]| {
+            let subnets = Vec::from_iter(subnets.iter().map(|prefix| prefix.parse().unwrap()));
+            let owner = OwnerSpec { backend_subnets: subnets.into(), ..Default::default() };
+            ClusterSpec { owners: vec![owner], ..Default::default() }
+        };
+        let [none, unlimited, limited] = [ClusterSpec::default(), with(&[]), with(&["10.0.0.0/8"])];
+        assert!(require_subnets(&none, &limited).is_ok());
+        assert!(require_subnets(&unlimited, &unlimited).is_ok());
+        assert!(require_subnets(&none, &unlimited).is_err());
+        assert!(require_subnets(&limited, &unlimited).is_err());
+    }
 }

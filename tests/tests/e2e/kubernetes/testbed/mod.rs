@@ -108,7 +108,7 @@ impl Testbed {
     pub fn start(network: Network, nodes: u32, proxy_mode: &str) -> Result<Testbed> {
         let (bed, pool) =
             (Testbed::with_lab(network, nodes, proxy_mode, (3, "--no-settle"))?, network.pool());
-        bed.lab.holdfast(&format!("owner add {OWNER} --vip-pool {pool} --max-listeners 900"))?;
+        bed.lab.holdfast(&format!("owner add {OWNER} --vip-pool {pool} --backend-subnets 0.0.0.0/0,::/0 --max-listeners 900"))?;
         let add = format!("token add controller --role owner --owner {OWNER}");
         let token = bed.lab.directors[0].token(&add)?;
         std::fs::write(bed.lab.dir().join("token"), format!("{token}\n"))?;
