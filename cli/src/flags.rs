@@ -62,7 +62,7 @@ flag_sets! {
     /// The flags of `owner add`.
     NewOwner: OwnerSpec {
         const EXCLUDED: &[&str] = &["name"];
-        const REQUIRED: &[&str] = &["vip-pool"];
+        const REQUIRED: &[&str] = &["vip-pool", "backend-subnets"];
         const CREATES: bool = true;
     }
     /// The flags of `owner set`.
@@ -146,6 +146,9 @@ fn flag<S: FlagSet>(key: &'static Key) -> Arg {
     if matches!(key.kind, Kind::Prefixes) {
         help += "; `@FILE` reads one prefix from each line";
     }
+    if key.name == "quic-key" {
+        help += "; `@FILE` reads it from a file, which keeps it out of the process list";
+    }
     if is_repeated(key) {
         help +=
             ". Repeat the option for each rule, such as 'path-prefix = \"/api\", group = \"api\"'";
@@ -207,6 +210,9 @@ impl TypedValueParser for KeyParser {
         let text = value.to_string_lossy();
         let parsed = match (&self.0.kind, text.strip_prefix('@')) {
             (Kind::Prefixes, Some(file)) => read_list(self.0, file),
+            (_, Some(file)) if self.0.name == "quic-key" => {
+                read_text(file).and_then(|text| holdfast_config::parse_flag(self.0, text.trim()))
+            }
             // An unset shell variable must not remove a list.
             (Kind::Prefixes, None) if text.trim_matches([' ', '\t', '\n', ',']).is_empty() => {
                 Err(format!("the list is empty; to remove it, use `--unset {}`", self.0.flag))
@@ -232,8 +238,8 @@ impl TypedValueParser for KeyParser {
     }
 }
 
-/// Reads a list from a file that has one item on each line. `#` and `;` begin a comment.
-fn read_list(key: &Key, file: &str) -> Result<Value, String> {
+/// Reads the file of an argument `@FILE`.
+fn read_text(file: &str) -> Result<String, String> {
     use std::io::Read;
     let mut bytes = Vec::new();
     let read = std::fs::File::open(file)
@@ -242,8 +248,14 @@ fn read_list(key: &Key, file: &str) -> Result<Value, String> {
         return Err(format!("the file has more than {} bytes", limits::FILE_BYTES));
     }
     let text = decode(bytes).map_err(|error| error.in_file(file))?;
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
+}
+
+/// Reads a list from a file that has one item on each line. `#` and `;` begin a comment.
+fn read_list(key: &Key, file: &str) -> Result<Value, String> {
+    let text = read_text(file)?;
     let mut items = Vec::new();
-    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+    for (number, line) in (1..).zip(text.lines()) {
         let line = line.split(['#', ';']).next().unwrap_or_default();
         if let Value::List(found) = holdfast_config::parse_flag(key, line)
             .map_err(|cause| format!("line {number}: {cause}"))?

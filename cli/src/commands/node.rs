@@ -220,8 +220,10 @@ async fn add_tie_breaker(
     let request = NodeAddRequest { name, expires_in_s, tie_breaker: true };
     let mut added =
         context.client.send::<NodeAdded>(Method::POST, "/v1/nodes", &request).await?.value;
-    added.command =
-        format!("holdfastd --tie-breaker ~/holdfast-tie-breaker --join {}", added.token);
+    added.command = format!(
+        "HOLDFAST_JOIN_TOKEN={} holdfastd --tie-breaker ~/holdfast-tie-breaker",
+        added.token
+    );
     context.output.result(&json!(added), || {
         format!(
             "Tie-breaker {} can now join. On a third machine, run as any user:\n\n  {}\n\nor, as a service:\n\n  \
@@ -241,8 +243,7 @@ async fn add(context: &Context, name: String, expires_in_s: u64) -> Result<(), F
         let lifetime = format_millis(millis);
         format!(
             "Director {name} can now join. On the new machine, with `id = \"{name}\"` in its \
-             node file, run:\n\n  {command}\n\nor, to keep the token out of the process list:\n\n  \
-             HOLDFAST_JOIN_TOKEN={token} holdfastd --config /etc/holdfast/node.toml\n\n\
+             node file, run:\n\n  {command}\n\n\
              token: {token}\nThe token can be used once, within {lifetime}. Any machine with it can join, so treat it \
              like a password."
         )

@@ -130,7 +130,7 @@ pub fn check(status: &Status, mode: Option<AnnounceMode>, report: &mut Report) {
     let Status { director, version, .. } = status;
     report.ok(Check::Daemon, format!("director {director} runs holdfastd {version}"));
     let Some(cluster) = &status.cluster else {
-        let remedy = "run `holdfast setup`, with `--join TOKEN` if the cluster exists";
+        let remedy = "run `holdfast setup`, with `--join -` if the cluster exists";
         return report.problem(
             Check::Cluster,
             format!("{director} belongs to no cluster yet"),

@@ -26,8 +26,10 @@ pub async fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
     let Some((_, first)) = subject.peers.first() else {
         return match subject.xdp_mode {
             Some(_) => report.skipped(Check::Ports, "the cluster has no other director"),
-            None => report
-                .skipped(Check::Ports, "pass `--join TOKEN` to test the path to the directors"),
+            None => report.skipped(
+                Check::Ports,
+                "pass `--join -` and a join token to test the path to the directors",
+            ),
         };
     };
     // Probes from the director's own port also test the firewall's rules for that port.

@@ -38,8 +38,7 @@ use crate::output::Output;
 
 pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> {
     let output = context.output;
-    let is_interactive =
-        !args.yes && args.join.as_deref() != Some("-") && std::io::stdin().is_terminal();
+    let is_interactive = !args.yes && std::io::stdin().is_terminal();
     let given_token = args.join.as_deref().map(token::from_argument).transpose()?;
     if args.root.is_none() && !nix::unistd::geteuid().is_root() {
         return Err(Failure::not_allowed(
@@ -272,6 +271,10 @@ async fn carry_out(
     }
     result["cluster"] = status.cluster.as_ref().map(|cluster| cluster.id.as_str()).into();
     result["ready"] = status.not_ready.is_empty().into();
-    result["next_command"] = added.as_ref().map(|added| show::join_command(settings, added)).into();
+    // The shell's own `echo` creates no process whose arguments would show the token.
+    let piped = |added: &holdfast_admin::NodeAdded| {
+        format!("echo {} | {}", added.token, show::join_command(settings, added))
+    };
+    result["next_command"] = added.as_ref().map(piped).into();
     Ok(show::conclusion(settings, &status, added.as_ref()))
 }

@@ -67,7 +67,7 @@ fn describe(step: &Step) -> (&'static str, String) {
         Step::Systemctl(arguments) => ("run", format!("systemctl {}", arguments.join(" "))),
         Step::AwaitRoute(_) => ("wait", "for a default route from the routers".to_owned()),
         Step::CreateCluster => {
-            ("create", "a NEW cluster (to join an existing one, pass --join TOKEN)".to_owned())
+            ("create", "a NEW cluster (to join an existing one, pass --join -)".to_owned())
         }
         Step::JoinCluster(id) => ("join", format!("cluster {id}")),
         Step::EnrolProxy { name, address } => ("enrol", format!("proxy {name} at {address}")),
@@ -142,7 +142,9 @@ pub fn manual_start(settings: &Settings, plan: &Plan, host: &Host) -> String {
     }
     commands.push(format!("{daemon} --install-rules"));
     commands.push(match plan.journal.goal {
-        Some(Goal::Join) => format!("env $(grep ^HOLDFAST_JOIN_TOKEN= {ENVIRONMENT}) {daemon}"),
+        Some(Goal::Join) => format!(
+            "HOLDFAST_JOIN_TOKEN=$(sed -n s/^HOLDFAST_JOIN_TOKEN=//p {ENVIRONMENT}) {daemon}"
+        ),
         _ => daemon,
     });
     commands.extend(settings.has_proxy.then(|| "holdfast-proxy run".to_owned()));
@@ -153,10 +155,11 @@ pub fn manual_start(settings: &Settings, plan: &Plan, host: &Host) -> String {
     )
 }
 
-/// Builds the command that joins the next machine to the cluster.
+/// Builds the command that joins the next machine to the cluster. It reads the token, because other users can see a
+/// process's arguments.
 pub fn join_command(settings: &Settings, added: &NodeAdded) -> String {
     let naming = if added.name == ANY_NAME { " --name-from-host" } else { "" };
-    format!("holdfast setup --join {} {}{naming}", added.token, settings.shared_options())
+    format!("holdfast setup --join - {}{naming}", settings.shared_options())
 }
 
 /// Describes the director for which a token is issued.
@@ -211,9 +214,10 @@ pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded
     }
     if let Some(added) = added {
         next.push(format!(
-            "To add {}, run this on its machine within an hour. The token is as secret as a password.\n  {}",
+            "To add {}, run this on its machine within an hour:\n  {}\nIt asks for this token, which is as secret as a password:\n  {}",
             invited(&added.name),
-            join_command(settings, added)
+            join_command(settings, added),
+            added.token
         ));
     }
     if settings.peering.is_some() && settings.declared().is_none() {

@@ -32,16 +32,18 @@ fn node_add_prints_token_and_join_command() {
         ok(&NodeAdded {
             name: "d2".into(),
             token: "hfj1-secret".into(),
-            command: "holdfastd --config /etc/holdfast/node.toml --join hfj1-secret".into(),
+            command: "HOLDFAST_JOIN_TOKEN=hfj1-secret holdfastd --config /etc/holdfast/node.toml"
+                .into(),
             expires_in_s: 1_800,
         })
     });
     let out = fake.run(&["node", "add", "d2", "--expires", "30m"]).ok();
     assert!(
-        out.contains("\n  holdfastd --config /etc/holdfast/node.toml --join hfj1-secret\n"),
+        out.contains(
+            "\n  HOLDFAST_JOIN_TOKEN=hfj1-secret holdfastd --config /etc/holdfast/node.toml\n"
+        ),
         "{out}"
     );
-    assert!(out.contains("HOLDFAST_JOIN_TOKEN=hfj1-secret holdfastd"), "{out}");
     assert!(out.contains("The token can be used once, within 30m."), "{out}");
     assert_eq!(fake.requests()[0].line(), "POST /v1/nodes");
     assert_eq!(fake.requests()[0].body, json!({ "name": "d2", "expires_in_s": 1_800 }));

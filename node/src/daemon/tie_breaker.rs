@@ -79,7 +79,7 @@ fn identify(data_dir: &Path, token: Option<&str>) -> anyhow::Result<(String, Opt
         return Ok((identity.name, address));
     }
     let token: JoinToken = token.with_context(|| {
-        format!("{} has no tie-breaker's data: get a token with `holdfast node add NAME --tie-breaker`, and pass it with --join", data_dir.display())
+        format!("{} has no tie-breaker's data: get a token with `holdfast node add NAME --tie-breaker`, and pass it in HOLDFAST_JOIN_TOKEN", data_dir.display())
     })?.trim().parse()?;
     let address = token.addresses.iter().find_map(|to| Some((source_for(to)?, to.port()).into()));
     Ok((token.name.clone(), address))

@@ -62,6 +62,7 @@ await() { # GUEST
         case ${text##*$'\n'} in
             '== exit '[0-9]*) return "${text##* }" ;;
             *'['[yY]/[nN]'] ') [ "$answered" = "$text" ] || echo y >"$work/$1.in"; answered=$text ;;
+            *'Join token: ') [ "$answered" = "$text" ] || cat "$work/token" >"$work/$1.in"; answered=$text ;;
             *'nothing to create a new cluster: ') [ "$answered" = "$text" ] || echo >"$work/$1.in"; answered=$text ;;
         esac
         kill -0 "${qemu_pid[$1]}" || fail "$1 has stopped"

@@ -47,15 +47,15 @@ follow_page() {
             on_router "$command" || fail "\`$command' failed on the router"
             continue
         fi
-        # The reader pastes the command that the previous director printed. It must be the page's, with a real token.
-        if [[ $command == *hfj1-...* ]]; then
-            [[ $next == "${command%%...*}"*"${command#*...}" ]] || fail "the page has \`$command', but setup printed \`$next'"
-            command=$next
+        # The reader pastes the command that the previous director printed. It must be the page's.
+        if [[ $command == *' --join - '* ]]; then
+            [ "$next" = "$command" ] || fail "the page has \`$command', but setup printed \`$next'"
         fi
         on "$machine" "$command"
         case $command in
             'holdfast setup '*)
                 next=$(output_of "$machine" | grep -o 'holdfast setup --join .*' | tail -n 1)
+                output_of "$machine" | sed -n 's/^ *hfj1-/hfj1-/p' | tail -n 1 >"$work/token"
                 [ -z "$is_shared" ] || open_firewall "$machine"
                 ;;
             *' > '*) # The reader copies this file to the router.

@@ -28,11 +28,12 @@ fn fetch(client: &Machine, host: &str) -> Result<()> {
     })
 }
 
-/// The command for the next machine in the output of `holdfast setup`.
+/// The command for the next machine in the output of `holdfast setup`, with the printed token as its argument.
 fn next_command(output: &str) -> Result<String> {
-    let line =
-        output.lines().map(str::trim).find(|line| line.starts_with("holdfast setup --join "));
-    line.map(str::to_owned).with_context(|| format!("no command in {output}"))
+    let after = |start| output.lines().find_map(|line| line.trim().strip_prefix(start));
+    let parts = after("hfj1-").zip(after("holdfast setup --join - "));
+    let (token, options) = parts.with_context(|| format!("no command in {output}"))?;
+    Ok(format!("holdfast setup --join hfj1-{token} {options}"))
 }
 
 /// The files below `/etc` and `/usr/local/sbin` that differ from the installation's, and the service commands so far.

@@ -18,9 +18,10 @@ fn blocks(page: &'static str, heading: &str, language: &str) -> Vec<&'static str
 fn run_block(machine: &Machine, block: &str, token: &str) -> Result<String> {
     let mut output = String::new();
     for line in block.replace("\\\n", "").lines().filter(|line| line.starts_with("holdfast ")) {
-        let command = line.replace("hfj1-...", token);
-        output +=
-            &machine.expect(0, &format!("cd /run; echo y | script -qec '{command}' /dev/null"))?;
+        let pasted =
+            if line.contains("--join - ") { format!("echo {token};") } else { String::new() };
+        let script = format!("cd /run; ({pasted} echo y) | script -qec '{line}' /dev/null");
+        output += &machine.expect(0, &script)?;
     }
     Ok(output)
 }

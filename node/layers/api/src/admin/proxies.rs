@@ -109,7 +109,7 @@ pub async fn add(
         |m: &Member| DirectorContact { address: m.address, key_fingerprint: m.key_fingerprint };
     let directors = members.into_iter().take(TOKEN_DIRECTORS).map(contact).collect();
     let token = ProxyToken { name: name.clone(), secret, directors }.encode();
-    let command = format!("holdfast-proxy enrol --token {token} --address ADDRESS");
+    let command = format!("echo {token} | holdfast-proxy enrol --token-file - --address ADDRESS");
     Ok(Json(NodeAdded { name, token, command, expires_in_s }))
 }
 
