@@ -18,6 +18,7 @@
 
 use std::num::NonZeroU32;
 
+use holdfast_schema::config::limits::BACKUP_BYTES;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::pbkdf2;
 
@@ -122,6 +123,9 @@ fn seal_with(backup: &Backup, passphrase: &str, iterations: u32) -> Result<Vec<u
     let (salt, nonce): ([u8; SALT_LEN], [u8; NONCE_LEN]) = (rand::random(), rand::random());
     let (version, mut sealed) = backup.encode();
     let length = (sealed.len() + CHACHA20_POLY1305.tag_len()) as u64;
+    if length > (BACKUP_BYTES - HEADER_LEN - CHECKSUM_LEN) as u64 {
+        return Err(BackupError::TooLarge);
+    }
     let mut file = MAGIC.to_vec();
     file.extend(version.to_le_bytes());
     file.extend(iterations.to_le_bytes());
@@ -134,7 +138,7 @@ fn seal_with(backup: &Backup, passphrase: &str, iterations: u32) -> Result<Vec<u
             Aad::from(&file[..]),
             &mut sealed,
         )
-        .map_err(|_| BackupError::Content("it is too large".to_owned()))?;
+        .map_err(|_| BackupError::TooLarge)?;
     file.extend(sealed);
     file.extend(sha256(&file));
     Ok(file)
@@ -268,5 +272,12 @@ mod tests {
                 "byte {at}: damage was blamed on the passphrase"
             );
         }
+    }
+
+    #[test]
+    fn backup_that_no_restore_accepts_is_not_written() {
+        let (mut backup, _) = sealed();
+        backup.record.cluster.cluster_id = "0".repeat(BACKUP_BYTES);
+        assert_eq!(seal_with(&backup, SECRET, 10).err(), Some(BackupError::TooLarge));
     }
 }

@@ -104,6 +104,9 @@ pub enum BackupError {
     /// The passphrase for a new backup is too short.
     #[error("the passphrase is too short: use at least {MIN_PASSPHRASE_LEN} characters")]
     PassphraseTooShort,
+    /// The backup could not be restored. Only an earlier release can have created such a state.
+    #[error("the backup would be too large to restore; remove items from the configuration")]
+    TooLarge,
     /// The file is not a Holdfast backup.
     #[error("this file is not a Holdfast backup")]
     NotABackup,

@@ -63,8 +63,22 @@ impl Serialize for Blob {
 
 impl<'de> Deserialize<'de> for Blob {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(from)?;
-        STANDARD.decode(text).map(Blob).map_err(serde::de::Error::custom)
+        from.deserialize_str(Base64)
+    }
+}
+
+/// Decodes a string without copying it first, because a backup is large.
+struct Base64;
+
+impl serde::de::Visitor<'_> for Base64 {
+    type Value = Blob;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a string")
+    }
+
+    fn visit_str<E: serde::de::Error>(self, text: &str) -> Result<Blob, E> {
+        STANDARD.decode(text).map(Blob).map_err(E::custom)
     }
 }
 

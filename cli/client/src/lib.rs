@@ -30,8 +30,8 @@ use crate::failure::Failure;
 /// The time to wait for a response. It is longer than the one minute that the director allows itself for a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(65);
 
-/// Maximum size of a response body.
-const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// Maximum size of a response body. The largest response carries a backup.
+const MAX_RESPONSE_BYTES: usize = holdfast_schema::config::limits::BACKUP_MESSAGE_BYTES;
 
 /// A client of the admin API.
 #[derive(Clone)]

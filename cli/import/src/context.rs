@@ -13,7 +13,7 @@ use super::text::{decode, printable};
 use super::{Error, Options, values};
 
 /// The maximum size of a file together with its includes and the values of its variables.
-pub const MAX_BYTES: usize = limits::FILE_BYTES;
+pub const MAX_BYTES: usize = limits::IMPORT_BYTES;
 /// The maximum depth of blocks, and of includes.
 const MAX_DEPTH: usize = 16;
 const MAX_FILES: usize = 2_000;

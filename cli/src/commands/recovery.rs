@@ -7,6 +7,7 @@ use holdfast_admin::{
     BackupRequest, BackupResponse, Blob, ChangeResponse, RecoverRequest, RecoveryPlan,
     RestoreRequest, RestoreResponse,
 };
+use holdfast_schema::config::limits::BACKUP_BYTES;
 use hyper::Method;
 use serde_json::json;
 
@@ -15,9 +16,6 @@ use crate::failure::Failure;
 use crate::{passphrase, private_file};
 
 const RECOVER_PATH: &str = "/v1/cluster/recover";
-
-/// Maximum size of a backup file.
-const MAX_BACKUP_BYTES: u64 = 32 << 20;
 
 /// Makes the director that receives this request the only voter of its pair.
 pub async fn take_over(context: &Context) -> Result<(), Failure> {
@@ -109,9 +107,9 @@ pub async fn restore(
     let failed = |cause: String| Failure::error(format!("{}: {cause}", file.display()), "");
     let mut bytes = Vec::new();
     std::fs::File::open(file)
-        .and_then(|file| file.take(MAX_BACKUP_BYTES + 1).read_to_end(&mut bytes))
+        .and_then(|file| file.take(BACKUP_BYTES as u64 + 1).read_to_end(&mut bytes))
         .map_err(|e| failed(e.to_string()))?;
-    if bytes.len() as u64 > MAX_BACKUP_BYTES {
+    if bytes.len() > BACKUP_BYTES {
         return Err(failed("the file is too large to be a backup".to_owned()));
     }
     let passphrase = passphrase::read_existing(passphrase_file).await?;

@@ -29,7 +29,7 @@ const KEY_HEADER: &str = "x-console-key";
 const REFRESH_HEADER: &str = "x-console-refresh";
 
 const MAX_LOGIN_BYTES: usize = 16 << 10;
-const MAX_FORM_BYTES: usize = 4 << 20;
+const MAX_FORM_BYTES: usize = holdfast_schema::config::limits::REQUEST_BYTES;
 const BODY_TIMEOUT: Duration = Duration::from_secs(20);
 
 const HEADERS: [(&str, &str); 7] = [

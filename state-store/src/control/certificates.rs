@@ -13,7 +13,7 @@ use super::{CommandResult, refuse};
 use crate::codec;
 
 /// The maximum number of stored certificates and CAs.
-pub const MAX_CERTIFICATES: usize = 500;
+pub const MAX_CERTIFICATES: usize = holdfast_schema::config::limits::CERTIFICATES;
 
 /// The maximum size of the stored certificates, in bytes. Every replica keeps them in memory and in each snapshot.
 pub const MAX_CERTIFICATE_BYTES: usize = 4 << 20;

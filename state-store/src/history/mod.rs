@@ -29,6 +29,8 @@ pub const MAX_REVISIONS: usize = 100;
 /// The maximum size of the differences of all earlier revisions, in bytes. The oldest revisions are discarded beyond
 /// this size, but never the previous revision, which an automatic rollback needs.
 pub const MAX_DELTA_BYTES: usize = 16 << 20;
+// A backup has room for the differences.
+const _: () = assert!(MAX_DELTA_BYTES <= holdfast_schema::config::limits::CONFIG_BYTES);
 
 /// The beginning of the key of each revision's record.
 const KEY_PREFIX: &[u8] = b"revision/";
@@ -88,6 +90,16 @@ impl History {
     /// Whether the history has not begun.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// The size of the current configuration's encoding.
+    pub fn current_bytes(&self) -> usize {
+        self.0.last().map_or(0, |newest| delta::size(&newest.content))
+    }
+
+    /// The size of all revisions together.
+    pub fn bytes(&self) -> usize {
+        self.0.iter().map(|revision| delta::size(&revision.content)).sum()
     }
 
     /// The descriptions of the revisions, newest first.

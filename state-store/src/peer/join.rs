@@ -22,9 +22,8 @@ use crate::pki::{JoinToken, director_name};
 /// The maximum size of a join request, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 64 << 10;
 
-/// The maximum size of the answer to a join request, in bytes. The answer holds every `allow` and `deny` list twice,
-/// which takes up to 24 MB.
-const MAX_RESPONSE_BYTES: usize = 32 << 20;
+/// The maximum size of the answer to a join request, which holds the cluster's state.
+const MAX_RESPONSE_BYTES: usize = holdfast_schema::config::limits::STATE_BYTES;
 
 /// How long a joining director may take to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -193,7 +193,8 @@ impl Default for Limits {
         Limits {
             control_queue: QueueLimits { messages: 4_096, bytes: 8 << 20 },
             log_queue: QueueLimits { messages: 8_192, bytes: 64 << 20 },
-            max_message: 32 << 20,
+            // One log entry may hold a whole configuration.
+            max_message: holdfast_schema::config::limits::CONFIG_BYTES + (8 << 20),
             snapshot_bytes_per_s: 100_000_000,
             snapshots_out: 4,
             snapshots_in: 4,

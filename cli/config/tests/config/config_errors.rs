@@ -494,7 +494,7 @@ fn truncated_file_is_reported_as_too_large() {
     let start = "\u{e9}".repeat(limits::FILE_BYTES).as_bytes()[..=limits::FILE_BYTES].to_vec();
     let errors = cluster_errors(&holdfast_config::decode(start).unwrap());
     assert!(
-        errors.contains("is too large; a configuration may have at most 8388608 bytes"),
+        errors.contains("is too large; a configuration may have at most 26214400 bytes"),
         "{errors}"
     );
 }

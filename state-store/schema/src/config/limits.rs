@@ -5,8 +5,28 @@
 
 use std::ops::RangeInclusive;
 
-/// Maximum size of a configuration file (bytes).
-pub const FILE_BYTES: usize = 8 << 20;
+/// Maximum size of a configuration in each of its forms: as a cluster file, as JSON, and encoded. Every reader of a
+/// configuration or of the cluster's state derives its limit from this one.
+pub const CONFIG_BYTES: usize = 24 << 20;
+/// Maximum size of the owners' services together, when encoded.
+pub const SERVICES_BYTES: usize = 8 << 20;
+/// Maximum size of a configuration file, which may also have comments.
+pub const FILE_BYTES: usize = CONFIG_BYTES + (1 << 20);
+/// Maximum size of a request to the admin API, which may hold a configuration and a few other fields.
+pub const REQUEST_BYTES: usize = FILE_BYTES;
+/// Maximum number of values in a configuration's JSON. It bounds the memory of the parsed form.
+pub const CONFIG_VALUES: usize = 1_500_000;
+/// Maximum size of the encoded cluster state. The state holds the declared and the running form of each item, and a
+/// service runs once for each address family. The rest is for certificates, members, tokens and discovered backends.
+pub const STATE_BYTES: usize = 2 * CONFIG_BYTES + 3 * SERVICES_BYTES + (8 << 20);
+/// Maximum size of a backup. Besides the state, it holds the current revision and the differences of the earlier ones.
+pub const BACKUP_BYTES: usize = STATE_BYTES + 2 * CONFIG_BYTES;
+/// Maximum size of a request or a response that carries a backup in base64.
+pub const BACKUP_MESSAGE_BYTES: usize = BACKUP_BYTES.div_ceil(3) * 4 + (1 << 20);
+/// Maximum size of an importer's input and output. Parsing other programs' files takes more time and memory.
+pub const IMPORT_BYTES: usize = CONFIG_BYTES / 3;
+/// Maximum number of stored certificates and CAs. One listener may present all of them.
+pub const CERTIFICATES: usize = 500;
 /// Maximum number of listeners in a cluster.
 pub const LISTENERS: usize = 1_000;
 /// Maximum number of server groups in a cluster.

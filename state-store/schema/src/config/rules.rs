@@ -101,6 +101,15 @@ impl Validator<'_> {
                 self.add(Location::Listener(index, key), message, "merge neighbouring prefixes");
             }
         }
+        // Replicas of an earlier release refuse a longer list, and all replicas must reach the same result.
+        let certificates = options.http.certificates.len();
+        if self.format < crate::format::Format::TWELFTH && certificates > limits::TEXTS {
+            let message = format!(
+                "`certificates` of listener \"{name}\" has {certificates} items; the limit is {}",
+                limits::TEXTS
+            );
+            self.add(Location::Listener(index, "certificates"), message, "switch to format 12");
+        }
         if options.allow.is_empty() || options.deny.is_empty() {
             return;
         }
@@ -255,5 +264,27 @@ mod tests {
         assert_eq!(errors(Some(536), Some(0)), []);
         let expected = ["mss", "reset-dead-after"].map(|key| Location::Listener(0, key));
         assert_eq!(errors(Some(535), Some(u32::MAX)), expected);
+    }
+
+    #[test]
+    fn listener_presents_all_certificates_from_format_12() {
+        let with = |count: usize| {
+            let mut listener =
+                ListenerSpec::new("l", "192.0.2.1".parse().unwrap(), 443, Protocol::Tcp, "g");
+            listener.protocol = crate::config::ListenerProtocol::Https;
+            listener.options.http.certificates = (0..count).map(|n| format!("c{n}")).collect();
+            ClusterSpec {
+                lip_pool: vec!["10.0.0.0/24".parse().unwrap()],
+                listeners: [listener].into(),
+                groups: vec![GroupSpec::new("g")],
+                ..ClusterSpec::default()
+            }
+        };
+        assert_eq!(validate(&with(limits::CERTIFICATES)), []);
+        assert_eq!(validate(&with(limits::CERTIFICATES + 1)).len(), 1);
+        assert_eq!(validate_for(&with(64), Format::ELEVENTH), []);
+        assert_eq!(validate_for(&with(65), Format::ELEVENTH).len(), 1);
+        assert!(with(64).required_format() < Format::TWELFTH);
+        assert_eq!(with(65).required_format(), Format::TWELFTH);
     }
 }

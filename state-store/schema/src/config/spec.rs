@@ -114,6 +114,9 @@ impl ClusterSpec {
 
     /// The oldest format whose members support every feature that this configuration uses.
     pub fn required_format(&self) -> Format {
+        if self.listeners.iter().any(|l| l.options.http.certificates.len() > super::limits::TEXTS) {
+            return Format::TWELFTH;
+        }
         let is_slow = |health: &HealthSpec| health.timeout_ms > health.interval_ms;
         let needs_format_11 = |group: &GroupSpec| {
             is_slow(&group.health)

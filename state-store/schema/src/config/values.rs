@@ -123,6 +123,11 @@ pub struct ValueError {
 }
 
 impl Key {
+    /// The maximum number of items, if this key is a list of texts.
+    pub fn max_texts(&self) -> usize {
+        if self.name == "certificates" { limits::CERTIFICATES } else { limits::TEXTS }
+    }
+
     /// Checks that a value has this key's type and is within its range.
     pub fn check(&self, value: &Value) -> Result<(), ValueError> {
         match (&self.kind, value) {
@@ -144,8 +149,8 @@ impl Key {
                     "shorten it",
                 ))
             }
-            (Kind::Texts, Value::List(items)) if items.len() > limits::TEXTS => Err(problem(
-                format!("has {} items; the limit is {}", items.len(), limits::TEXTS),
+            (Kind::Texts, Value::List(items)) if items.len() > self.max_texts() => Err(problem(
+                format!("has {} items; the limit is {}", items.len(), self.max_texts()),
                 "shorten it",
             )),
             (Kind::Texts, Value::List(items)) => items.iter().try_for_each(|item| self.check(item)),

@@ -116,6 +116,7 @@ fn settings<T: Keys + Serialize + DeserializeOwned>(
                 schema = json!({ "anyOf": [millis, { "type": "string", "enum": ["never"] }] });
             }
             (Kind::Endpoint, _) => text += " An address without a port has port 0.",
+            (Kind::Texts, _) => schema["maxItems"] = key.max_texts().into(),
             (_, "name") if section.title == BACKEND.title => {
                 schema = json!({ "type": "string" });
                 text += " A discovered backend is named `SOURCE@ADDRESS`.";

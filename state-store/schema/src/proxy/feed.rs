@@ -36,8 +36,9 @@ pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(5);
 /// The maximum length of a line from a proxy.
 pub const MAX_PROXY_MESSAGE_BYTES: usize = 256 << 10;
-/// The maximum length of a line from a director.
+/// The maximum length of a line from a director. It holds a configuration, the certificates and the backends.
 pub const MAX_DIRECTOR_MESSAGE_BYTES: usize = 64 << 20;
+const _: () = assert!(MAX_DIRECTOR_MESSAGE_BYTES >= 2 * crate::config::limits::CONFIG_BYTES);
 /// The maximum number of entries in [`ProxyReport::unusable`].
 pub const MAX_UNUSABLE_BACKENDS: usize = 500;
 /// The shortest time between two messages with a proxy's [`Charges`].

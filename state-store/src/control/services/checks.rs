@@ -86,6 +86,7 @@ pub fn check_service(
             return refuse(RefusalCode::Invalid, message, hint);
         }
     }
+    check_size(cluster, name, spec)?;
     let prefix = name.qualify("");
     check_totals(cluster, &|item| item.starts_with(&prefix), &scope, &|group| {
         group.backends.len()
@@ -103,6 +104,23 @@ pub fn check_service(
         );
     }
     Ok(())
+}
+
+/// Checks that a service which grows leaves all services within their share of the cluster's state.
+fn check_size(
+    cluster: &ClusterState,
+    name: &ServiceName,
+    spec: &ServiceSpec,
+) -> Result<(), Refusal> {
+    let size = crate::codec::encoded_len::<ServiceSpec>;
+    let before = cluster.services.all.get(name).map_or(0, |old| size(&old.spec));
+    let growth = size(spec).saturating_sub(before);
+    let total = || cluster.services.all.values().map(|service| size(&service.spec)).sum::<usize>();
+    if growth == 0 || total() + growth <= limits::SERVICES_BYTES {
+        return Ok(());
+    }
+    let message = format!("the owners' services would exceed {} MiB", limits::SERVICES_BYTES >> 20);
+    refuse(RefusalCode::Precondition, message, "spread them over several clusters")
 }
 
 /// Returns the reason, if any, why the leader refuses to propose a change to a service. An outdated

@@ -277,6 +277,22 @@ fn configuration_neither_removes_nor_breaks_services() {
 }
 
 #[test]
+fn services_together_have_a_size_limit() {
+    let mut cluster = cluster();
+    let large = |port| {
+        let mut change = shared(port);
+        change.spec.groups[0].health.check = holdfast_schema::config::HealthCheck {
+            path: "/".repeat(1_000_000),
+            ..holdfast_schema::config::HealthCheck::new(holdfast_schema::config::CheckType::Http)
+        };
+        change
+    };
+    let results = Vec::from_iter((1..=9).map(|n| cluster.put(&format!("a/s{n}"), large(n))));
+    assert!(results[..8].iter().all(|vips| vips.starts_with('[')), "{results:?}");
+    assert_eq!(results[8], "the owners' services would exceed 8 MiB");
+}
+
+#[test]
 fn service_beyond_its_grant_is_refused() {
     let (mut cluster, mut spec) = (Cluster::new(), granted());
     spec.owners[0].max_listeners = 1;
