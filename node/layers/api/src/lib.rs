@@ -5,6 +5,7 @@ pub mod admin;
 pub mod event_log;
 pub mod events;
 pub mod features;
+mod memory;
 pub mod metrics;
 pub mod notifications;
 pub mod requests;

@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
+use crate::memory::Memory;
+
 /// The maximum number of concurrent requests without a token. Requests with tokens have a separate limit of the same
 /// size, so that remote clients cannot lock out the operator on the machine. Further requests are refused with 503.
 pub const MAX_CONCURRENT_REQUESTS: usize = 32;
@@ -27,6 +29,7 @@ pub struct Requests {
     /// Connections that were closed to admit newer ones.
     pub(crate) evicted: AtomicU64,
     pub(crate) anonymous_lines: Mutex<LineBudget>,
+    pub(crate) memory: Memory,
     /// The number of requests in progress, by token.
     in_progress: Mutex<HashMap<Option<String>, usize>>,
 }

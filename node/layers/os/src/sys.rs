@@ -17,6 +17,15 @@ pub fn pidfd_open(pid: u32) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
 }
 
+/// Returns the allocator's free memory to the kernel. glibc otherwise keeps it for the thread that allocated it.
+pub fn release_free_memory() {
+    // SAFETY: the function takes an integer, locks the allocator, and touches no memory that is in use.
+    #[cfg(target_env = "gnu")]
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
 /// Waits until a child process has exited, but does not reap it.
 pub async fn wait_for_exit(pid: u32) -> io::Result<()> {
     let pidfd = pidfd_open(pid)?;

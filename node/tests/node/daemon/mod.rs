@@ -3,6 +3,7 @@
 
 mod requests;
 mod rights;
+mod sizes;
 
 use std::io::{Read, Write};
 use std::net::TcpListener;

@@ -4,28 +4,14 @@
 use axum::Json;
 use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
-use holdfast_admin::{
-    BackupRequest, BackupResponse, Blob, ErrorCode, RestoreRequest, RestoreResponse,
-};
+use holdfast_admin::{BackupRequest, BackupResponse, Blob, RestoreRequest, RestoreResponse};
 use holdfast_state_store::StoreError;
-use holdfast_state_store::backup::{self, BackupError};
+use holdfast_state_store::backup;
+use holdfast_state_store::blocking::in_place;
 
 use super::cluster::body;
 use super::error::ApiError;
 use crate::features::Api;
-
-/// Maximum size of a restore request. A backup of the largest configuration fits easily.
-pub const MAX_RESTORE_BYTES: usize = 64 << 20;
-
-/// Runs CPU-heavy work on a blocking thread.
-async fn compute<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
-) -> Result<T, ApiError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => Ok(done.map_err(StoreError::from)?),
-        Err(error) => Err(ApiError::new(ErrorCode::Internal, error.to_string(), "")),
-    }
-}
 
 /// `POST /v1/cluster/backup`
 pub async fn back_up(
@@ -37,7 +23,7 @@ pub async fn back_up(
     let cluster = &content.record.cluster;
     let (cluster_id, revision) = (cluster.cluster_id.clone(), cluster.revision);
     let directors = cluster.members.values().map(|m| m.name.clone()).collect();
-    let file = compute(move || backup::seal(&content, &passphrase)).await?;
+    let file = in_place(|| backup::seal(&content, &passphrase)).map_err(StoreError::from)?;
     Ok(Json(BackupResponse { cluster_id, revision, directors, file: Blob(file) }))
 }
 
@@ -47,7 +33,8 @@ pub async fn restore(
     request: Result<Json<RestoreRequest>, JsonRejection>,
 ) -> Result<Json<RestoreResponse>, ApiError> {
     let RestoreRequest { file, passphrase } = body(request)?;
-    let content = compute(move || backup::open(&file.0, &passphrase.0)).await?;
+    let content = in_place(|| backup::open(&file.0, &passphrase.0)).map_err(StoreError::from)?;
+    drop(file);
     let cluster = &content.record.cluster;
     let (cluster_id, revision) = (cluster.cluster_id.clone(), cluster.revision);
     let removed = api.node.store.restore_cluster(content).await?;

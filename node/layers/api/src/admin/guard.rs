@@ -1,13 +1,17 @@
-//! Admits a request to its handler: authenticates the client, checks the route's role, limits the number and duration
-//! of requests, checks the input, and removes secrets from the response. The body of a request is read only after
+//! Admits a request to its handler: authenticates the client, checks the route's role, limits the number, memory and
+//! duration of requests, checks the input, and removes secrets from the response. The body of a request is read only after
 //! its client has been admitted.
 
+mod transfer;
+
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::RequestExt;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::{ConnectInfo, RawPathParams, Request, State};
 use axum::http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, WARNING};
 use axum::http::{HeaderMap, HeaderValue};
@@ -17,13 +21,14 @@ use holdfast_admin::{DryRun, ErrorCode, Identity, Role, Route, redact};
 use holdfast_node_os::clock::unix_ms;
 use holdfast_schema::access_token::{AccessToken, STALE_HEADER};
 use holdfast_schema::cluster::Grant;
+use holdfast_state_store::blocking::in_place;
 use serde_json::Value;
 
 use super::audit::Record;
 use super::caller::{Caller, Origin};
 use super::error::ApiError;
 use super::input::Input;
-use super::{backup, quorum};
+use super::quorum;
 use crate::features::Api;
 
 /// The time limit for one request.
@@ -31,12 +36,6 @@ pub const DEADLINE: Duration = Duration::from_secs(60);
 
 /// How long a request waits for contact with the cluster. The wait is long enough for a Raft election to finish.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Maximum size of a request body. A configuration with ten thousand backends fits easily.
-const MAX_BODY_BYTES: usize = 8 << 20;
-
-/// The limit for the body of a `GET` request. No such request needs a body, but some clients send an empty object.
-const MAX_GET_BODY_BYTES: usize = 4 << 10;
 
 /// The middleware of one route. `route` is `None` for a request that matches no route.
 pub async fn admit(
@@ -145,20 +144,36 @@ async fn serve(
         }
         None => true,
     };
+    let token = caller.identity.token.clone();
+    // The memory stays reserved until the response has been redacted.
+    let mut memory = None;
     let run = async {
-        match route {
-            Some(route) => run(route, caller, record, request, next).await.into_response(),
-            None => next.run(request).await,
+        let Some(route) = route else { return Ok(next.run(request).await) };
+        let (parts, body) = request.into_parts();
+        let body = transfer::receive(api, route, token.as_deref(), body).await?;
+        let bytes = in_place(|| transfer::estimate(api, route, &body))?;
+        memory = api.requests.memory.reserve(bytes).await;
+        let request = Request::from_parts(parts, body);
+        let mut run = pin!(run(route, caller, record, request, next));
+        if memory.is_none() {
+            return run.await;
         }
+        // Keep large requests off the threads of health checks and announcements. Unlike a blocking task, the work
+        // cannot outlive its reservation if the client disconnects.
+        poll_fn(|context| in_place(|| run.as_mut().poll(context))).await
     };
     let late = |_| {
         let message = format!("the request did not finish within {} s", DEADLINE.as_secs());
-        ApiError::new(ErrorCode::Unavailable, message, "see `holdfast status`").into_response()
+        ApiError::new(ErrorCode::Unavailable, message, "see `holdfast status`")
     };
-    let mut response = tokio::time::timeout(DEADLINE, run).await.unwrap_or_else(late);
+    let mut response = tokio::time::timeout(DEADLINE, run).await.map_err(late).into_response();
     if !reads_secrets && route != Some(Route::OpenApi) {
         response = edit_json(response, redact::json_text).await.into_response();
     }
+    if route.is_some_and(|route| route.dry_run() == DryRun::ReadOnly || route == Route::Backup) {
+        response = transfer::hold(api, token.as_deref(), response).await.into_response();
+    }
+    drop(memory);
     response.extensions_mut().insert(Executed);
     Ok(response)
 }
@@ -176,20 +191,13 @@ async fn run(
     route: Route,
     caller: Caller,
     record: &mut Record,
-    request: Request,
+    request: Request<Bytes>,
     next: Next,
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = request.into_parts();
-    let limit = match route {
-        Route::Restore => backup::MAX_RESTORE_BYTES,
-        _ if route.method() == "GET" => MAX_GET_BODY_BYTES,
-        _ => MAX_BODY_BYTES,
-    };
-    let body = axum::body::to_bytes(body, limit).await;
-    let body = body.map_err(|e| bad_request(format!("cannot read the body: {e}")))?;
-    let query = parts.uri.query().unwrap_or_default().to_owned();
-    let input = tokio::task::spawn_blocking(move || Input::read(route, &query, body));
-    let Input { query, body, dry_run, warnings, omits_check } = input.await.map_err(internal)??;
+    let query = parts.uri.query().unwrap_or_default();
+    let Input { query, body, dry_run, warnings, omits_check } =
+        in_place(|| Input::read(route, query, body))?;
     (record.dry_run, record.ignored_fields) = (dry_run.then(|| route.dry_run()), warnings.len());
     if record.dry_run == Some(DryRun::Refused) {
         let (method, path) = (route.method(), route.path());
@@ -264,7 +272,7 @@ async fn limit_if_stale(
 
 async fn edit_json(
     response: Response,
-    edit: impl FnOnce(&str) -> serde_json::Result<String> + Send + 'static,
+    edit: impl FnOnce(&str) -> serde_json::Result<String>,
 ) -> Result<Response, ApiError> {
     let (mut parts, body) = response.into_parts();
     // Leave a response unchanged if it is not JSON. This applies only to the metrics, which contain just names and
@@ -273,8 +281,7 @@ async fn edit_json(
         return Ok(Response::from_parts(parts, body));
     }
     let bytes = axum::body::to_bytes(body, usize::MAX).await.map_err(internal)?;
-    let edited = tokio::task::spawn_blocking(move || edit(&String::from_utf8_lossy(&bytes)));
-    let edited = edited.await.map_err(internal)?;
+    let edited = in_place(|| edit(&String::from_utf8_lossy(&bytes)));
     parts.headers.remove(CONTENT_LENGTH);
     Ok(Response::from_parts(parts, Body::from(edited.map_err(internal)?)))
 }

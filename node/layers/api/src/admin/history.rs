@@ -57,8 +57,8 @@ pub async fn spec_of(api: &Api, revision: u64) -> Result<ClusterSpec, ApiError> 
     let oldest = history.infos().next_back().map_or(0, |info| info.revision);
     let internal =
         |cause: String| ApiError::new(ErrorCode::Internal, cause, "use another director");
-    let rebuilt = tokio::task::spawn_blocking(move || history.spec(revision)).await;
-    rebuilt.map_err(|error| internal(error.to_string()))?.map_err(internal)?.ok_or_else(|| {
+    let rebuilt = holdfast_state_store::blocking::in_place(|| history.spec(revision));
+    rebuilt.map_err(internal)?.ok_or_else(|| {
         let message = match (1..oldest).contains(&revision) {
             true => format!("revision {revision} is older than the history"),
             false => format!("there is no revision {revision}"),

@@ -11,6 +11,7 @@ use std::time::Duration;
 use axum::extract::ConnectInfo;
 use axum::{Extension, Router};
 use holdfast_node_cluster::endpoint::EndpointTls;
+use holdfast_schema::config::limits::REQUEST_BYTES;
 use holdfast_state_store::pki::admin;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -39,7 +40,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_HEAD_BYTES: usize = 64 << 10;
 
 /// The limits, in time and in bytes, for reading and discarding the body of a refused request.
-const LINGER: (Duration, u64) = (Duration::from_secs(2), 16 << 20);
+const LINGER: (Duration, u64) = (Duration::from_secs(2), 2 * REQUEST_BYTES as u64);
 
 struct Connection {
     task: JoinHandle<()>,

@@ -4,6 +4,7 @@
 //! Every route accepts the switches `dry_run` and `strict`, in the query or at the top level of the body. This module
 //! removes the switches and fills in defaults for omitted fields.
 
+pub mod count;
 mod shapes;
 #[cfg(test)]
 mod tests;
