@@ -68,8 +68,8 @@ pub enum ClusterCommand {
     RotateCa,
     /// Create a certificate with which `holdfast-backend` fetches the cluster's addresses and listeners from directors
     ///
-    /// Writes `backend.crt`, `backend.key` and `ca.crt` to the folder. The certificate is valid for two years, or until
-    /// the CA is replaced.
+    /// Writes `backend.crt`, `backend.key` and `ca.crt` to the folder. The certificate is valid until the CA is
+    /// replaced.
     BackendCertificate {
         /// A descriptive name for the backend
         #[arg(value_parser = values::name)]

@@ -26,7 +26,7 @@ const BACKDATED: Duration = DAY;
 pub(super) const VALIDITY: Duration = Duration::from_secs(90 * DAY.as_secs());
 
 /// The validity period of the CA's own certificate.
-const AUTHORITY_VALIDITY: Duration = Duration::from_secs(20 * 365 * DAY.as_secs());
+pub(super) const AUTHORITY_VALIDITY: Duration = Duration::from_secs(20 * 365 * DAY.as_secs());
 
 /// The CA that signs the directors' certificates. The CA's key is stored only by the control group, which is the Raft
 /// group that holds membership and configuration.

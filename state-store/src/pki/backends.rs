@@ -12,10 +12,8 @@ use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
+use super::authority::AUTHORITY_VALIDITY;
 use super::{Authority, PkiError, create_error, parse_error};
-
-/// The validity period of a backend's certificate. The certificate is not renewed automatically.
-const BACKEND_VALIDITY: Duration = Duration::from_secs(2 * 365 * 24 * 60 * 60);
 
 /// The validity period of the endpoint's certificate. The certificate is reissued at every start and once a month.
 pub(super) const SERVER_VALIDITY: Duration = Duration::from_secs(90 * 24 * 60 * 60);
@@ -40,13 +38,14 @@ pub enum Purpose {
     Client,
 }
 
-/// Issues a backend's certificate, whose only use is to fetch the cluster's facts from directors.
+/// Issues a backend's certificate, whose only use is to fetch the cluster's facts from directors. It lasts as long
+/// as the CA, because nothing renews it.
 pub fn for_backend(
     authority: &Authority,
     name: &str,
     now: SystemTime,
 ) -> Result<Credentials, PkiError> {
-    authority.issue(&format!("{name}.backend"), None, Purpose::Client, BACKEND_VALIDITY, now)
+    authority.issue(&format!("{name}.backend"), None, Purpose::Client, AUTHORITY_VALIDITY, now)
 }
 
 /// The TLS configuration of the endpoint for backends. It accepts only clients certified by the cluster's CA.
@@ -77,4 +76,19 @@ pub fn server(
         .map_err(|e| create_error(item, e))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pki::{ClusterId, inspect_pem};
+
+    #[test]
+    fn backend_certificate_lasts_as_long_as_the_ca() {
+        let now = SystemTime::now();
+        let authority = Authority::create(ClusterId::random(), now).unwrap();
+        let issued = for_backend(&authority, "web1", now).unwrap();
+        let expiry = |pem: &str| inspect_pem(pem).unwrap().not_after_s;
+        assert!(expiry(&issued.certificate) >= expiry(&issued.authority));
+    }
 }
