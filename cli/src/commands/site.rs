@@ -14,7 +14,7 @@ use super::editing::{Editor, Note};
 use super::node::no_cluster;
 use crate::failure::Failure;
 use crate::operations::edit;
-use crate::operations::site::{Entry, NEEDS_PROXY, Site, pool_suffices};
+use crate::operations::site::{Entry, NEEDS_PROXY, Site, set_pool};
 use crate::values;
 
 /// Sites.
@@ -87,13 +87,7 @@ fn add(
                 hint,
             ));
         }
-        (true, _) => {
-            spec.lip_pool = pool.to_vec();
-            // Leave room for a second director.
-            while spec.lips_per_director > 1 && !pool_suffices(spec, directors.max(2)) {
-                spec.lips_per_director -= 1;
-            }
-        }
+        (true, _) => set_pool(spec, pool.to_vec(), directors),
         (false, _) if pool.is_empty() || spec.lip_pool == pool => {}
         (false, _) => {
             return Err(Failure::precondition(

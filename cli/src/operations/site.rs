@@ -9,6 +9,7 @@ use holdfast_schema::config::{
     RuleSpec, Settings,
 };
 use holdfast_schema::format::Format;
+use holdfast_schema::prefix::Prefix;
 
 use super::servers;
 
@@ -41,6 +42,14 @@ pub fn pool_suffices(spec: &ClusterSpec, directors: usize) -> bool {
         let prefixes = spec.lip_pool.iter().filter(|prefix| prefix.address().is_ipv6() == is_v6);
         !(1..needed).contains(&prefixes.map(|prefix| prefix.size().min(needed)).sum::<u64>())
     })
+}
+
+/// Sets the first LIP pool, and lowers `lips-per-director` until the pool suffices for these directors, and at least two.
+pub fn set_pool(spec: &mut ClusterSpec, pool: Vec<Prefix>, directors: usize) {
+    spec.lip_pool = pool;
+    while spec.lips_per_director > 1 && !pool_suffices(spec, directors.max(2)) {
+        spec.lips_per_director -= 1;
+    }
 }
 
 /// What an operator enters for a site.
@@ -116,7 +125,11 @@ impl Site {
             self.conversion.map_err(|remedy| {
                 format!("TCP listener {} has port 80 of this address; {remedy}", old.name)
             })?;
+            let has_own_timeout = old.idle_timeout_ms != old.protocol.default_idle_timeout_ms();
             old.protocol = ListenerProtocol::Http;
+            old.complete(&|key| {
+                matches!(key, "protocol" | "group") || key == "idle-timeout" && has_own_timeout
+            });
         }
         Ok(())
     }
@@ -251,6 +264,7 @@ mod tests {
         site("shop", ListenerProtocol::Https, 0, Ok(())).add_to(&mut spec).unwrap();
         let web = &spec.listeners[0];
         assert_eq!((web.protocol, web.group.as_str()), (ListenerProtocol::Http, "web"));
+        assert_eq!(web.idle_timeout_ms, ListenerProtocol::Http.default_idle_timeout_ms());
         assert_eq!(web.options.http.rules[0].redirect.as_deref(), Some("https"));
     }
 

@@ -12,7 +12,7 @@ use super::{Plan, certificates};
 use crate::console::problem::Problem;
 use crate::console::visit::{Parameters, Visit, child};
 use crate::operations::servers;
-use crate::operations::site::{Entry, NEEDS_PROXY, Site};
+use crate::operations::site::{Entry, NEEDS_PROXY, Site, set_pool};
 use crate::values;
 
 fn port(form: &Parameters) -> Result<Option<u16>, Problem> {
@@ -95,7 +95,7 @@ pub async fn add(visit: &Visit) -> Result<Plan, Problem> {
                 .map(|prefix| prefix.parse().map_err(|error| format!("{prefix}: {error}")))
                 .collect()
         };
-        draft.spec.lip_pool = required(form, "pool", prefixes)?;
+        set_pool(&mut draft.spec, required(form, "pool", prefixes)?, visit.cluster()?.nodes.len());
     }
     let (mut trial, mut certificate) = (draft.spec.clone(), None);
     let in_use = |cause| Problem::in_field("address", cause);
