@@ -1,7 +1,10 @@
 //! Implements `holdfast listener`, which lists, adds, changes and removes listeners.
 
 use clap::Subcommand;
-use holdfast_schema::config::{ClusterSpec, ListenerSpec, ReplicateAfter, format_millis};
+use holdfast_schema::cluster::name_list;
+use holdfast_schema::config::{
+    ClusterSpec, Keys, ListenerSpec, ReplicateAfter, RuleSpec, format_millis,
+};
 use holdfast_schema::flow::Protocol;
 use serde_json::json;
 
@@ -71,15 +74,22 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
         ListenerCommand::Set { name, flags, unset, note } => {
             unset.validate::<ChangedListener, ChangedListener>()?;
             let message = format!("listener {name} changed");
-            editor(note.options())
+            let options = note.options();
+            let guards_rules = flags.fields.contains_key("rule") && options.force.is_none();
+            editor(options)
                 .edit(Item::Listener(&name), &message, |spec| {
                     let listener = find(spec, &name)?;
+                    let rules = listener.options.http.rules.clone();
                     // Apply the options twice. `--unset` restores a key's default, which may depend on a key that the
                     // flags then change. The second pass computes that default from the new value.
                     (0..2).try_for_each(|_| {
                         unset.apply::<ChangedListener>(listener);
                         flags.apply(listener)
-                    })
+                    })?;
+                    if guards_rules {
+                        require_rules_kept(&rules, listener)?;
+                    }
+                    Ok(())
                 })
                 .await
         }
@@ -94,6 +104,39 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
                 .await
         }
     }
+}
+
+/// Fails if one of the `old` rules has no successor in the listener, which is a rule with its name or its conditions.
+/// `--rule` is easily mistaken for adding a rule, and a lost rule may have protected a path or served another site.
+fn require_rules_kept(old: &[RuleSpec], listener: &ListenerSpec) -> Result<(), Failure> {
+    const CONDITIONS: [&str; 10] = [
+        "host",
+        "path",
+        "path-prefix",
+        "path-start",
+        "path-regex",
+        "method",
+        "header",
+        "cookie",
+        "query",
+        "client",
+    ];
+    let has_successor = |old: &RuleSpec| {
+        listener.options.http.rules.iter().any(|new| {
+            old.name.is_some() && old.name == new.name
+                || CONDITIONS.iter().all(|key| old.same(new, key))
+        })
+    };
+    let lost = old.iter().enumerate().filter(|(_, rule)| !has_successor(rule));
+    let lost = Vec::from_iter(lost.map(|(index, rule)| rule.label(index)));
+    if lost.is_empty() {
+        return Ok(());
+    }
+    let lost = name_list(lost.iter().map(String::as_str));
+    Err(Failure::precondition(
+        format!("--rule replaces all rules, so listener {} would lose rule {lost}", listener.name),
+        "nothing was changed; also pass the rules to keep, use `holdfast apply`, or repeat with --force REASON",
+    ))
 }
 
 /// The error for a name that is already in use.

@@ -60,7 +60,11 @@ fn http_listener_is_managed_by_flags() {
 
     run(&fake, "listener set site --gzip --group web").ok();
     assert_eq!(stored(&fake, "/listeners/2/rules/0/path"), "/up");
-    run(&fake, "listener set site --rule path='/up',status=204").ok();
+    let only_one = "listener set site --rule path='/up',status=204";
+    assert!(run(&fake, only_one).failed(6).contains("listener site would lose rule 2"));
+    run(&fake, &format!("{only_one} --rule host='a.test',status=403")).ok();
+    assert_eq!(stored(&fake, "/listeners/2/rules/1/status"), 403);
+    run(&fake, &format!("{only_one} --force retired")).ok();
     assert_eq!(stored(&fake, "/listeners/2/group"), "web");
     run(&fake, "listener set site --unset group").ok();
     assert_eq!(stored(&fake, "/listeners/2/group"), "");
