@@ -1,10 +1,10 @@
 //! Finds the listeners and groups that a configuration change adds or modifies. Refuses the change if they contain
-//! redacted values.
+//! redacted values, or new values without effect.
 
 use std::collections::HashMap;
 
 use holdfast_admin::ErrorCode;
-use holdfast_schema::config::{ClusterSpec, REDACTED};
+use holdfast_schema::config::{ClusterSpec, REDACTED, Settings};
 use serde::Serialize;
 
 use super::error::ApiError;
@@ -16,6 +16,34 @@ pub fn require_unredacted(old: &ClusterSpec, new: &ClusterSpec) -> Result<(), Ap
     }
     for (old, new) in changed(&old.groups, &new.groups, |group| &group.name) {
         refuse_redacted("group", &new.name, old, new)?;
+    }
+    Ok(())
+}
+
+/// Fails if the change gives a value to a key that has no effect, as a cluster file would. The validation permits such
+/// values in keys of level 3 and below, because stored configurations have them.
+pub fn require_effective(old: &ClusterSpec, new: &ClusterSpec) -> Result<(), ApiError> {
+    for (old, new) in changed(&old.listeners, &new.listeners, |listener| &listener.name) {
+        refuse_ineffective(&format!("listener \"{}\"", new.name), old, new)?;
+    }
+    for (old, new) in changed(&old.groups, &new.groups, |group| &group.name) {
+        let item = format!("the health check of group \"{}\"", new.name);
+        refuse_ineffective(&item, old.map(|group| &group.health), &new.health)?;
+    }
+    Ok(())
+}
+
+fn refuse_ineffective<T: Settings>(item: &str, old: Option<&T>, new: &T) -> Result<(), ApiError> {
+    let defaults = T::default();
+    // A listener's `port` repeats the first of its `ports`.
+    let keys = T::section().keys().filter(|key| key.since <= 3 && !key.only.is_empty());
+    for key in keys.filter(|key| key.flag != "port") {
+        let is_new =
+            !new.same(&defaults, key.name) && old.is_none_or(|old| !new.same(old, key.name));
+        if is_new && let Some(error) = new.objection(key) {
+            let message = format!("`{}` of {item} {}", key.name, error.message);
+            return Err(ApiError::new(ErrorCode::Invalid, message, error.hint));
+        }
     }
     Ok(())
 }

@@ -226,6 +226,10 @@ pub(super) async fn validate_change(
 ) -> Result<Option<SessionCount>, ApiError> {
     changed_items::require_unredacted(&cluster.spec, spec)?;
     require_valid(&validate(spec))?;
+    // A revision of the history may have such values, and a forced rollback must still restore it.
+    if !forced {
+        changed_items::require_effective(&cluster.spec, spec)?;
+    }
     // A tunnel whose MTU is already too small must not block unrelated changes.
     let mut mtu_problems = tunnel_mtu_problems(api, spec);
     let before = tunnel_mtu_problems(api, &cluster.spec);
