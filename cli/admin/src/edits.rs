@@ -139,6 +139,9 @@ pub struct Forecast {
     /// The reason why the change prevents a downgrade or a rollback. Such a change needs `force`, also in a dry run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub irreversible: Option<String>,
+    /// The ways in which clients would fail although backends serve. Such a change needs `force`, also in a dry run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub losses: Vec<String>,
 }
 
 /// The backends that receive a listener's new connections.

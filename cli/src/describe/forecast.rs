@@ -7,7 +7,7 @@ const MAX_LINES: usize = 10;
 
 /// Returns each line, and whether it is a warning.
 pub fn lines(forecast: &Forecast) -> Vec<(bool, String)> {
-    let Forecast { listeners, failed_checks, passed_checks, skipped_checks, irreversible } =
+    let Forecast { listeners, failed_checks, passed_checks, skipped_checks, irreversible, losses } =
         forecast;
     // Omit listeners that have neither backends nor unserved groups, such as a listener that only redirects.
     let mut listeners = Vec::from_iter(
@@ -46,6 +46,6 @@ pub fn lines(forecast: &Forecast) -> Vec<(bool, String)> {
             ),
         ));
     }
-    lines.extend(irreversible.clone().map(|reason| (true, reason)));
+    lines.extend(losses.iter().chain(irreversible).map(|reason| (true, reason.clone())));
     lines
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use holdfast_admin::CertificateList;
-use holdfast_schema::cluster::{Coverage, name_list};
+use holdfast_schema::cluster::Coverage;
 use holdfast_schema::config::{ClusterSpec, ListenerSpec};
 
 use crate::client::Client;
@@ -19,9 +19,9 @@ pub async fn notes(
     let previous: HashMap<&str, &ListenerSpec> =
         old.listeners.iter().map(|listener| (listener.name.as_str(), listener)).collect();
     let https = new.listeners.iter().filter(|l| !l.options.http.certificates.is_empty());
-    let mut pairs: Vec<_> = https.map(|l| (previous.get(l.name.as_str()).copied(), l)).collect();
-    pairs.retain(|(before, after)| unchanged || *before != Some(*after));
-    if pairs.is_empty() {
+    let is_changed = |l: &ListenerSpec| previous.get(l.name.as_str()) != Some(&l);
+    let listeners: Vec<_> = https.filter(|l| unchanged || is_changed(l)).collect();
+    if listeners.is_empty() {
         return Vec::new();
     }
     let Ok(list) = client.get_parsed::<CertificateList>("/v1/certificates").await else {
@@ -30,14 +30,5 @@ pub async fn notes(
     let names: HashMap<&str, &[String]> =
         list.certificates.iter().map(|c| (c.name.as_str(), &c.names[..])).collect();
     let coverage = |listener| Coverage::of(listener, |name| names.get(name).copied());
-    let mut notes = Vec::new();
-    for (before, after) in pairs {
-        let (had, has) = (before.map(coverage).unwrap_or_default(), coverage(after));
-        let lost = name_list(had.names().filter(|name| !has.covers(name)));
-        if !lost.is_empty() {
-            notes.push(format!("listener {} loses the certificate for {lost}", after.name));
-        }
-        notes.extend(has.warning(after));
-    }
-    notes
+    listeners.into_iter().filter_map(|listener| coverage(listener).warning(listener)).collect()
 }

@@ -139,12 +139,12 @@ fn changes_note_names_without_a_certificate() {
     let apply = format!("apply {}", path.display());
     for line in [&apply, "listener set web --certificates a", "config rollback 1"] {
         let result = run(&fake, line);
-        let expected = "note: listener web loses the certificate for b.test\n\
-                        note: listener web has no certificate for these hosts of its rules: c.test\n";
+        let expected =
+            "note: listener web has no certificate for these hosts of its rules: c.test\n";
         assert_eq!((result.code, &*result.err), (0, expected), "{line}");
     }
     assert_eq!(
         run(&fake, &format!("--output json {apply}")).value()["certificate_notes"][0],
-        "listener web loses the certificate for b.test"
+        "listener web has no certificate for these hosts of its rules: c.test"
     );
 }

@@ -11,7 +11,7 @@ fn unusable_backend_fails_the_service_check_until_repaired() -> Result<()> {
     cluster.wait_until_applied(&[])?;
 
     // The backend speaks only plain HTTP, so enabling `backend-tls` makes it unusable for the proxies.
-    cluster.holdfast("group set site --backend-tls true")?;
+    cluster.holdfast("group set site --backend-tls true --force test")?;
     let problem = "cannot use any backend of group site; backend site/b1: ";
     eventually("the check fails", TIMEOUT, || {
         let mut curl = proxies::curl(&lab);

@@ -99,9 +99,12 @@ impl Plan {
     }
 
     /// Whether the director predicts that the change takes the last serving backend from any group of a working
-    /// listener, or gives such a listener a group without one.
+    /// listener, gives such a listener a group without one, or fails clients in another way.
     fn loses_service(&self) -> bool {
-        self.forecast.iter().flat_map(|f| &f.listeners).any(|listener| listener.loses_service)
+        self.forecast.as_ref().is_some_and(|forecast| {
+            !forecast.losses.is_empty()
+                || forecast.listeners.iter().any(|listener| listener.loses_service)
+        })
     }
 
     async fn send(&self, client: &Client, body: &Value, is_forced: bool) -> Result<Value, Failure> {

@@ -6,7 +6,8 @@ use super::http_owned::assignments;
 use super::http_rules::rule_text;
 use super::validate::{Location, Validator};
 use super::{
-    FieldCondition, HttpOptions, Keys, ListenerProtocol, ListenerSpec, RuleSpec, Variable, limits,
+    ClusterSpec, DiscoveryType, FieldCondition, GroupSpec, HttpOptions, Keys, ListenerProtocol,
+    ListenerSpec, RuleSpec, Variable, limits,
 };
 
 /// The paths that a rule matches.
@@ -72,15 +73,34 @@ fn has_literal_variable(line: &str, replaces: bool) -> bool {
         || !replaces && Variable::WORDS.iter().any(|name| line.contains(&format!("{{{name}}}")))
 }
 
+impl ClusterSpec {
+    /// Lists the groups that receive an `https` listener's decrypted requests at port 443, although no key names that
+    /// port. Each group follows the index of its listener.
+    pub fn plain_http_to_port_443(&self) -> Vec<(usize, &str)> {
+        let lacks_port = |group: &&GroupSpec| {
+            group.backends.iter().any(|backend| backend.address.port() == 0)
+                || group.discovery.iter().any(|s| s.kind == DiscoveryType::Dns && s.port.is_none())
+        };
+        let plain = self.groups.iter().filter(|group| !group.backend_tls).filter(lacks_port);
+        let plain: HashSet<&str> = plain.map(|group| group.name.as_str()).collect();
+        let mut found = Vec::new();
+        for (index, listener) in self.listeners.iter().enumerate() {
+            if listener.protocol == ListenerProtocol::Https
+                && listener.options.backend_port.is_none()
+                && listener.ports().contains(443)
+            {
+                let groups = listener.groups().into_iter().filter(|group| plain.contains(group));
+                found.extend(groups.map(|group| (index, group)));
+            }
+        }
+        found
+    }
+}
+
 impl Validator<'_> {
     pub(super) fn warn_about_proxied_listeners(&mut self) {
         let spec = self.spec;
         let mut http_groups = HashSet::new();
-        // The groups that receive plain HTTP at a port that the listener chooses.
-        let portless = spec.groups.iter().filter(|group| {
-            !group.backend_tls && group.backends.iter().any(|backend| backend.address.port() == 0)
-        });
-        let portless: HashSet<&str> = portless.map(|group| group.name.as_str()).collect();
         for (index, listener) in spec.listeners.iter().enumerate() {
             if listener.protocol.is_proxied() {
                 self.warn_about_shadowed_rules(index, listener);
@@ -91,20 +111,16 @@ impl Validator<'_> {
             if matches!(listener.protocol, ListenerProtocol::Http | ListenerProtocol::Https) {
                 http_groups.extend(listener.groups());
             }
-            if listener.protocol == ListenerProtocol::Https
-                && listener.options.backend_port.is_none()
-                && listener.ports().contains(443)
-                && let Some(group) = listener.groups().into_iter().find(|g| portless.contains(g))
-            {
-                let message = format!(
-                    "listener \"{}\" sends plain HTTP to port 443 of the backends in group \"{group}\" that have no port",
-                    listener.name
-                );
-                let hint = "set the listener's `backend-port`, or the group's `backend-tls`";
-                self.add(Location::Listener(index, "protocol"), message, hint);
-            }
         }
-        let defaults = super::GroupSpec::default();
+        for (index, group) in spec.plain_http_to_port_443() {
+            let message = format!(
+                "listener \"{}\" sends plain HTTP to port 443 of the backends in group \"{group}\" that have no port",
+                spec.listeners[index].name
+            );
+            let hint = "set the listener's `backend-port`, or the group's `backend-tls`";
+            self.add(Location::Listener(index, "protocol"), message, hint);
+        }
+        let defaults = GroupSpec::default();
         for (index, group) in spec.groups.iter().enumerate() {
             let mut keys = ["backend-tls", "backend-protocol", "backend-keep-alive"].into_iter();
             if !http_groups.contains(group.name.as_str())

@@ -17,18 +17,25 @@ fn translates_ftp(listener: &ListenerSpec) -> bool {
         && ports.ranges().first() != Some(&(1..=u16::MAX))
 }
 
+impl ListenerSpec {
+    /// Whether no client is admitted, because `allow` has no prefix of the VIP's address family. A client behind a
+    /// trusted proxy can have either family.
+    pub fn allows_only_other_family(&self) -> bool {
+        let allow = &self.options.allow;
+        !allow.is_empty()
+            && self.options.http.trusted_proxies.is_empty()
+            && allow.iter().all(|prefix| prefix.address().is_ipv4() != self.vip.is_ipv4())
+    }
+}
+
 impl Validator<'_> {
     /// Warns about each `allow` list that has no prefix of its VIP's address family.
     pub(super) fn check_list_families(&mut self) {
         for (index, listener) in self.spec.listeners.iter().enumerate() {
-            let (allow, is_v4) = (&listener.options.allow, listener.vip.is_ipv4());
-            // Skip listeners with trusted proxies, because a client behind a proxy can have either address family.
-            if allow.is_empty()
-                || !listener.options.http.trusted_proxies.is_empty()
-                || allow.iter().any(|prefix| prefix.address().is_ipv4() == is_v4)
-            {
+            if !listener.allows_only_other_family() {
                 continue;
             }
+            let is_v4 = listener.vip.is_ipv4();
             let (name, family) = (&listener.name, if is_v4 { "IPv4" } else { "IPv6" });
             let message = format!(
                 "listener \"{name}\" admits no client, because its VIP is {family} and `allow` has no {family} prefix"

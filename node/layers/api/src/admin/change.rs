@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use holdfast_admin::{ErrorCode, Forecast, Role};
 use holdfast_node_cluster::format;
+use holdfast_node_http::site_certificates::now_s;
 use holdfast_schema::cluster::{ClusterState, ControlCommand, ControlOutcome, RequestId};
 use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
@@ -13,7 +14,7 @@ use holdfast_state_store::{StoreError, control};
 use super::caller::Caller;
 use super::cluster::COMMAND_TIMEOUT;
 use super::error::{ApiError, into_revision};
-use super::{exposure, forecast, history, way_back};
+use super::{exposure, forecast, history, losses, way_back};
 use crate::features::Api;
 
 /// The result of a change, or the predicted result of a dry run.
@@ -71,13 +72,16 @@ pub async fn make(
             }
         }
         let irreversible = way_back::obstacle(in_use, cluster, &new);
+        let losses = losses::find(cluster, &new, now_s());
         if is_guarded {
+            losses::require_none(&losses)?;
             way_back::require(irreversible.clone())?;
         }
         // A forecast runs the new health checks, so it must follow the check of the caller's rights.
         let mut forecast = None;
         if caller.dry_run && !matches!(command, ControlCommand::Service(_)) {
-            forecast = Some(Forecast { irreversible, ..forecast::of(api, cluster, &new).await });
+            forecast =
+                Some(Forecast { irreversible, losses, ..forecast::of(api, cluster, &new).await });
         } else if is_guarded && forecast::is_risky(api, cluster, &new) {
             forecast = Some(forecast::of(api, cluster, &new).await);
         }

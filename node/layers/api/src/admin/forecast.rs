@@ -17,6 +17,7 @@ use holdfast_state_store::control::edits::unknown_backend;
 
 use super::config::latest;
 use super::error::ApiError;
+use super::trial::{self, Trial};
 use crate::features::Api;
 
 /// The maximum number of checks for one forecast.
@@ -48,6 +49,19 @@ struct Due {
     rank: (bool, usize),
     id: BackendId,
     target: Target,
+    trial: Option<Trial>,
+}
+
+impl Due {
+    /// Runs the check, and then the trial. Returns `None` if either takes too long.
+    async fn run(&self, api: &Api) -> Option<Result<(), String>> {
+        let runner = &api.health.runner;
+        let result = runner.try_check(&self.target).await?;
+        let (Ok(()), Some(Trial { target, difference })) = (&result, &self.trial) else {
+            return Some(result);
+        };
+        Some(runner.try_check(target).await?.map_err(|reason| format!("{reason} ({difference})")))
+    }
 }
 
 /// Lists the backends that have no result yet, or that `new` adds, undrains or gives a different health check. Adds
@@ -58,6 +72,8 @@ fn due_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Healthy) 
     for (name, group) in new.groups.iter().filter(|(name, _)| *name != PROXY_GROUP) {
         let mut former =
             old.groups.get(name).map(|group| (group, old_listeners.group(name, group)));
+        let tls_group = old.groups.get(name).and_then(|old| trial::tls_group(new, old, group));
+        let mut tls_targets = tls_group.as_ref().map(|group| listeners.group(name, group));
         let (mut targets, first) = (listeners.group(name, group), due.len());
         for backend in group.backends.values().filter(|backend| backend.is_available(&|_| true)) {
             let before = former.as_mut().and_then(|(group, targets)| {
@@ -69,14 +85,20 @@ fn due_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Healthy) 
                         .spec,
                 )
             });
-            match targets.target(&backend.spec) {
+            let target = targets.target(&backend.spec);
+            let trial = tls_targets
+                .as_mut()
+                .and_then(|targets| trial::with_tls(targets, &backend.spec))
+                .or_else(|| trial::with_header(before.as_ref()?, target.as_ref()?));
+            match target {
                 None => _ = healthy.insert(backend.id),
                 Some(target)
                     if before.as_ref() == Some(&target)
+                        && trial.is_none()
                         && health.healthy.contains_key(&backend.id) => {}
                 Some(target) => {
                     let rank = (!healthy.contains(&backend.id), due.len() - first);
-                    due.push(Due { rank, id: backend.id, target });
+                    due.push(Due { rank, id: backend.id, target, trial });
                 }
             }
         }
@@ -87,11 +109,7 @@ fn due_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Healthy) 
 /// Runs at most [`MAX_CHECKS`] of the checks, and stores the results in `healthy`.
 async fn try_checks(api: &Api, mut due: Vec<Due>, healthy: &mut Healthy) -> Forecast {
     due.sort_by_key(|check| check.rank);
-    let checks: Vec<_> = due
-        .iter()
-        .take(MAX_CHECKS)
-        .map(|check| api.health.runner.try_check(&check.target))
-        .collect();
+    let checks: Vec<_> = due.iter().take(MAX_CHECKS).map(|check| check.run(api)).collect();
     let mut results = join_all(checks).await.into_iter();
     let (mut forecast, mut groups) = (Forecast::default(), BTreeMap::new());
     for Due { id, target, .. } in &due {

@@ -1,4 +1,4 @@
-//! Finds the host names that the stored certificates do not cover, now or after a certificate is replaced. This module
+//! Finds the host names that the stored certificates do not cover, now or after a change. This module
 //! does no I/O.
 
 use std::collections::BTreeSet;
@@ -111,6 +111,39 @@ pub fn losses(
     })
 }
 
+/// The names that lose their issued, unexpired certificate if the listener `old` becomes `new`. The names of a site
+/// that is removed do not count: neither a host whose rule goes, nor the other names of a certificate whose rules all go.
+pub fn lost_names(
+    cluster: &ClusterState,
+    [old, new]: [&ListenerSpec; 2],
+    now_s: i64,
+) -> BTreeSet<String> {
+    let mut lost = BTreeSet::new();
+    if new.options.http.certificates.is_empty() {
+        return lost;
+    }
+    let issued = |name: &str| {
+        let chain = content(cluster, name)?.chain()?;
+        (chain.expires_s > now_s).then_some(&chain.names[..])
+    };
+    let (before, after) = (Coverage::of(old, issued), Coverage::of(new, issued));
+    let [old_hosts, new_hosts] = [old, new].map(|listener| {
+        let hosts = listener.options.http.rules.iter().flat_map(|rule| &rule.hosts);
+        BTreeSet::from_iter(hosts.map(String::as_str))
+    });
+    let is_removed = |host: &str| old_hosts.contains(host) && !new_hosts.contains(host);
+    for certificate in &old.options.http.certificates {
+        let own = Coverage::of(old, |name| issued(name).filter(|_| name == certificate));
+        let is_lost = |name: &&str| before.covers(name) && !after.covers(name) && !is_removed(name);
+        let names = Vec::from_iter(own.names().filter(is_lost));
+        let mut hosts = old_hosts.iter().filter(|host| own.covers(host)).peekable();
+        if !names.is_empty() && (hosts.peek().is_none() || !hosts.all(|host| is_removed(host))) {
+            lost.extend(names.into_iter().map(str::to_owned));
+        }
+    }
+    lost
+}
+
 /// Describes the harm if the CA bundle `name` is in use and its replacement contains none of the old CAs. A proper
 /// rotation is not reported, because it adds the new CA in one change and removes the old CA in a later change.
 fn lost_authority(
@@ -198,6 +231,34 @@ mod tests {
         }
         let cluster = serving(uploaded("a.test"), unrelated());
         assert_eq!(losses(&cluster, "idle", &uploaded("x.test"), DAY_S), None);
+    }
+
+    #[test]
+    fn dropped_certificate_loses_names_unless_its_site_goes() {
+        let expired = || CertificateContent::Uploaded(chain("a.test", 1, "ECDSA P-256"));
+        let both = || uploaded("a.test w.a.test");
+        let cases = [
+            (both(), uploaded("o.test"), ["", ""], "a.test, w.a.test"),
+            (both(), uploaded("a.test *.a.test"), ["", ""], ""),
+            (both(), ordered("a.test w.a.test", None), ["", ""], "a.test, w.a.test"),
+            (both(), expired(), ["", ""], "a.test, w.a.test"),
+            (expired(), uploaded("o.test"), ["", ""], ""),
+            (both(), uploaded("o.test"), ["a.test o.test", "o.test"], ""),
+            (both(), uploaded("o.test"), ["a.test o.test", "a.test"], "a.test, w.a.test"),
+            (both(), uploaded("o.test"), ["a.test w.a.test", "a.test"], "a.test"),
+        ];
+        for (index, (dropped, kept, hosts, lost)) in cases.into_iter().enumerate() {
+            let cluster = serving(dropped, kept);
+            let [old, mut new] = hosts.map(|hosts| {
+                let mut listener = cluster.spec.listeners[0].clone();
+                let hosts = hosts.split_whitespace().map(str::to_owned).collect();
+                listener.options.http.rules.push(RuleSpec { hosts, ..Default::default() });
+                listener
+            });
+            new.options.http.certificates = words("other");
+            let names = lost_names(&cluster, [&old, &new], DAY_S);
+            assert_eq!(name_list(names.iter().map(String::as_str)), lost, "case {index}");
+        }
     }
 
     #[test]

@@ -1,0 +1,63 @@
+//! Finds the changes of a listener that fail its clients although its backends stay healthy. This module does no I/O.
+
+use std::collections::{HashMap, HashSet};
+
+use holdfast_admin::ErrorCode;
+use holdfast_node_http::site_certificates::coverage;
+use holdfast_schema::cluster::{ClusterState, name_list};
+use holdfast_schema::config::{ClusterSpec, ListenerSpec};
+
+use super::error::ApiError;
+
+/// Describes each way in which the change from `old` to `new` would fail clients.
+pub fn find(old: &ClusterState, new: &ClusterState, now_s: i64) -> Vec<String> {
+    let mut losses = plain_http(&old.spec, &new.spec);
+    // A renamed listener keeps its clients, so its old version is found by address, ports and protocol.
+    let front = |listener: &ListenerSpec| (listener.front(), listener.transport());
+    let removed = old.listeners.iter().filter(|(name, _)| !new.listeners.contains_key(*name));
+    let removed: HashMap<_, _> = removed.map(|(_, l)| (front(&l.spec), l)).collect();
+    for (name, listener) in &new.listeners {
+        let former =
+            old.listeners.get(name).or_else(|| removed.get(&front(&listener.spec)).copied());
+        let Some(former) = former else { continue };
+        let (was, is) = (old.as_written(former), new.as_written(listener));
+        if was == is {
+            continue;
+        }
+        if is.allows_only_other_family() && !was.allows_only_other_family() {
+            let family = if is.vip.is_ipv4() { "IPv4" } else { "IPv6" };
+            losses.push(format!(
+                "listener {name} would admit no client, because its VIP is {family} and `allow` has no {family} prefix"
+            ));
+        }
+        let names = coverage::lost_names(new, [was, is], now_s);
+        if !names.is_empty() {
+            let names = name_list(names.iter().map(String::as_str));
+            losses.push(format!("listener {name} would have no issued certificate for {names}"));
+        }
+    }
+    losses
+}
+
+/// Also covers new listeners, because their requests would leave unencrypted for a port that nobody has chosen.
+fn plain_http(old: &ClusterSpec, new: &ClusterSpec) -> Vec<String> {
+    let [before, after] = [old, new].map(|spec| {
+        let pairs = spec.plain_http_to_port_443().into_iter();
+        Vec::from_iter(pairs.map(|(index, group)| (spec.listeners[index].name.as_str(), group)))
+    });
+    let before: HashSet<_> = before.into_iter().collect();
+    let describe = |(listener, group)| {
+        format!(
+            "listener {listener} would send plain HTTP to port 443 of the backends in group {group} that have no \
+             port; set the listener's `backend-port`, or the group's `backend-tls`"
+        )
+    };
+    after.into_iter().filter(|pair| !before.contains(pair)).map(describe).collect()
+}
+
+/// Fails if there is a loss.
+pub fn require_none(losses: &[String]) -> Result<(), ApiError> {
+    let Some(first) = losses.first() else { return Ok(()) };
+    let hint = "nothing was changed; correct the change, or repeat with --force REASON";
+    Err(ApiError::new(ErrorCode::Precondition, first.clone(), hint))
+}
