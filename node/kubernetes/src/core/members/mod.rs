@@ -8,7 +8,7 @@ pub mod selection;
 pub mod upkeep;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 use holdfast_schema::config::check_name;
 use serde::{Deserialize, Serialize};
@@ -41,6 +41,8 @@ pub struct MemberList {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Entry {
     pub address: IpAddr,
+    /// The address of the node's pods with a host network, at which the kubelet and Prometheus reach them.
+    pub pod_address: Option<IpAddr>,
     pub zone: Option<String>,
     /// The random name of the data directory. A node that is selected again therefore ignores the data of its former member.
     pub folder: String,
@@ -82,16 +84,12 @@ impl MemberList {
     pub fn files(&self) -> BTreeMap<String, String> {
         let peers = self.nodes.values().map(|entry| format!("{}\n", entry.address));
         let mut files = BTreeMap::from([("peers".to_owned(), peers.collect())]);
-        for (name, Entry { address, zone, folder, .. }) in &self.nodes {
-            let any: IpAddr = if address.is_ipv4() {
-                Ipv4Addr::UNSPECIFIED.into()
-            } else {
-                Ipv6Addr::UNSPECIFIED.into()
-            };
+        for (name, Entry { address, pod_address, zone, folder, .. }) in &self.nodes {
+            // The metrics need no authentication, and the node's other addresses may be public.
             let mut keys = format!(
                 "id = {:?}\ndata-dir = \"/var/lib/holdfast/{folder}\"\nmetrics-address = \"{}\"\ntranslates-vips = true\n",
                 shorten(name),
-                SocketAddr::new(any, METRICS_PORT)
+                SocketAddr::new(pod_address.unwrap_or(*address), METRICS_PORT)
             );
             let zone = zone.iter().filter(|zone| check_name(zone).is_ok());
             keys.extend(zone.map(|zone| format!("failure-domain = {zone:?}\n")));

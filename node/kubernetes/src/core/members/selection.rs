@@ -31,6 +31,7 @@ pub enum Label {
 #[derive(Clone, PartialEq, Debug)]
 pub struct Candidate {
     pub address: Option<IpAddr>,
+    pub pod_address: Option<IpAddr>,
     pub zone: Option<String>,
     pub label: Label,
     pub folder: Option<String>,
@@ -56,6 +57,7 @@ impl Candidate {
         let is_name =
             |folder: &String| !folder.is_empty() && folder.chars().all(|c| c.is_ascii_hexdigit());
         let folder = node.director_folder.take().filter(is_name);
+        let pod_address = node.internal.first().or(node.external.first()).copied();
         options.adapt(&mut node);
         let address = node.internal.first().or(node.external.first()).copied();
         let is_excluded = node.is_excluded || is_windows || label == Label::Foreign;
@@ -63,6 +65,7 @@ impl Candidate {
             node.name,
             Candidate {
                 address,
+                pod_address,
                 zone,
                 label,
                 folder,
@@ -96,6 +99,7 @@ impl MemberList {
             self.nodes.extend(running.filter_map(|(name, node)| {
                 let entry = Entry {
                     address: node.address?,
+                    pod_address: node.pod_address,
                     zone: None,
                     folder: node.folder.clone()?,
                     state: State::Serving,
@@ -110,6 +114,7 @@ impl MemberList {
             let Some(node) = nodes.get(name).filter(|_| !self.is_closed) else { return false };
             (entry.address, entry.zone) =
                 (node.address.unwrap_or(entry.address), node.zone.clone());
+            entry.pod_address = node.pod_address.or(entry.pod_address);
             entry.state = match entry.state == State::Leaving || node.is_excluded {
                 true => State::Leaving,
                 false if node.is_cordoned => State::Cordoned,
@@ -146,6 +151,7 @@ impl MemberList {
             }
             let entry = Entry {
                 address,
+                pod_address: node.pod_address,
                 zone: node.zone.clone(),
                 folder: new_folder(),
                 state: State::Serving,

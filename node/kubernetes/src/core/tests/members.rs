@@ -8,7 +8,7 @@ use crate::core::members::ranges::Pools;
 use crate::core::members::selection::{Candidate, Candidates, DIRECTOR, Label};
 use crate::core::members::upkeep::{Member, Step};
 use crate::core::members::{MemberList, State};
-use crate::core::options::Options;
+use crate::core::options::{AddressType, Options};
 
 /// Nodes, and the list that selects among them.
 #[derive(Default)]
@@ -89,6 +89,36 @@ fn lips_come_from_end_of_each_family() {
     );
     assert!(divide("192.0.2.1-192.0.2.6", 5).unwrap_err().contains("need 6"));
     assert!(divide("192.0.2.0/24,192.0.2.7", 1).unwrap_err().contains("overlap"));
+}
+
+#[test]
+fn metrics_are_served_only_at_the_nodes_address() {
+    let mut cluster = Cluster::of("a1", 5);
+    cluster.select(5);
+    let keys = &cluster.list.files()["node_a1"];
+    assert!(keys.contains("metrics-address = \"192.0.97.1:9411\""), "{keys}");
+}
+
+#[test]
+fn metrics_stay_at_the_address_that_the_kubelet_probes() {
+    let node = json!({
+        "metadata": { "name": "a1" },
+        "status": {
+            "addresses": [
+                { "type": "ExternalIP", "address": "203.0.113.1" },
+                { "type": "InternalIP", "address": "192.0.2.1" },
+            ],
+            "conditions": [{ "type": "Ready", "status": "True" }],
+        },
+    });
+    let options =
+        Options { node_address_type: Some(AddressType::ExternalIP), ..Default::default() };
+    let mut cluster = Cluster::default();
+    cluster.nodes.extend([Candidate::new(node.into(), &options, "here")]);
+    cluster.select(1);
+    let files = cluster.list.files();
+    assert_eq!(files["peers"], "203.0.113.1\n");
+    assert!(files["node_a1"].contains("metrics-address = \"192.0.2.1:9411\""), "{files:?}");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -29,6 +30,8 @@ pub struct Kubelets {
 }
 
 struct RunningPod {
+    /// The address at which the pod is probed.
+    address: IpAddr,
     spec: Value,
     netns: String,
     folder: PathBuf,
@@ -182,8 +185,15 @@ impl Testbed {
         let netns = node[1..]
             .parse()
             .map_or(self.plane.netns.clone(), |number| machine(&self.lab, number)[0].clone());
+        let address = if spec["hostNetwork"] == true {
+            let object = self.api().get(&format!("/api/v1/nodes/{node}"))?;
+            text(&object["status"]["addresses"][0]["address"]).parse()?
+        } else {
+            [127, 0, 0, 1].into()
+        };
         spec["nodeName"] = node.into();
         Ok(RunningPod {
+            address,
             spec,
             netns,
             folder,
@@ -257,7 +267,7 @@ impl Testbed {
             let port = port.and_then(|port| port["containerPort"].as_u64()).map(|port| port as u16);
             let passes = |port| {
                 Client::new(netns)
-                    .get(([127, 0, 0, 1], port).into(), text(&probe["path"]))
+                    .get((pod.address, port).into(), text(&probe["path"]))
                     .is_ok_and(|body| body == "ok\n")
             };
             is_ready &= !is_initial && matches!(state, Some((_, None))) && port.is_none_or(passes);
