@@ -259,8 +259,8 @@ routes! {
     HoldFormat: PUT "/v1/cluster/format", Admin, Refused, body(HoldRequest) -> 200 ChangeResponse;
     /// Switches the cluster to the newest format. Directors cannot be downgraded afterwards.
     SwitchFormat: POST "/v1/cluster/format", Admin, Refused, -> 200 ChangeResponse;
-    /// Replaces the cluster's CA, and removes all tokens.
-    RotateCa: POST "/v1/cluster/authority", Admin, Refused, -> 200 ChangeResponse;
+    /// Replaces the cluster's CA. It needs `force` if there are tokens, which it removes, or if backends fetch facts.
+    RotateCa: POST "/v1/cluster/authority", Admin, Refused, body(Option<ForceRequest>) -> 200 ChangeResponse;
     /// Issues a certificate for `holdfast-backend`.
     CertifyBackend: POST "/v1/cluster/backend-certificates", Admin, Refused, body(CertificateRequest) -> 200 BackendCertificate;
     /// Makes this director of a pair run the cluster.

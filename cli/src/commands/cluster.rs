@@ -4,11 +4,13 @@ use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use holdfast_admin::{
-    BackendCertificate, CertificateRequest, ChangeResponse, HoldRequest, InitRequest,
+    BackendCertificate, CertificateRequest, ChangeResponse, ForceRequest, HoldRequest, InitRequest,
 };
 use hyper::Method;
 use serde_json::json;
 
+use super::editing::Force;
+use super::node::send_and_print;
 use super::{Context, recovery};
 use crate::failure::Failure;
 use crate::private_file;
@@ -64,8 +66,9 @@ pub enum ClusterCommand {
     /// Replace the cluster's CA; after a theft, use `node remove --stolen` instead
     ///
     /// Connections are not interrupted, and every director renews its certificate automatically. Unused join tokens
-    /// become invalid, and all tokens of the admin API are removed.
-    RotateCa,
+    /// become invalid. The backends' certificates and all tokens of the admin API do too, so the command needs `--force`
+    /// if the director has `backends-address` or the cluster has tokens.
+    RotateCa(Force),
     /// Create a certificate with which `holdfast-backend` fetches the cluster's addresses and listeners from directors
     ///
     /// Writes `backend.crt`, `backend.key` and `ca.crt` to the folder. The certificate is valid until the CA is
@@ -101,7 +104,10 @@ pub async fn run(context: &Context, command: ClusterCommand) -> Result<(), Failu
         }
         ClusterCommand::TakeOver => recovery::take_over(context).await,
         ClusterCommand::Recover { lost, force } => recovery::recover(context, lost, force).await,
-        ClusterCommand::RotateCa => post(context, "/v1/cluster/authority").await,
+        ClusterCommand::RotateCa(Force { force }) => {
+            let request = ForceRequest { force };
+            send_and_print(context, Method::POST, "/v1/cluster/authority", &request).await
+        }
         ClusterCommand::BackendCertificate { name, folder } => {
             certify_backend(context, name, &folder).await
         }

@@ -114,7 +114,7 @@ fn cluster_survives_certificate_expiry_and_ca_rotation() -> Result<()> {
     let mut workload = Background::start(&mut cluster.lab.chaos("workload --seconds 6"))?;
     let exit_code = loop {
         cluster.lab.directors[0].token("node add d4")?;
-        let response = cluster.lab.holdfast("cluster rotate-ca")?;
+        let response = cluster.lab.holdfast("cluster rotate-ca --force test")?;
         let message = response["message"].as_str().context("the response has no message")?;
         ensure!(message.contains("now invalid") && message.ends_with("d4"), "{message}");
         if let Ok(code) = workload.wait(Duration::from_secs(1)) {

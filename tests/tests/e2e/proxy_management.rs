@@ -183,7 +183,7 @@ fn failed_proxy_resets_its_clients_and_feed_outlasts_the_quorum() -> Result<()> 
     signal(victim, "CONT")?;
 
     // The restarted director presents a certificate of the new CA, and is the only source of the configuration.
-    cluster.holdfast("cluster rotate-ca")?;
+    cluster.holdfast("cluster rotate-ca --force test")?;
     let d1 = cluster.kill("d1")?;
     cluster.restart(d1)?;
     wait_for_states(&cluster, &["serving"; 3])?;

@@ -2,6 +2,7 @@
 
 mod acme;
 mod dns;
+mod losses;
 mod renewal_info;
 mod stolen;
 
@@ -162,7 +163,8 @@ fn uploaded_certificate_survives_lost_directors_and_a_restore() -> Result<()> {
     wait_until_presented(&lab, vip, &second.chain)?;
     ensure!(cluster.total("holdfast_site_certificate_expires_seconds", &["\"site\""])? > 0.0);
     cluster.live().iter().try_for_each(|director| check_secrecy(director, &second))?;
-    let message = cluster.holdfast("cluster rotate-ca")?["message"].to_string();
+    ensure_refused(cluster.holdfast("cluster rotate-ca"), "keep backends from fetching new facts")?;
+    let message = cluster.holdfast("cluster rotate-ca --force test")?["message"].to_string();
     ensure!(message.contains("the proxies have a new secret"), "{message}");
 
     // No other director can write the storage key, so a new private key would depend on one disk.

@@ -6,7 +6,8 @@
 use std::time::{Duration, SystemTime};
 
 use axum::Json;
-use axum::extract::rejection::JsonRejection;
+use axum::body::Bytes;
+use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use holdfast_admin::{
@@ -16,14 +17,16 @@ use holdfast_admin::{
 use holdfast_node_cluster::format::{self, holders};
 use holdfast_node_cluster::placement;
 use holdfast_node_routing::announce::others;
-use holdfast_schema::cluster::{ControlCommand, Member, MemberState};
+use holdfast_schema::cluster::{ControlCommand, Member, MemberState, name_list};
 use holdfast_schema::config::list_existing;
 use holdfast_schema::format::Format;
 use holdfast_schema::join_token::ANY_NAME;
 use holdfast_state_store::permissions::Role;
 use holdfast_state_store::pki::backends::{self, Credentials};
 
+use super::config::latest;
 use super::error::{ApiError, into_revision};
+use super::omitted_keys::read_bytes;
 use super::peers::{Request, Response};
 use super::{proxies, quorum};
 use crate::features::Api;
@@ -135,9 +138,41 @@ fn hold_released_message(director: &str, format: Format, others: &[String]) -> S
 }
 
 /// `POST /v1/cluster/authority`
-pub async fn rotate_ca(State(api): State<Api>) -> Result<Json<ChangeResponse>, ApiError> {
+pub async fn rotate_ca(
+    State(api): State<Api>,
+    request: Result<Bytes, BytesRejection>,
+) -> Result<Json<ChangeResponse>, ApiError> {
+    let bytes = read_bytes(request)?;
+    let request = if bytes.is_empty() {
+        None
+    } else {
+        body::<Option<ForceRequest>>(Json::from_bytes(&bytes))?
+    };
     quorum::require(&api.node).await?;
+    if request.unwrap_or_default().force.is_none() {
+        require_unused_authority(&api).await?;
+    }
     Ok(Json(replace_authority(&api).await?))
+}
+
+/// Fails if clients trust the CA that cannot learn of a new one.
+async fn require_unused_authority(api: &Api) -> Result<(), ApiError> {
+    let cluster = latest(api).await?;
+    let mut effects = Vec::new();
+    if !cluster.access.is_empty() {
+        let tokens = name_list(cluster.access.keys().map(String::as_str));
+        effects.push(format!("end the access of these tokens of the admin API: {tokens}"));
+    }
+    if api.node.spec.backends_address.is_some() {
+        effects.push("keep backends from fetching new facts at `backends-address`".to_owned());
+    }
+    if effects.is_empty() {
+        return Ok(());
+    }
+    let message = format!("a new CA would {}", effects.join(", and "));
+    let hint = "nothing was changed; repeat with --force REASON on a director, and then create the tokens and the \
+                backends' certificates again";
+    Err(ApiError::new(ErrorCode::Precondition, message, hint))
 }
 
 /// Replaces the CA and the proxies' secret.
