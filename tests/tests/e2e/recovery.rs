@@ -64,6 +64,10 @@ fn cluster_recovers_after_losing_a_majority_and_then_all_directors() -> Result<(
     Cluster::of(&lab).wait_until_replicated("bytes")?;
     third.attempt("cluster recover --lost d1")?.expect(6, "the control group is working")?;
 
+    let secret = lab.write("secret", "correct horse\n")?;
+    let backup = format!("{}/backup --passphrase-file {secret}", lab.dir().display());
+    third.holdfast(&format!("cluster backup {backup}"))?;
+
     lab.settle()?;
     first.kill()?;
     second.kill()?;
@@ -73,6 +77,9 @@ fn cluster_recovers_after_losing_a_majority_and_then_all_directors() -> Result<(
         Ok(plan["command"].as_str().context("the recovery plan has no command")?.to_owned())
     })?;
     ensure!(command == "holdfast cluster recover --lost d1 --lost d2", "{command}");
+    third.attempt(&format!("cluster backup {backup}"))?.expect(6, "may have missed changes")?;
+    let survivor = lab.dir().join("survivor");
+    third.holdfast(&format!("cluster backup {} --passphrase-file {secret}", survivor.display()))?;
     third.holdfast("cluster recover --lost d1 --lost d2 --force 'burnt down'")?;
     exchange().context("a connection did not survive the recovery")?;
     third.wait_until_settled(SETTLE_TIMEOUT)?;
@@ -85,8 +92,6 @@ fn cluster_recovers_after_losing_a_majority_and_then_all_directors() -> Result<(
     exchange().context("a connection broke when a director joined")?;
 
     // Now all directors are lost, and only a backup remains.
-    let secret = lab.write("secret", "correct horse\n")?;
-    let backup = format!("{}/backup --passphrase-file {secret}", lab.dir().display());
     third.holdfast(&format!("cluster backup {backup}"))?;
     daemons.clear();
     third.kill()?;
