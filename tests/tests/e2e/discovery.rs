@@ -134,6 +134,32 @@ impl Scene {
 }
 
 #[test]
+fn new_leader_does_not_use_an_outdated_file() -> Result<()> {
+    let lab = Lab::serving(3, 2, 1, &[])?;
+    let leader = lab.director(&Cluster::of(&lab).leader()?)?.clone();
+    let operator = lab.directors[usize::from(leader.id == "d1")].clone();
+    let hosts = lab.backends.iter().map(|backend| backend.addr).collect();
+    let scene = Scene { lab, operator, hosts };
+    let Scene { lab, hosts, .. } = &scene;
+    lab.backends.iter().try_for_each(|b| serve(&b.netns, (b.addr, 8404).into()))?;
+    lab.add_group("file", "", &[])?;
+    lab.add_listener("file", lab.front(8404), "")?;
+    let both = format!("{}\n{}\n", hosts[0], hosts[1]);
+    scene.distribute("web.txt", &both)?;
+    scene.holdfast("discovery add file app --type file --file web.txt --port 8404")?;
+    scene.shows("file", "ok", 2, 0)?;
+    std::fs::write(leader.file("discovery").join("web.txt"), format!("{}\n", hosts[1]))?;
+    scene.shows("file", "ok", 1, 0)?;
+
+    leader.kill()?;
+    ensure_contains(&scene.shows("file", "failing", 1, 0)?["error"], &["may be outdated"])?;
+    scene.reaches("file", &[1])?;
+    scene.distribute("web.txt", &both)?;
+    scene.reaches("file", &[0, 1])?;
+    scene.lab.down()
+}
+
+#[test]
 fn discovered_backends_serve_drain_and_survive_failures() -> Result<()> {
     let lab = Lab::serving(3, 3, 1, &[])?;
     let follower = |lab: &Lab, leader: &str| lab.directors[usize::from(leader == "d1")].clone();

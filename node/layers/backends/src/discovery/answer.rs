@@ -1,6 +1,7 @@
 //! Defines the result of one query of a discovery source, in the same form for all types of source.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::SystemTime;
 
 /// One address that a source lists.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -50,6 +51,8 @@ pub struct Answer {
     pub error: Option<String>,
     /// The form in which a name server has denied that the name has records.
     pub denial: Option<String>,
+    /// When the file of a file source was last written or renamed on this machine.
+    pub written: Option<SystemTime>,
 }
 
 impl Answer {

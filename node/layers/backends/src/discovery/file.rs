@@ -1,9 +1,9 @@
 //! Reads the files in `discovery-dir`, and parses a file that lists backends.
 
 use std::io::{self, Read};
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
-use std::time::Duration;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
 use holdfast_config::{TextError, decode};
 use holdfast_schema::config::{limits, parse_endpoint};
@@ -39,6 +39,13 @@ pub async fn read(folder: &Path, name: &str) -> Result<Vec<u8>, String> {
     read.map_err(|error| format!("cannot read {shown}: {error}"))
 }
 
+/// The time of a file's last change. Unlike the modification time, it is not preserved by copying or renaming.
+async fn written(path: PathBuf) -> Option<SystemTime> {
+    let metadata = tokio::task::spawn_blocking(move || path.metadata()).await.ok()?.ok()?;
+    let seconds = metadata.ctime().try_into().ok()?;
+    SystemTime::UNIX_EPOCH.checked_add(Duration::new(seconds, metadata.ctime_nsec() as u32))
+}
+
 /// A file that lists backends.
 #[derive(Default)]
 pub struct WatchedFile {
@@ -54,9 +61,11 @@ impl WatchedFile {
         name: &str,
         port: Option<u16>,
     ) -> Result<Answer, String> {
+        // Read the time first, so that old content never gets the time of its replacement.
+        let written = written(folder.join(name)).await;
         let mut bytes = read(folder, name).await?;
         if let Some((_, answer)) = self.last.as_ref().filter(|(last, _)| *last == bytes) {
-            return Ok(answer.clone());
+            return Ok(Answer { written, ..answer.clone() });
         }
         for _ in 0..SETTLE_ATTEMPTS {
             tokio::time::sleep(SETTLE_TIME).await;
@@ -69,7 +78,7 @@ impl WatchedFile {
                     Err(error) => Answer::failed(format!("{name}: {error}")),
                 };
                 self.last = Some((bytes, answer.clone()));
-                return Ok(answer);
+                return Ok(Answer { written, ..answer });
             }
             bytes = again;
         }

@@ -5,9 +5,9 @@
 //! A backend that its source no longer lists has *vanished*. It drains, and is removed when it has no sessions.
 //!
 //! `dns`, `etcd` and `file` query one source each, and `poll` repeats the queries. `recent` completes partial DNS
-//! answers. `rules` and `plan` turn the answers into changes of the cluster's state, which `service` proposes.
-//! `reserve` limits the time of unlisted backends, `sessions` finds the vanished backends that can be removed, and
-//! [`report`] presents the state to operators.
+//! answers, and `outdated` rejects old copies of files. `rules` and `plan` turn the answers into changes of the
+//! cluster's state, which `service` proposes. `reserve` limits the time of unlisted backends, `sessions` finds the
+//! vanished backends that can be removed, and [`report`] presents the state to operators.
 //! [`departed`] removes the former backends of the owners' services in the same way.
 
 mod answer;
@@ -15,6 +15,7 @@ pub mod departed;
 mod dns;
 mod etcd;
 mod file;
+mod outdated;
 mod plan;
 mod poll;
 mod recent;

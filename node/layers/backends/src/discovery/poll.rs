@@ -102,7 +102,7 @@ impl Pollers {
 }
 
 /// Returns a source's backends as recorded in the cluster state, except those that it no longer lists.
-fn listed_entries(cluster: &ClusterState, group: &str, source: &str) -> Vec<Entry> {
+pub fn listed_entries(cluster: &ClusterState, group: &str, source: &str) -> Vec<Entry> {
     let backends = cluster.discovery.source(group, source).into_iter().flat_map(|s| &s.backends);
     let listed = backends.filter(|(_, backend)| !backend.vanished && !backend.unlisted);
     listed
