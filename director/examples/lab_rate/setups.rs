@@ -11,7 +11,7 @@ use holdfast_test_support::link::PEER_MAC;
 
 use crate::support::cluster::{ME, cluster};
 
-pub const PORT: u16 = 53;
+pub const PORT: u16 = 8053;
 pub const BACKEND_PORT: u16 = 5353;
 
 /// The number of local IP addresses (LIPs) that NAT uses as source addresses, and also the number of backends. Together

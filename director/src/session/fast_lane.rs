@@ -74,13 +74,6 @@ impl SessionTable {
         (fast_lane_bits == state::FAST_LANE_ELIGIBLE, fast_lane_bits & state::IN_FAST_LANE != 0)
     }
 
-    /// Whether to add an eligible session to the fast lane after a worker has forwarded one of its packets. A UDP flow
-    /// is added only once it has continued, because many UDP flows end with their first reply.
-    #[inline]
-    pub(crate) fn should_enter_fast_lane(&self, slot: Slot) -> bool {
-        !self.record(slot).flags().is_one_query()
-    }
-
     /// Adds a session to the fast lane, if the tables permit that. Only workers may call this method, because a slot is
     /// not reused while a worker is using it.
     #[inline(never)]

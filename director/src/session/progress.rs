@@ -6,11 +6,11 @@
 
 use holdfast_schema::session::SessionFlags;
 
+use super::Slot;
 use super::lifecycle::tentative::is_udp;
 use super::storage::record::word;
 use super::table::SessionTable;
 use super::transition::Transition;
-use super::{Side, Slot};
 use crate::fast_lane::{Progress, event};
 
 /// The mark with which a thread claims the first reply of a UDP flow. No event uses the bit.
@@ -76,11 +76,10 @@ impl SessionTable {
         if self.progress(slot).is_none_or(|progress| progress.claim(REPLY_APPLIED) == 0) {
             return;
         }
-        // Many flows end with their first reply, so a flow enters the fast lane again only if it continues.
+        // Many flows fall silent after their first reply, so a flow enters the fast lane again only if it continues.
         self.pause_fast_lane(slot);
         let session = self.session(slot);
-        let answered = SessionFlags::BACKEND_ANSWERED.with(SessionFlags::ESTABLISHED);
-        session.set_flags(answered.with(session.note_datagram(Side::Backend)));
+        session.set_flags(SessionFlags::BACKEND_ANSWERED.with(SessionFlags::ESTABLISHED));
         // With `udp-replies`, the program forwards a reply only if a single one is awaited.
         if session.record.get(word::AWAITED) != 0 && session.add_awaited(-1) == Some(0) {
             session.end_flow();

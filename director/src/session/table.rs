@@ -18,7 +18,6 @@ use super::copies::Copies;
 use super::fragment_table::FragmentTable;
 use super::handle::Session;
 use super::lifecycle::finished::FinishedSessions;
-use super::lifecycle::one_query::OneQueryCounts;
 use super::lifecycle::tentative::ForgeableCounts;
 use super::lifecycle::unreported_closes::CloseInbox;
 use super::registration_times::RegistrationTimes;
@@ -83,7 +82,6 @@ pub struct SessionTable {
     pub(super) counts: CachePadded<Counts>,
     pub(super) forgeable: ForgeableCounts,
     pub(super) finished: FinishedSessions,
-    pub(super) one_query: OneQueryCounts,
     pub(super) counter_slots: CounterSlots,
     pub(super) load: Load,
     pub(super) refused: RefusedRecords,
@@ -172,7 +170,6 @@ impl SessionTable {
             counts: CachePadded::default(),
             forgeable: ForgeableCounts::new(),
             finished: FinishedSessions::default(),
-            one_query: OneQueryCounts::new(),
             counter_slots: CounterSlots::new(),
             load: Load::new(),
             refused: RefusedRecords::new(max_sessions),

@@ -78,11 +78,11 @@ pub(super) enum Transition {
     /// A reset was sent to the given end of the connection.
     Reset(Side),
 
-    /// A UDP client has sent a datagram before the first answer, or the backend has answered such a datagram.
-    OpeningDatagram(Side),
-    /// The session has been quiet since its close or its only answer.
+    /// A UDP client has sent a datagram before the first answer.
+    OpeningDatagram,
+    /// The session has been quiet since its close.
     Finished,
-    /// The slot or the port of a finished session will soon be needed. A flow that has just continued is unaffected.
+    /// The slot or the port of a finished session will soon be needed.
     Ended,
 
     /// A newer session took this session's client key. This session keeps its local port.
@@ -146,11 +146,10 @@ impl Transition {
             Transition::Reset(Side::Client) => bits | state::CLIENT_RESET,
             Transition::Reset(Side::Backend) => bits | state::BACKEND_RESET,
 
-            Transition::OpeningDatagram(side) => match (side, bits & state::UNANSWERED) {
-                (Side::Client, state::UNANSWERED) | (Side::Backend, 0) => bits,
-                (Side::Client, _) => bits + (1 << state::PROBED_AT_SHIFT),
-                (Side::Backend, _) => bits - (1 << state::PROBED_AT_SHIFT),
-            },
+            Transition::OpeningDatagram if bits & state::FIRST_DATAGRAM != 0 => {
+                bits | state::SECOND_DATAGRAM
+            }
+            Transition::OpeningDatagram => bits | state::FIRST_DATAGRAM,
             Transition::Finished => bits | state::FINISHED,
             Transition::Ended if bits & state::FINISHED == 0 => bits,
             Transition::Ended => bits | u64::from(SessionFlags::RESET.0),
@@ -214,10 +213,9 @@ fn derive(bits: u64) -> u64 {
         bits &= !state::TENTATIVE;
     }
     let is_tentative = bits & state::TENTATIVE != 0;
-    let is_over = flags.closing() || flags.is_transient() && bits & state::FINISHED != 0;
     // Do not replicate a cookie session before its backend has answered. The store can record the backend's answer only
     // when it creates the session, not in a later update.
-    if bits & exempt == 0 && !is_tentative && !is_over && !flags.awaits_backend() {
+    if bits & exempt == 0 && !is_tentative && !flags.closing() && !flags.awaits_backend() {
         bits |= state::UNREPLICATED;
     }
     if flags.established() && !is_tentative || bits & (state::DEAD | state::FINISHED) != 0 {
@@ -275,7 +273,6 @@ impl SessionTable {
         self.save_close(record, old, new);
         self.count_unreplicated(old, new);
         self.forgeable.update(record, old, new);
-        self.one_query.update(record, old, new);
         self.count_finished(record, old, new);
         self.count_session(record, old, new);
         if old & !new & state::IN_FAST_LANE != 0 {
@@ -300,7 +297,6 @@ impl SessionTable {
         self.commits.update(record, 0, bits);
         self.count_unreplicated(0, bits);
         self.forgeable.update(record, 0, bits);
-        self.one_query.update(record, 0, bits);
         if self.counts.sessions.fetch_add(1, Ordering::Relaxed) == 0 {
             self.hooks.first_session.call();
         }

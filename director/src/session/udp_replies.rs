@@ -7,7 +7,7 @@ use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 
 use super::storage::index::Wait;
-use super::storage::record::{high, word};
+use super::storage::record::{high, state, word};
 use super::storage::sync::Ordering;
 use super::transition::Transition;
 use super::{Lookup, Session, SessionTable, Side};
@@ -26,6 +26,19 @@ impl Session<'_> {
         let add = |old: u64| old.checked_add_signed(change);
         let cell = &self.record.0[word::AWAITED];
         add(cell.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?)
+    }
+
+    /// Records a client's datagram that precedes the flow's first answer.
+    pub(crate) fn note_opening_datagram(&self) {
+        if self.record.get(word::STATE) & state::SECOND_DATAGRAM == 0 {
+            self.table.apply_transition(self.record, Transition::OpeningDatagram);
+        }
+    }
+
+    /// Whether this director has forwarded exactly one datagram before the flow's first answer.
+    pub(crate) fn is_first_datagram(&self) -> bool {
+        let both = state::FIRST_DATAGRAM | state::SECOND_DATAGRAM;
+        self.record.get(word::STATE) & both == state::FIRST_DATAGRAM
     }
 
     /// Makes a flow a closed session.

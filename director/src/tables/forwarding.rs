@@ -99,6 +99,12 @@ impl ListenerEntry {
         self.mode == ForwardingMode::FullNat && self.protocol == Protocol::Tcp
     }
 
+    /// The `udp-replies` in force on one of the listener's ports.
+    #[inline]
+    pub fn udp_replies(&self, port: u16) -> Option<u8> {
+        self.options.udp_replies_in_force(self.protocol, self.mode, port)
+    }
+
     /// The eligible backends of the listener's group.
     pub fn schedule(&self) -> Option<&Schedule> {
         self.schedule.as_deref()

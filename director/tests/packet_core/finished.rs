@@ -1,13 +1,15 @@
-//! Tests that closed connections and answered one-query flows yield their local ports and slots.
+//! Tests that closed connections and flows that `udp-replies` has ended yield their local ports and slots.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddrV4;
 use std::sync::Arc;
 
-use holdfast_director::core::{CoreConfig, Verdict};
+use holdfast_director::core::{CoreConfig, DropReason, Verdict};
 use holdfast_director::session::{SessionTable, SweepPolicy, Sweeper};
 use holdfast_director::tables::PortGrant;
 use holdfast_schema::bucket::ShardSet;
+use holdfast_schema::cluster::ClusterState;
+use holdfast_schema::config::NumberSet;
 use holdfast_schema::flow::{Addr, Protocol};
 use holdfast_schema::session::{SessionChange, SessionFlags, SessionRecord, SessionSink};
 
@@ -18,23 +20,36 @@ use super::support::*;
 type Endpoints = (SocketAddrV4, SocketAddrV4);
 
 /// The number of granted ports in each class.
-const PORTS: usize = 64;
+pub const PORTS: usize = 64;
 
 /// A director with one LIP and one backend, and a store that expires nothing.
-struct Director {
-    lab: Lab,
+pub struct Director {
+    pub lab: Lab,
     sweeper: Sweeper,
     quorum: ShardSet,
     creates: usize,
+    udp_port: u16,
     /// The clients whose sessions were reported as ended, to the store or to the witnesses.
     ended: BTreeSet<std::net::SocketAddr>,
 }
 
 impl Director {
     fn new(capacity: u32) -> Director {
+        Director::with_udp_port(capacity, 53)
+    }
+
+    fn with_udp_port(capacity: u32, udp_port: u16) -> Director {
+        Director::with(capacity, |cluster| {
+            cluster.listeners.get_mut("dns").unwrap().spec.port = udp_port
+        })
+    }
+
+    pub fn with(capacity: u32, adjust: impl Fn(&mut ClusterState)) -> Director {
         let mut cluster = cluster();
         cluster.lips.remove(&OWN_LIPS[1].into());
         cluster.listeners.get_mut("dns").unwrap().spec.group = "narrow".into();
+        adjust(&mut cluster);
+        let udp_port = cluster.listeners["dns"].spec.port;
         let table = Arc::new(SessionTable::seeded(capacity, capacity / 4, ME, 1, 1));
         let sweeper = Sweeper::new(&table);
         let mut lab =
@@ -43,10 +58,17 @@ impl Director {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             lab.tables.ports().set_grant(protocol, PortGrant { usable: 0xf0, confined: false });
         }
-        Director { lab, sweeper, quorum: ShardSet::ALL, creates: 0, ended: BTreeSet::new() }
+        Director {
+            lab,
+            sweeper,
+            quorum: ShardSet::ALL,
+            creates: 0,
+            udp_port,
+            ended: BTreeSet::new(),
+        }
     }
 
-    fn wait(&mut self, ms: u64) {
+    pub fn wait(&mut self, ms: u64) {
         self.lab.advance_ms(ms);
         let (table, now_ms) = (&self.lab.table, self.lab.now_ns / MS);
         let (policy, mut changes) =
@@ -72,7 +94,7 @@ impl Director {
 
     /// Forwards a datagram for each `q` in `script`, and a reply for each `r`.
     fn exchange(&mut self, client: SocketAddrV4, script: &str) -> Endpoints {
-        let query = Packet::udp(client, at(VIP, DNS)).bytes();
+        let query = Packet::udp(client, at(VIP, self.udp_port)).bytes();
         let (local, backend) = verified_endpoints(&self.lab.sent(&query));
         for step in script.chars().skip(1) {
             let reply = Packet::udp(backend, local).bytes();
@@ -99,7 +121,7 @@ impl Director {
 }
 
 /// Clients whose sessions share one port class, enough for three laps.
-fn clients(protocol: Protocol) -> Vec<SocketAddrV4> {
+pub fn clients(protocol: Protocol) -> Vec<SocketAddrV4> {
     let address = Addr::from_v4_octets(CLIENT.octets());
     let ports = (1..u16::MAX).filter(|port| KEY.bucket(protocol, &address, *port).index() == 0);
     ports.map(|port| at(CLIENT, port)).take(3 * PORTS).collect()
@@ -129,10 +151,10 @@ fn replicated_closed_connections_yield_ports_in_turn() {
 }
 
 #[test]
-fn only_answered_one_query_flows_yield_ports() {
-    for quorum in [ShardSet::ALL, ShardSet::NONE] {
-        let mut director = Director { quorum, ..Director::new(1_000) };
-        let scripts = ["qr", "qqrr", "q", "qqr", "qrr", "qrqr"];
+fn answered_dns_and_ntp_flows_yield_ports() {
+    for (port, quorum) in [(53, ShardSet::ALL), (123, ShardSet::NONE)] {
+        let mut director = Director { quorum, ..Director::with_udp_port(1_000, port) };
+        let scripts = ["qr", "qqrr", "q", "qqr"];
         let (clients, mut used) = (clients(Protocol::Udp), Vec::new());
         for (client, script) in
             clients.iter().zip(scripts.into_iter().chain(std::iter::repeat("qr")))
@@ -142,7 +164,42 @@ fn only_answered_one_query_flows_yield_ports() {
         }
         for (n, script) in scripts.iter().enumerate() {
             assert_eq!(used[n + 1..].contains(&used[n]), n < 2, "{script}");
-            assert_eq!(director.ended.contains(&clients[n].into()), n < 2, "{script}");
+        }
+    }
+}
+
+#[test]
+fn only_port_53_of_a_list_ends_its_flows() {
+    let mut director = Director::with(1_000, |cluster| {
+        cluster.listeners.get_mut("dns").unwrap().spec.options.ports =
+            NumberSet::new([53..=53, 853..=853]);
+    });
+    for (port, ends) in [(53, true), (853, false)] {
+        director.udp_port = port;
+        let client = at(CLIENT, 40_000 + port);
+        director.exchange(client, "qr");
+        assert_eq!(director.lab.table.session_of(client, at(VIP, port)).flags.closing(), ends);
+    }
+}
+
+#[test]
+fn late_message_reaches_its_client_although_ports_ran_out() {
+    // The burst exceeds the limit on young sessions that applies during a shortage of slots.
+    for pause_ms in [100, 1] {
+        let mut director = Director::with_udp_port(4_000, 5_683);
+        let (clients, mut used) = (clients(Protocol::Udp), Vec::new());
+        for client in &clients[..PORTS] {
+            used.push(director.exchange(*client, "qr"));
+            director.wait(pause_ms);
+        }
+        director.wait(2_000);
+        for client in &clients[PORTS..] {
+            let query = Packet::udp(*client, at(VIP, 5_683)).bytes();
+            assert_eq!(director.lab.process_one(&query).0, Verdict::Drop(DropReason::NoFreePort));
+        }
+        for (client, (local, backend)) in clients.iter().zip(used) {
+            let message = director.lab.sent(&Packet::udp(backend, local).bytes());
+            assert_eq!(verified_endpoints(&message).1, *client);
         }
     }
 }
@@ -155,10 +212,7 @@ fn steady_queries_are_neither_flood_nor_replicated() {
         director.wait(33);
         assert_eq!(director.lab.table.stats().half_open, 0);
     }
-    assert_eq!(director.creates, 250);
-    director.exchange(forged(3_800), "qr");
-    director.wait(33);
-    assert_eq!(director.creates, 251, "a flow that continues is replicated");
+    assert_eq!(director.creates, 0);
 }
 
 #[test]
@@ -166,7 +220,7 @@ fn registration_displaces_earlier_flow_of_its_port() {
     let (mut director, client) = (Director::new(1_000), at(CLIENT, 40_000));
     director.exchange(client, "qr");
     let table = &director.lab.table;
-    let mut record = table.session_of(client, at(VIP, DNS));
+    let mut record = table.session_of(client, at(VIP, 53));
     for remaining in [1, 0] {
         table.registered(std::slice::from_ref(&record));
         assert_eq!(table.sessions(), remaining);
@@ -183,19 +237,20 @@ fn stale_copy_never_forwards_data_of_next_client() {
     owner.exchange(client, "qr");
     for (port, flag) in [
         (SMALL_MTU_WEB, SessionFlags::default()),
-        (DNS, SessionFlags::RESET),
-        (DNS, SessionFlags::TRANSIENT),
+        (53, SessionFlags::RESET),
+        (53, SessionFlags::default()),
     ] {
         let mut copy =
             SessionRecord { owner: OTHER, ..owner.lab.table.session_of(client, at(VIP, port)) };
         (copy.flags, copy.reply.dst) =
             (copy.flags.with(flag), Addr::from_v4_octets(FOREIGN_LIP.octets()));
+        copy.incarnation.creator = OTHER;
         let mut other = Director::new(1_000);
         other.lab.table.install(&copy, START / MS).unwrap();
         other.wait(2_000);
         let (backend, local) = (endpoints.1, at(FOREIGN_LIP, copy.reply.dst_port));
         let packet = match port {
-            DNS => Packet::udp(backend, local),
+            53 => Packet::udp(backend, local),
             _ => Packet::tcp(backend, local, ACK, 0x4000_0000, 0x7000_0000),
         };
         assert_eq!(other.lab.process_one(&packet.payload(b"secret").bytes()).0, Verdict::Parked);

@@ -56,8 +56,8 @@ pub const DROPPING_WEB: u16 = 81;
 pub const SMALL_MTU_WEB: u16 = 82;
 /// The port of a TCP listener with a backend whose next hop is not resolved.
 pub const UNROUTABLE_WEB: u16 = 83;
-/// The port of a UDP listener that assigns a backend to a new flow at once.
-pub const DNS: u16 = 53;
+/// The port of a UDP listener that assigns a backend to a new flow at once. Port 53 would imply `udp-replies`.
+pub const DNS: u16 = 8_053;
 /// The port of a UDP listener that queries the other directors about a new flow.
 pub const GAME: u16 = 5000;
 

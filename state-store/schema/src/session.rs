@@ -95,13 +95,7 @@ impl SessionFlags {
     pub const SYN_COOKIE: SessionFlags = SessionFlags(1 << 12);
     /// The PROXY header ends with a MAC, because the backend is a proxy. Set only with version 2. (Since format 11.)
     pub const PROXY_MAC: SessionFlags = SessionFlags(1 << 13);
-    /// A UDP flow has been answered, and its directors report by `CONTINUED` whether it goes on. Older releases ignore
-    /// this flag and the next two.
-    pub const ONE_QUERY: SessionFlags = SessionFlags(1 << 14);
-    /// A UDP flow has carried more than its opening datagrams and their answers.
-    pub const CONTINUED: SessionFlags = SessionFlags(1 << 15);
-    /// A one-query flow is not replicated. Set only together with `ONE_QUERY`, so it shares its bit with a flag of TCP.
-    pub const TRANSIENT: SessionFlags = Self::PROXY_V1;
+    // Release 0.6.0 has stored UDP flows with bits 14 and 15, and with the bit of `PROXY_V1`. They have no effect.
 
     /// Whether every flag of `other` is set.
     #[inline]
@@ -140,22 +134,10 @@ impl SessionFlags {
         self.has(Self::RESET) || self.has(Self::CLIENT_FIN.with(Self::BACKEND_FIN))
     }
 
-    /// Whether this is an answered UDP flow that has not continued.
-    #[inline]
-    pub fn is_one_query(self) -> bool {
-        self.has(Self::ONE_QUERY) && !self.has(Self::CONTINUED)
-    }
-
-    /// Whether this is a one-query flow that is not replicated.
-    #[inline]
-    pub fn is_transient(self) -> bool {
-        self.is_one_query() && self.has(Self::TRANSIENT)
-    }
-
     /// Whether the session is established, and more packets are expected.
     #[inline]
     pub fn is_ongoing(self) -> bool {
-        self.established() && !self.closing() && !self.is_one_query()
+        self.established() && !self.closing()
     }
 
     /// Whether at least one side has ended the session.

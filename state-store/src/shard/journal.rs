@@ -90,11 +90,9 @@ impl Journal {
             }
             SessionChange::Update(update) if update.incarnation == record.incarnation => {
                 push(old, Event::Updated(update));
-                // If the session was half-open or a one-query flow, send the whole record to all of its subscribers,
-                // because they may have freed their copies (see `Shard::update`).
-                let was_kept = before.map(|s| s.record.flags).is_some_and(|flags| {
-                    flags.established() && !(flags.is_one_query() && record.flags.is_ongoing())
-                });
+                // If the session was half-open, send the whole record to all of its subscribers, because they may have
+                // freed their copies (see `Shard::update`).
+                let was_kept = before.is_some_and(|stored| stored.record.flags.established());
                 if was_kept { new & !old } else { new }
             }
             SessionChange::Hold { director, holds: true, .. } => Watchers::bit(director),

@@ -223,12 +223,9 @@ impl Shard {
         self.table.insert(existing);
         let Some(sink) = sink else { return };
         sink.updated(update);
-        // A director that was short of space may have freed its copy while the session was half-open or a one-query
-        // flow. The director needs the session now, so pass the whole session to the sink.
-        let flags = existing.record.flags;
-        if !before.established() && flags.established() && !flags.closing()
-            || !before.is_ongoing() && flags.is_ongoing()
-        {
+        // A director that was short of space may have freed its copy while the session was half-open. The
+        // director needs the session now, so pass the whole session to the sink.
+        if !before.established() && existing.record.flags.is_ongoing() {
             sink.created(&to_record(existing, clock));
         }
     }

@@ -46,7 +46,7 @@ fn setting(name: &str, default: u32) -> Result<u32> {
 }
 
 fn port(traffic: Traffic) -> u16 {
-    7100 + traffic as u16
+    if traffic == Traffic::Dns { 53 } else { 7100 + traffic as u16 }
 }
 
 /// Gives the pair the sizes that `setup --lan` and the README choose, and a listener for each kind of traffic. Returns

@@ -95,7 +95,7 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
         session_copies: plan.placement.as_ref().map(|p| p.copies).unwrap_or_default(),
         listeners: vec![
             listener("tcp", plan.forwarding.tcp(), Protocol::Tcp, plan.idle_timeout_ms),
-            listener("udp", plan.forwarding.udp(), Protocol::Udp, plan.udp_idle_timeout_ms),
+            listener("udp", plan.udp_listener(), Protocol::Udp, plan.udp_idle_timeout_ms),
         ]
         .into(),
         groups: vec![GroupSpec {

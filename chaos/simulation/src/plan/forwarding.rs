@@ -78,7 +78,7 @@ impl Forwarding {
     /// The UDP listener.
     pub fn udp(&self) -> SocketAddr {
         // Direct server return does not rewrite ports, so the listener must use the backends' common port.
-        let port = if self.mode.is_direct() { 80 } else { 53 };
+        let port = if self.mode.is_direct() { 80 } else { 8053 };
         SocketAddr::new(self.clients.address(VIP), port)
     }
 

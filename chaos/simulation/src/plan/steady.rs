@@ -106,6 +106,14 @@ impl fmt::Display for Steady {
     }
 }
 
+impl Plan {
+    /// The address of the UDP listener. Steady queries use the port of DNS, which implies `udp-replies`.
+    pub fn udp_listener(&self) -> SocketAddr {
+        let usual = self.forwarding.udp();
+        if self.steady.is_some() { SocketAddr::new(usual.ip(), 53) } else { usual }
+    }
+}
+
 impl Steady {
     /// Every kind of traffic, in each healthy cluster and with each failure.
     pub fn all(size: u32) -> impl Iterator<Item = Steady> {
@@ -226,11 +234,7 @@ impl Steady {
             ConnectionPlan {
                 kind,
                 dialogue: Dialogue { id, client, requests, volume: Volume::Small, ending },
-                target: if kind == Kind::Udp {
-                    plan.forwarding.udp()
-                } else {
-                    plan.forwarding.tcp()
-                },
+                target: if kind == Kind::Udp { plan.udp_listener() } else { plan.forwarding.tcp() },
                 start_us: BEGIN_US + u64::from(number) * interval_us,
                 after: None,
                 pause_us,

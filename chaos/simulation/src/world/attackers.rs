@@ -114,7 +114,7 @@ impl World {
             }
             Some(Stray::Resets) => Segment { flags: Flags::RST, ..segment }.encode(&[]),
             Some(Stray::Datagrams) => {
-                Datagram { src, dst: self.plan.forwarding.udp(), payload: &seq.to_be_bytes() }
+                Datagram { src, dst: self.plan.udp_listener(), payload: &seq.to_be_bytes() }
                     .encode()
             }
         }

@@ -58,7 +58,7 @@ impl Hosts {
         };
         // Draw fewer UDP flows than TCP connections.
         let tcp_target = target(plan.forwarding.tcp(), Transport::Tcp, plan.idle_timeout_ms);
-        let udp_target = target(plan.forwarding.udp(), Transport::Udp, plan.udp_idle_timeout_ms);
+        let udp_target = target(plan.udp_listener(), Transport::Udp, plan.udp_idle_timeout_ms);
         let targets = vec![tcp_target, tcp_target, tcp_target, tcp_target, udp_target];
         let mut rng = Rng::new(plan.seed, "hosts");
         let clients = (0..plan.scheduling.clients).map(|n| {

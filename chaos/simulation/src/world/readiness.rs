@@ -122,8 +122,6 @@ impl World {
                     || self.processes().filter(|(_, p)| !self.is_outside(p, &record.key));
                 let known = || {
                     has(joiner)
-                        // A table that has run out of free slots does not keep a one-query flow aside.
-                        || record.flags.is_one_query() && joiner.table.stats().refused > 0
                         || self.is_outside(joiner, &record.key)
                             && replicas().filter(|(_, p)| has(p)).count()
                                 >= replicas().count().clamp(1, 2)

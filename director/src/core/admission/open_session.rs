@@ -472,9 +472,7 @@ impl Core {
             let mut min_stamp = 0;
             if is_crowded {
                 let upcoming = FlowKey { dst_port: candidate.upcoming_port(), ..class };
-                if let Some(ended) = self.table.prepare_port(&upcoming) {
-                    self.queue_registration(ended);
-                }
+                self.table.prepare_port(&upcoming);
                 let is_urgent = tried >= (PORT_TRIES / 2).min(half as usize);
                 if let Some(stamp) = self.table.yield_port(&reply, is_urgent) {
                     self.replaced = self.replaced.wrapping_add(1);

@@ -31,7 +31,8 @@ impl Core {
         if key.protocol != Protocol::Udp {
             return None;
         }
-        ctx.tables.listener_by_id(self.table.session(slot).listener())?.options.udp_replies
+        let session = self.table.session(slot);
+        ctx.tables.listener_by_id(session.listener())?.udp_replies(session.key().dst_port)
     }
 
     /// Counts a forwarded datagram or first fragment.
@@ -55,9 +56,6 @@ impl Core {
         };
         if ends {
             self.end_flow(slot);
-        } else if side == Side::Backend && replies > 1 {
-            // A one-query flow would yield its port before the remaining replies.
-            session.set_flags(SessionFlags::CONTINUED);
         }
     }
 

@@ -23,8 +23,8 @@ fn first_steps(session: &Session<'_>, listener: &ListenerEntry) -> Option<Openin
         return None;
     } else if listener.protocol == Protocol::Udp {
         // The reply ends the flow, which must not count towards a limit when the client's next request arrives.
-        let is_awaited =
-            listener.options.udp_replies.is_none_or(|replies| replies == 1 && !has_limits);
+        let replies = listener.udp_replies(session.key().dst_port);
+        let is_awaited = replies.is_none_or(|replies| replies == 1 && !has_limits);
         return (is_awaited && session.is_first_datagram())
             .then_some(Opening { permitted: answered, ..Opening::default() });
     }

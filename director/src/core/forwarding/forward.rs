@@ -77,11 +77,12 @@ impl Core {
                         if side == Side::Client { Sender::Client } else { Sender::Backend };
                     self.table.counter_slots().count_reset(counter_slot, sender);
                 }
+                // Many UDP flows fall silent after their first reply, and would only displace other flow entries.
+                let is_first_reply =
+                    key.protocol == Protocol::Udp && side == Side::Backend && !was_eligible;
                 // The fast lane cannot count replies.
                 if in_fast_lane
-                    || may_enter
-                        && self.table.should_enter_fast_lane(slot)
-                        && self.udp_replies(ctx, key, slot).is_none()
+                    || may_enter && !is_first_reply && self.udp_replies(ctx, key, slot).is_none()
                 {
                     self.update_fast_lane(ctx, (slot, side), in_fast_lane);
                 } else if side == Side::Client && (meta.opens() || key.protocol == Protocol::Udp) {

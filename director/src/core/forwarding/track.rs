@@ -60,8 +60,8 @@ impl Core {
         }
         let mut after = tcp_state::flags_after(flags, key.protocol, side, segment, isn, completes);
         let direct = mode.is_direct();
-        if !tcp && !direct {
-            after = after.with(session.note_datagram(side));
+        if !tcp && !direct && side == Side::Client && !flags.established() {
+            session.note_opening_datagram();
         }
         if direct
             && half_open
@@ -264,10 +264,6 @@ impl Core {
         if flags.established() && has_ended(after) && !has_ended(flags) {
             // If this director fails, the witnesses would otherwise replicate the session as an open one.
             self.queue_update(ctx, slot);
-        }
-        if newly_set(SessionFlags::CONTINUED) {
-            // The witnesses' copies would otherwise yield their slots, or have done so already.
-            self.queue_registration(slot);
         }
         if newly_set(SessionFlags::ESTABLISHED) {
             if tcp {

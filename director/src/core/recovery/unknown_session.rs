@@ -132,7 +132,7 @@ impl Core {
     ) -> bool {
         listener.choice_varies
             && listener.affinity.is_none()
-            && listener.options.udp_replies.is_none()
+            && listener.udp_replies(key.dst_port).is_none()
             || listener.has_limits && self.limit_reached(ctx, listener, &key.src, None).is_some()
     }
 

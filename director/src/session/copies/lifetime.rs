@@ -74,7 +74,7 @@ impl Step<'_> {
                 && !self.has_quorum(record)
                 && (self.now >= idle_at || self.forwarding.may_end_sessions(session.backend()))
         };
-        let is_open = flags.established() && !flags.closing() && !flags.is_transient();
+        let is_open = flags.is_ongoing();
         // The owner may have completed this handshake just before it failed. If the connection is idle, only a probe of
         // its client can reveal that.
         let may_be_open = (sender == Sender::Gone || self.has_departed(record.owner()))

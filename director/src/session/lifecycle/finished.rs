@@ -1,7 +1,7 @@
 //! Makes finished sessions yield their slots and local ports, oldest first.
 //!
-//! A session is *finished* once it has been quiet for [`QUIET_MS`] after its close, or after the answer to its
-//! [only query](super::one_query). All other sessions are *live*, and only they count towards a shortage.
+//! A session is *finished* once it has been quiet for [`QUIET_MS`] after its close. A UDP flow closes only by
+//! `udp-replies`. All other sessions are *live*, and only they count towards a shortage.
 //!
 //! A finished session yields in two steps. Shortly before its slot or port is needed, the LIP's director *ends* it by
 //! setting `RESET`, so that the store and the witnesses drop their copies. The session is freed when the need arises,
@@ -16,7 +16,6 @@ use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord};
 use parking_lot::Mutex;
 
 use super::sweep::Step;
-use crate::session::storage::duplicate_queues::QUEUE_CAPACITY;
 use crate::session::storage::index::Wait;
 use crate::session::storage::key::PackedKey;
 use crate::session::storage::record::{Record, state, word};
@@ -30,8 +29,8 @@ pub(crate) const QUIET_MS: u64 = 1_000;
 /// The maximum number of finished sessions that an insertion examines.
 const VISITS_PER_INSERTION: usize = 8;
 
-/// The maximum number of finished sessions that a step of the sweep ends or frees. Each may need a registration.
-const VISITS_PER_STEP: usize = QUEUE_CAPACITY / 2;
+/// The maximum number of finished sessions that a step of the sweep ends or frees.
+const VISITS_PER_STEP: usize = 512;
 
 /// The maximum number of freed slots that an insertion reclaims when the free list is empty.
 const RECLAIM_BUDGET: usize = 64;
@@ -77,13 +76,6 @@ impl Record<'_> {
         self.get(word::STATE) & (state::ACKED | state::DETACHED) == state::ACKED
             && self.flags().closing()
             && !SessionFlags(self.get(word::REPORTED) as u16).closing()
-    }
-
-    /// The time until which an ended one-query flow is kept, so that its end can be registered with the witnesses.
-    pub(super) fn end_registered_at(&self, bits: u64) -> Option<u64> {
-        (bits & (state::FINISHED | state::ACKED) == state::FINISHED
-            && self.flags().has(SessionFlags::ONE_QUERY.with(SessionFlags::RESET)))
-        .then(|| self.get(word::REFRESHED) + QUIET_MS)
     }
 }
 
@@ -185,22 +177,19 @@ impl SessionTable {
         });
     }
 
-    /// Ends a finished session. Returns whether it must be registered, because its witnesses take it for an open one.
-    fn end_finished(&self, record: Record<'_>) -> bool {
-        let flags = record.flags();
-        if !flags.has(SessionFlags::RESET) {
+    fn end_finished(&self, record: Record<'_>) {
+        if !record.flags().has(SessionFlags::RESET) {
             record.put(word::REFRESHED, self.now());
             self.apply_transition(record, Transition::Ended);
             self.mark_due(record);
         }
-        !flags.closing()
     }
 
-    /// Ends the finished session, if any, whose local port will soon be needed. Returns its slot if the calling worker
-    /// must register it.
-    pub(crate) fn prepare_port(&self, reply: &FlowKey) -> Option<Slot> {
-        let (slot, _) = self.finished_on(reply)?;
-        self.end_finished(self.record(slot)).then_some(slot)
+    /// Ends the finished session, if any, whose local port will soon be needed.
+    pub(crate) fn prepare_port(&self, reply: &FlowKey) {
+        if let Some((slot, _)) = self.finished_on(reply) {
+            self.end_finished(self.record(slot));
+        }
     }
 
     /// Frees the finished session, if any, that has this reply key. Unless `is_urgent` is set, the session must have
@@ -214,28 +203,19 @@ impl SessionTable {
 }
 
 impl Step<'_> {
-    /// Marks a session as finished if its time has come. Returns its state word, or `None` if it was freed instead.
-    pub(super) fn finish_if_quiet(&mut self, slot: Slot, version: u64) -> Option<u64> {
+    /// Marks a session as finished if its time has come. Returns its state word.
+    pub(super) fn finish_if_quiet(&mut self, slot: Slot, version: u64) -> u64 {
         let (table, record) = (self.table, self.table.record(slot));
         let bits = record.get(word::STATE);
         if record.finishes_at(bits).is_none_or(|at| self.now < at) {
-            return Some(bits);
-        }
-        // The port of a transient flow is reused within seconds, and this director might not learn of that.
-        if record.flags().is_transient()
-            && bits & state::ACKED == 0
-            && record.mode() == ForwardingMode::FullNat
-            && !self.owns_port(record)
-        {
-            self.free(slot, version);
-            return None;
+            return bits;
         }
         let new = table.apply_transition(record, Transition::Finished);
         if bits & state::TENTATIVE != 0 {
             table.mark_due(record);
         }
         table.finished.queue.lock().entries.push_back(Entry { slot, version, queued_at: self.now });
-        Some(new)
+        new
     }
 
     fn owns_port(&self, record: Record<'_>) -> bool {
@@ -262,9 +242,8 @@ impl Step<'_> {
                 && record.last_packet() < entry.queued_at
                 && self.owns_port(record)
                 && !record.is_copy()
-                && table.end_finished(record)
             {
-                table.queue_reregistration(entry.slot);
+                table.end_finished(record);
             }
         }
         drop(queue);

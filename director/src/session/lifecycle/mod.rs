@@ -8,7 +8,6 @@ pub(super) mod forced_removal;
 mod half_closed;
 mod holding;
 pub(super) mod idle_expiry;
-pub(super) mod one_query;
 pub(super) mod open;
 mod outage;
 pub(super) mod port_reuse;

@@ -26,8 +26,8 @@ const COUNTERS: usize = 1_024;
 /// A listener with more young, forgeable sessions than this counts as flooded, however large the table is.
 const MAX_YOUNG: u32 = 16_384;
 
-/// Divides a listener's limit on young sessions during a shortage. There is a shortage when the session table, the
-/// half-open pool or the port class is at least half full.
+/// Divides a listener's limit on young sessions during a shortage. There is a shortage when the session table or the
+/// half-open pool is at least half full.
 const SCARCITY_DIVISOR: u32 = 16;
 
 /// The sweep may confirm a tentative session of this age without a further client packet, in milliseconds.
@@ -106,17 +106,18 @@ impl SessionTable {
 
     fn is_under_pressure(&self, record: Record<'_>, bits: u64) -> bool {
         let capacity = self.slab.capacity();
-        let is_scarce = self.live_sessions() >= capacity / 2
-            || self.classes.is_half_used(self.classes.counter_index(&record.key(Side::Backend)));
+        let lacks_slots = self.live_sessions() >= capacity / 2;
         // Sessions that are never replicated do not count towards the limit on young sessions, so only a shortage of
         // slots or ports makes them tentative.
         if bits & state::NEVER_REPLICATE != 0 {
-            return is_scarce;
+            let class = self.classes.counter_index(&record.key(Side::Backend));
+            return lacks_slots || self.classes.is_half_used(class);
         }
         // Also lower the limit when the pool of half-open sessions is half full. A flood against several listeners
-        // could fill that pool before any listener reaches its normal limit.
+        // could fill that pool before any listener reaches its normal limit. A shortage of ports does not lower it,
+        // because the flows of a merely busy listener would then lose their ports to other clients.
         let is_scarce =
-            is_scarce || self.counts.half_open.load(Ordering::Relaxed) > self.max_half_open / 2;
+            lacks_slots || self.counts.half_open.load(Ordering::Relaxed) > self.max_half_open / 2;
         self.exceeds_young_limit(listener_of(record), if is_scarce { SCARCITY_DIVISOR } else { 1 })
     }
 

@@ -391,13 +391,11 @@ fn backend_was_seen(remote: &SessionRecord) -> bool {
 
 /// Whether a remote record may take a reply key from the local session that holds the key. If exactly one of the two
 /// sessions is established and open, that session wins, because the other session's SYN ran into the existing
-/// connection at the backend. Otherwise the newer session wins. It also wins over a one-query flow, which has yielded
-/// the port.
+/// connection at the backend. Otherwise the newer session wins.
 fn has_better_claim(remote: &SessionRecord, occupant: &Occupant) -> bool {
-    let open = |flags: SessionFlags| flags.established() && !flags.closing();
-    match (open(remote.flags), open(occupant.flags)) {
-        (true, false) if !remote.flags.is_one_query() => true,
-        (false, true) if !occupant.flags.is_one_query() => false,
+    match (remote.flags.is_ongoing(), occupant.flags.is_ongoing()) {
+        (true, false) => true,
+        (false, true) => false,
         _ => remote.incarnation > occupant.incarnation,
     }
 }

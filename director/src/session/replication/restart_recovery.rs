@@ -267,7 +267,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 11_075_501_503_747_811_734),
+            (3, 15_470_272_165_238_538_423),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }

@@ -167,8 +167,10 @@ pub(in crate::session) mod state {
     pub const PROBED_AT_SHIFT: u32 = 48;
     /// The mask of the probe time.
     pub const PROBED_AT: u64 = 0xffff << PROBED_AT_SHIFT;
-    /// The number of a UDP flow's opening datagrams that await an answer. UDP flows have no probe time.
-    pub const UNANSWERED: u64 = 0xf << PROBED_AT_SHIFT;
+    /// A UDP flow has forwarded a datagram before its first answer. UDP flows have no probe time.
+    pub const FIRST_DATAGRAM: u64 = 1 << PROBED_AT_SHIFT;
+    /// A UDP flow has forwarded several datagrams before its first answer.
+    pub const SECOND_DATAGRAM: u64 = 2 << PROBED_AT_SHIFT;
 
     /// See [`UNCOMMITTED`].
     #[inline]
@@ -195,14 +197,12 @@ pub(in crate::session) mod state {
         bits & (INHERITED | DETACHED) == INHERITED && !flags.is_verified() && !flags.closing()
     }
 
-    /// Whether the session is closed and retransmits no data, or is a one-query flow with all its answers.
+    /// Whether the session is closed and retransmits no data.
     pub fn may_finish(bits: u64) -> bool {
         let flags = super::SessionFlags(bits as u16);
         let retransmits =
             flags.has(super::SessionFlags::LATE_DATA) && !flags.has(super::SessionFlags::RESET);
-        bits & DEAD == 0
-            && !retransmits
-            && (flags.closing() || flags.is_one_query() && bits & UNANSWERED == 0)
+        bits & DEAD == 0 && !retransmits && flags.closing()
     }
 
     /// Whether the client's address may be forged: the session counts as half-open, and no SYN cookie has verified the

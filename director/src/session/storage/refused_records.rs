@@ -104,7 +104,7 @@ impl Records {
         reply_taken: bool,
     ) {
         let key = PackedKey::new(&record.key);
-        if !self.replace(record) || record.flags.closing() || record.flags.is_one_query() {
+        if !self.replace(record) || record.flags.closing() {
             return;
         }
         if self.by_key.len() >= self.max_records {

@@ -56,30 +56,28 @@ fn closed() -> SessionFlags {
 
 #[test]
 fn oldest_finished_sessions_yield_slots_to_any_insertion() {
-    for flags in [closed(), established().with(SessionFlags::ONE_QUERY)] {
-        for policy in [STEADY, NO_QUORUM] {
-            let mut bench = Bench::new();
-            let insert = |bench: &Bench, n: u32, flags, now_ms| {
-                bench.table.tick(now_ms);
-                match n % 3 {
-                    0 => _ = bench.open(n, flags, now_ms),
-                    1 => bench.table.created(&record(n, n, 1, flags)),
-                    _ => _ = bench.table.install(&record(n, n, 1, flags), now_ms).unwrap(),
-                }
-                bench.worker.quiescent();
-            };
-            for (flows, now_ms) in [(0..120, 10_000), (120..240, 12_000)] {
-                flows.for_each(|n| insert(&bench, n, flags, now_ms));
-                bench.pass(now_ms + 1_000, policy);
+    for policy in [STEADY, NO_QUORUM] {
+        let mut bench = Bench::new();
+        let insert = |bench: &Bench, n: u32, flags, now_ms| {
+            bench.table.tick(now_ms);
+            match n % 3 {
+                0 => _ = bench.open(n, flags, now_ms),
+                1 => bench.table.created(&record(n, n, 1, flags)),
+                _ => _ = bench.table.install(&record(n, n, 1, flags), now_ms).unwrap(),
             }
-            assert_eq!((bench.table.sessions(), bench.table.live_sessions()), (240, 0));
-            for n in 240..361 {
-                insert(&bench, n, established(), 13_000);
-                bench.table.reclaim(64);
-            }
-            let kept = (0..361).filter(|n| lookup_slot(&bench.table, &key(*n)).is_some());
-            assert_eq!(Vec::from_iter(kept), Vec::from_iter(120..361));
+            bench.worker.quiescent();
+        };
+        for (flows, now_ms) in [(0..120, 10_000), (120..240, 12_000)] {
+            flows.for_each(|n| insert(&bench, n, closed(), now_ms));
+            bench.pass(now_ms + 1_000, policy);
         }
+        assert_eq!((bench.table.sessions(), bench.table.live_sessions()), (240, 0));
+        for n in 240..361 {
+            insert(&bench, n, established(), 13_000);
+            bench.table.reclaim(64);
+        }
+        let kept = (0..361).filter(|n| lookup_slot(&bench.table, &key(*n)).is_some());
+        assert_eq!(Vec::from_iter(kept), Vec::from_iter(120..361));
     }
 }
 
@@ -97,15 +95,13 @@ fn unreported_close_yields_its_slot_last() {
 
 #[test]
 fn stale_finished_record_never_takes_back_its_port() {
-    for flags in [closed(), established().with(SessionFlags::ONE_QUERY)] {
-        let bench = Bench::new();
-        let (old, new) = (record(1, 1, 1, flags), record(2, 1, 2, OPENED));
-        bench.table.created(&old);
-        bench.table.install(&new, 0).unwrap();
-        bench.table.created(&old);
-        assert_eq!(bench.table.find(&reply(1)).session().unwrap().key, new.key);
-        assert!(bench.table.refused.lock_if_nonempty().is_none());
-    }
+    let bench = Bench::new();
+    let (old, new) = (record(1, 1, 1, closed()), record(2, 1, 2, OPENED));
+    bench.table.created(&old);
+    bench.table.install(&new, 0).unwrap();
+    bench.table.created(&old);
+    assert_eq!(bench.table.find(&reply(1)).session().unwrap().key, new.key);
+    assert!(bench.table.refused.lock_if_nonempty().is_none());
 }
 
 /// With direct server return (DSR), the backend's packets bypass the directors. No director sees whether the backend

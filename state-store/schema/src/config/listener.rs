@@ -215,7 +215,7 @@ settings! {
         /// ends, and the client's next datagram is scheduled again. With 0, every datagram is scheduled separately.
         /// Such flows do not use the fast lane. See docs/how-to/listeners.md.
         "udp-replies" udp_replies: Option<u8> => Kind::Integer(limits::UDP_REPLIES),
-            only(&[Only::Is("protocol", &["udp"])]), absent("flows end after `idle-timeout`");
+            only(&[Only::Is("protocol", &["udp"])]), absent("1 on ports 53 and 123, except with direct server return; other flows end after `idle-timeout`");
     }
     nested {
         /// The keys that proxies apply.
@@ -307,7 +307,23 @@ impl Settings for ListenerSpec {
     }
 }
 
+/// The ports of DNS and NTP, whose servers answer each datagram once.
+const QUERY_PORTS: [u16; 2] = [53, 123];
+
 impl ListenerOptions {
+    /// The `udp-replies` for the flows to one port of a listener: the given value, or 1 on the ports of DNS and NTP.
+    #[inline]
+    pub fn udp_replies_in_force(
+        &self,
+        protocol: Protocol,
+        mode: ForwardingMode,
+        port: u16,
+    ) -> Option<u8> {
+        let is_implied =
+            protocol == Protocol::Udp && !mode.is_direct() && QUERY_PORTS.contains(&port);
+        self.udp_replies.or(is_implied.then_some(1))
+    }
+
     /// The bytes of `quic-key`, if it is set and valid.
     pub fn quic_key_bytes(&self) -> Option<[u8; 16]> {
         decode_hex(self.quic_key.as_deref()?)?.try_into().ok()

@@ -141,17 +141,6 @@ fn newly_established_session_is_sent_to_sink_in_full() {
 }
 
 #[test]
-fn continued_flow_is_sent_to_sink_in_full() {
-    let (mut shard, sink) = (shard(), RecordingSink::default());
-    let flags = SessionFlags::ESTABLISHED.with(SessionFlags::ONE_QUERY);
-    let create = SessionChange::Create(SessionRecord { flags, ..record(1, 5, 0) });
-    shard.apply(&entry(0, vec![create]), None).unwrap();
-    let continued = SessionChange::Update(update(1, 5, 2, 0, SessionFlags::CONTINUED));
-    shard.apply(&entry(0, vec![continued]), Some(&sink)).unwrap();
-    assert_eq!(*sink.0.lock().unwrap(), ["updated 5", "created 5"]);
-}
-
-#[test]
 fn negative_control_applies_changes_to_wrong_incarnation() {
     let mut shard = shard();
     shard.set_without_incarnations();

@@ -290,7 +290,7 @@ impl Step<'_> {
             self.table.finish_free(slot, Wait::Yes);
             return None;
         };
-        let bits = self.finish_if_quiet(slot, version)?;
+        let bits = self.finish_if_quiet(slot, version);
         if bits & state::COPY != 0 {
             record.put(word::DUE, self.review_copy(slot, version));
             return None;
@@ -401,9 +401,6 @@ impl Step<'_> {
         let mut due = due;
         if bits & (state::OWNED | state::DETACHED) == 0 && self.adopt(slot, record, due) {
             due = self.now + self.adoption_delay(slot, record);
-        }
-        if let Some(at) = record.end_registered_at(bits).filter(|at| self.now < *at) {
-            return at;
         }
         let expires = record.expires_at();
         if self.now >= expires

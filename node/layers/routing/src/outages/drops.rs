@@ -36,7 +36,10 @@ const FAULTS: [(&str, &str); 9] = [
         "give the director a route to its clients and backends, and check that the next hop answers ARP or NDP",
     ),
     ("no_lip", "add LIPs of the backends' address family to `lip-pool`"),
-    ("no_free_port", "add LIPs (`lips-per-director`) or backends"),
+    (
+        "no_free_port",
+        "add LIPs (`lips-per-director`) or backends, or set `udp-replies` on a listener for UDP queries",
+    ),
     (
         "ports_unknown",
         "start or remove the directors that are down, and check this director's disk",

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 
 use holdfast_director::load::Counted;
 use holdfast_director::session::SessionTable;
-use holdfast_director::tables::{CLASS_PORTS, ForwardingTables};
+use holdfast_director::tables::{CLASS_PORTS, ForwardingTables, ListenerEntry};
 use holdfast_schema::bucket::BUCKETS;
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::copies::CopyTable;
-use holdfast_schema::flow::FlowKey;
+use holdfast_schema::flow::{FlowKey, Protocol};
 
 /// The share from which a resource is nearly used up. The alert `HoldfastResourceNearLimit` has the same value.
 const NEARLY_USED: f64 = 0.8;
@@ -22,7 +22,7 @@ pub struct Usage {
     /// The metric's label.
     pub resource: &'static str,
     name: String,
-    remedy: &'static str,
+    remedy: String,
     used: u64,
     capacity: u64,
 }
@@ -51,7 +51,8 @@ pub fn measure(
     let slots = Usage {
         resource: "session_slots",
         name: "session slots".to_owned(),
-        remedy: "raise `max-sessions`, which also sizes the fast lane, or shorten `idle-timeout`",
+        remedy: "raise `max-sessions`, which also sizes the fast lane, or shorten `idle-timeout`"
+            .to_owned(),
         used: live.into(),
         capacity: sessions.stats().capacity.into(),
     };
@@ -62,14 +63,15 @@ pub fn measure(
     let copies = Usage {
         resource: "witness_copies",
         name: "copies of other directors' young sessions".to_owned(),
-        remedy: "raise `max-young-sessions`, or shorten `replicate-after`",
+        remedy: "raise `max-young-sessions`, or shorten `replicate-after`".to_owned(),
         used: stats.records.saturating_sub(stats.finished),
         capacity: stats.capacity,
     };
     let entries = tables.bindings().map(|bindings| Usage {
         resource: "persistence_entries",
         name: "persistence entries".to_owned(),
-        remedy: "raise `max-persistence-entries` on all directors, or set `persistence-prefix`",
+        remedy: "raise `max-persistence-entries` on all directors, or set `persistence-prefix`"
+            .to_owned(),
         // An entry also counts as in use shortly after its last session, or after it was copied.
         used: bindings.in_use(now_ms).min(live.into()),
         capacity: bindings.capacity().into(),
@@ -98,7 +100,7 @@ fn local_ports(
         {
             let listeners = tables.listeners().iter().filter(|l| l.group == Some(group.id));
             let services = BTreeSet::from_iter(
-                listeners.map(|l| (l.protocol, l.backend_port(backend, l.port))),
+                listeners.clone().map(|l| (l.protocol, l.backend_port(backend, l.port))),
             );
             let lips = tables.own_lips().iter().filter(|lip| lip.is_v4() == backend.addr.is_v4());
             let classes = lips.flat_map(|lip| (0..BUCKETS as u16).map(|bucket| (*lip, bucket)));
@@ -110,10 +112,13 @@ fn local_ports(
                     dst_port,
                     protocol,
                 };
+                let users = listeners.clone().filter(|l| {
+                    (l.protocol, l.backend_port(backend, l.port)) == (protocol, src_port)
+                });
                 all.push(Usage {
                     resource: "local_ports",
                     name: format!("local ports for backend {group_name}/{name}"),
-                    remedy: "add backends, or raise `lips-per-director` and enlarge `lip-pool`",
+                    remedy: port_remedy(users),
                     used: classes
                         .clone()
                         .map(|class| u64::from(sessions.class_live(&reply(class))))
@@ -124,6 +129,19 @@ fn local_ports(
         }
     }
     all.into_iter().max_by(|a, b| a.ratio().total_cmp(&b.ratio()))
+}
+
+/// The remedy for a shortage of the ports that these listeners share.
+fn port_remedy<'t>(mut listeners: impl Iterator<Item = &'t ListenerEntry>) -> String {
+    const MORE_PORTS: &str = "add backends, or raise `lips-per-director` and enlarge `lip-pool`";
+    match listeners.find(|l| l.protocol == Protocol::Udp && l.udp_replies(l.port).is_none()) {
+        Some(listener) => format!(
+            "each flow of listener {} keeps its port for `idle-timeout`; if its backends answer each datagram once, \
+             set `udp-replies = 1`; otherwise {MORE_PORTS}",
+            listener.name
+        ),
+        None => MORE_PORTS.to_owned(),
+    }
 }
 
 /// The warnings of the latest measurement.
@@ -155,19 +173,20 @@ mod tests {
     use holdfast_node_fixture as fixture;
     use holdfast_schema::bucket::Bucket;
     use holdfast_schema::cluster::{DirectorId, LipAssignment};
-    use holdfast_schema::flow::Protocol::Tcp;
+    use holdfast_schema::flow::Protocol::{Tcp, Udp};
     use holdfast_schema::persistence::Evidence;
     use holdfast_schema::session::SessionFlags;
 
     use super::*;
 
     /// The warnings two seconds after `count` clients have connected to one backend.
-    fn warnings(count: u16, flags: SessionFlags) -> Vec<String> {
+    fn warnings(protocol: Protocol, count: u16, flags: SessionFlags) -> Vec<String> {
         let (mut cluster, me) = (fixture::with_proxies(), DirectorId(1));
         let lip = [198, 51, 100, 1].into();
         cluster.lips = [(lip, LipAssignment { owner: Some(me), quarantined: false })].into();
         let spec = &mut cluster.listeners.get_mut("sql").unwrap().spec;
         (spec.group, spec.options.persistence_ms) = ("api".to_owned(), Some(60_000));
+        spec.protocol = protocol.into();
         let hops = Arc::new(NextHops::from_routes([], None));
         let tables = ForwardingTables::build(&cluster, me, &|_| true, hops, None);
         let listener = tables.listener_by_id(cluster.listeners["sql"].id).unwrap();
@@ -177,10 +196,14 @@ mod tests {
         );
         for port in 1_024..1_024 + count {
             let client = (u32::from(port).to_be_bytes(), 1).into();
-            let key = FlowKey::new(Tcp, client, ([203, 0, 113, 1], 5_432).into());
+            let key = FlowKey::new(protocol, client, ([203, 0, 113, 1], 5_432).into());
             let new = NewSession {
                 key,
-                reply: FlowKey::new(Tcp, ([10, 0, 1, 2], 5_432).into(), SocketAddr::new(lip, port)),
+                reply: FlowKey::new(
+                    protocol,
+                    ([10, 0, 1, 2], 5_432).into(),
+                    SocketAddr::new(lip, port),
+                ),
                 listener: listener.id,
                 backend,
                 mode: listener.mode,
@@ -216,8 +239,8 @@ mod tests {
 
     #[test]
     fn warning_names_resource_and_remedy() {
-        assert_eq!(warnings(3_000, SessionFlags::ESTABLISHED), [""; 0]);
-        let text = warnings(52_000, SessionFlags::ESTABLISHED).join("\n");
+        assert_eq!(warnings(Tcp, 3_000, SessionFlags::ESTABLISHED), [""; 0]);
+        let text = warnings(Tcp, 52_000, SessionFlags::ESTABLISHED).join("\n");
         for expected in [
             "52000 of 60000 session slots: raise `max-sessions`",
             "of 64512 local ports for backend api/b: add backends",
@@ -229,8 +252,13 @@ mod tests {
 
     #[test]
     fn finished_sessions_cause_no_warning() {
-        for flag in [SessionFlags::RESET, SessionFlags::ONE_QUERY] {
-            assert_eq!(warnings(52_000, SessionFlags::ESTABLISHED.with(flag)), [""; 0]);
-        }
+        let closed = SessionFlags::ESTABLISHED.with(SessionFlags::RESET);
+        assert_eq!(warnings(Tcp, 52_000, closed), [""; 0]);
+    }
+
+    #[test]
+    fn udp_port_shortage_names_listener_and_key() {
+        let text = warnings(Udp, 52_000, SessionFlags::ESTABLISHED).join("\n");
+        assert!(text.contains("listener sql") && text.contains("`udp-replies = 1`"), "{text}");
     }
 }
