@@ -5,6 +5,7 @@
 //! kind 254, called TOA.
 
 mod backend;
+mod earlier_cookie;
 
 use std::net::IpAddr;
 
