@@ -70,6 +70,7 @@ pub mod permissions;
 pub mod pki;
 pub mod placement;
 pub mod raft;
+pub mod sealing;
 pub mod shard;
 #[cfg(any(test, feature = "simulation"))]
 pub mod simulation;

@@ -16,7 +16,8 @@ pub struct View {
     pub cluster: Arc<ClusterState>,
     /// The current generation and first voter of each shard. A shard's generation increases whenever it is re-created.
     pub shards: Vec<ShardGeneration>,
-    /// The CA's key in PEM format. It is empty until the state has been loaded from the control group's log.
+    /// The CA's key in PEM format. It is empty until the state has been loaded from the control group's log, and on a
+    /// tie-breaker.
     pub ca_key: String,
     /// The configuration's history. It is empty until the state has been loaded from the control group's log.
     pub history: History,
@@ -27,7 +28,10 @@ impl View {
     pub fn of(record: &ControlRecord) -> View {
         let mut cluster = record.cluster.clone();
         cluster.requests.clear();
-        let ca_key = std::mem::take(&mut cluster.ca_key);
+        let mut ca_key = std::mem::take(&mut cluster.ca_key);
+        if crate::sealing::is_sealed(&cluster) {
+            ca_key.clear();
+        }
         View {
             cluster: Arc::new(cluster),
             shards: record.shards.clone(),

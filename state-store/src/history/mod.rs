@@ -4,6 +4,7 @@
 //! revision holds its whole configuration. Every other revision holds only its difference from the next newer one, so
 //! the oldest revision can be discarded without changing any other.
 
+mod convert;
 mod delta;
 pub mod superseded;
 #[cfg(test)]

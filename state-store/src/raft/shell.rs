@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use holdfast_schema::cluster::DirectorId;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -21,6 +22,7 @@ use super::writer;
 use crate::codec::wire::Address;
 use crate::metrics::{Metrics, count};
 use crate::peer::TrafficClass;
+use crate::sealing::Sealing;
 use crate::storage::Database;
 use crate::transport::Transport;
 
@@ -33,12 +35,17 @@ const INPUTS_PER_ROUND: usize = 256;
 /// Retry interval for reporting a snapshot's outcome while the driver's queue is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Returns the key with which the secrets for a peer must be sealed, if they must be.
+pub type SealingFor = Box<dyn Fn(DirectorId) -> Option<Sealing> + Send + Sync>;
+
 /// The resources that a driver's thread uses.
 pub struct Environment {
     /// The driver's database.
     pub db: Database,
     /// The connections to the other directors.
     pub transport: Arc<dyn Transport>,
+    /// Selects the peers that receive sealed entries and snapshots.
+    pub sealing: SealingFor,
     /// The runtime that sends snapshots.
     pub runtime: tokio::runtime::Handle,
     /// Notified when a group's leader, term, configuration or readiness changes.
@@ -204,13 +211,31 @@ impl Drop for DriverThread {
 /// Sends a driver's messages and snapshots through the transport.
 struct Network {
     transport: Arc<dyn Transport>,
+    sealing: SealingFor,
     runtime: tokio::runtime::Handle,
     driver: Handle,
 }
 
+async fn send_sealed(
+    transport: Arc<dyn Transport>,
+    sealing: Sealing,
+    to: DirectorId,
+    mut header: Bytes,
+    mut image: Bytes,
+) -> Result<(), String> {
+    let seal = move || sealing.snapshot(&mut header, &mut image).map(|()| (header, image));
+    let (header, image) = tokio::task::spawn_blocking(seal).await.map_err(|e| e.to_string())??;
+    transport.send_snapshot(to, header, image).await
+}
+
 impl Peers for Network {
     fn send(&self, to: DirectorId, class: TrafficClass, message: Bytes) {
-        self.transport.send(to, class, message);
+        // Only this class carries entries.
+        let sealing = (self.sealing)(to).filter(|_| class == TrafficClass::Log);
+        match sealing.map(|sealing| sealing.batch(&message)).unwrap_or(Ok(message)) {
+            Ok(message) => self.transport.send(to, class, message),
+            Err(reason) => tracing::error!(director = %to, reason, "cannot seal log entries"),
+        }
     }
 
     fn send_periodic(&self, to: DirectorId, message: Bytes) {
@@ -226,7 +251,13 @@ impl Peers for Network {
     }
 
     fn send_snapshot(&self, to: DirectorId, address: Address, header: Bytes, image: Bytes) {
-        let (driver, sent) = (self.driver.clone(), self.transport.send_snapshot(to, header, image));
+        let driver = self.driver.clone();
+        let sent: BoxFuture<'static, _> = match (self.sealing)(to) {
+            Some(sealing) => {
+                Box::pin(send_sealed(self.transport.clone(), sealing, to, header, image))
+            }
+            None => self.transport.send_snapshot(to, header, image),
+        };
         self.runtime.spawn(async move {
             let result = sent.await;
             if let Err(reason) = &result {
@@ -252,9 +283,9 @@ pub fn start<M: Machine>(
     (handle, inputs): (Handle, Receiver<Input>),
 ) -> std::io::Result<DriverThread> {
     let (name, metrics) = (config.name, config.metrics.clone());
-    let Environment { db, transport, runtime, changes, on_thread } = environment;
+    let Environment { db, transport, sealing, runtime, changes, on_thread } = environment;
     let disk = writer::start(name, db, metrics, handle.inputs.clone())?;
-    let peers = Arc::new(Network { transport, runtime, driver: handle.clone() });
+    let peers = Arc::new(Network { transport, sealing, runtime, driver: handle.clone() });
     let driver = Driver::new(config, groups, disk, peers, routes, feed, Duration::ZERO);
     let states = driver.states();
     let started = Instant::now();

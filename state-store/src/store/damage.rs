@@ -26,9 +26,9 @@ use crate::storage::{Database, damaged, identity, spare, storage_error};
 /// Subdirectory of the data directory that holds the control group and the identity.
 pub(super) const CONTROL: &str = "control";
 /// The subdirectory to which the first damaged database is moved.
-const FIRST_DAMAGED_DIR: &str = "control.damaged";
+pub(super) const FIRST_DAMAGED_DIR: &str = "control.damaged";
 /// The subdirectory to which a later damaged database is moved while the first one has not been deleted.
-const LATEST_DAMAGED_DIR: &str = "control.damaged.2";
+pub(super) const LATEST_DAMAGED_DIR: &str = "control.damaged.2";
 /// The name of a marker file in the control database's directory. The file states why the database must no longer be
 /// used.
 const DAMAGE_MARKER: &str = "DAMAGED";

@@ -22,6 +22,8 @@ use crate::life::Event;
 use crate::metrics::count;
 use crate::peer::Reply;
 use crate::permissions::{Privilege, Role};
+use crate::raft::Input;
+use crate::sealing::Sealing;
 use crate::transport::Receiver;
 
 /// How long a leader waits for the outcome of a forwarded command.
@@ -122,9 +124,12 @@ impl Receiver for Inbox {
         if !member.life.lock().admits_raft() {
             return Err("the control logs have not been compared yet".to_owned());
         }
-        let (group, input) = inputs::snapshot(from, &header, image)?;
+        let (group, mut input) = inputs::snapshot(from, &header, image)?;
         if !store.permits(from, Privilege::of_group(group)) {
             return Err(FORBIDDEN.to_owned());
+        }
+        if group == Address::CONTROL {
+            store.open_secrets(&mut input)?;
         }
         let groups = match group {
             Address::CONTROL => Some(&member.control),
@@ -183,6 +188,16 @@ impl Store {
         is_permitted
     }
 
+    /// Opens the [sealed](crate::sealing) secrets in an input of the control group, if this member has the key.
+    fn open_secrets(&self, input: &mut Input) -> Result<(), String> {
+        let opener = self.shared.published.view().and_then(|view| Sealing::opener(&view.cluster));
+        match (opener, input) {
+            (Some(opener), Input::Raft(_, messages)) => opener.messages(messages),
+            (Some(opener), Input::Snapshot(.., image)) => opener.image(image),
+            _ => Ok(()),
+        }
+    }
+
     fn handle_message(
         &self,
         member: &Arc<Member>,
@@ -197,8 +212,11 @@ impl Store {
                 count(&self.shared.metrics.messages_dropped);
                 return Ok(());
             }
-            if let Some(control) = inputs.control {
-                member.control.handle.send(control);
+            if let Some(mut control) = inputs.control {
+                match self.open_secrets(&mut control) {
+                    Ok(()) => _ = member.control.handle.send(control),
+                    Err(_) => count(&self.shared.metrics.messages_malformed),
+                }
             }
             if let (Some(input), Some(sessions)) = (inputs.sessions, member.sessions.get())
                 && self.permits(from, Privilege::Sessions)

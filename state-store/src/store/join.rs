@@ -19,6 +19,7 @@ use crate::error::StoreError;
 use crate::permissions::Role;
 use crate::pki::{Authority, ClusterId, DirectorKey, JoinToken, PkiError};
 use crate::raft::{self, ReplicaKey};
+use crate::sealing::Sealing;
 use crate::{codec, control, pki, storage};
 
 /// How long a joining director keeps trying.
@@ -149,6 +150,9 @@ impl Store {
         let Ok(member) = self.member() else {
             return JoinAnswer::Again("this director is not in a cluster".to_owned());
         };
+        if self.shared.config.is_tie_breaker() {
+            return JoinAnswer::Again("a tie-breaker admits no members".to_owned());
+        }
         if member.leads_control() {
             return self.decide_join(&member, &request).await;
         }
@@ -226,11 +230,17 @@ impl Store {
         let Some(view) = self.shared.published.view() else {
             return JoinAnswer::Again("the control group is starting".to_owned());
         };
+        let mut cluster = Box::new(view.cluster.as_ref().clone());
+        if let Some(sealing) = Sealing::sealer(&cluster).filter(|_| role == Role::TieBreaker)
+            && let Err(reason) = sealing.state(&mut cluster)
+        {
+            return JoinAnswer::Refused(reason);
+        }
         match sign(director) {
             Ok(issued) => JoinAnswer::Welcome {
                 director,
                 chain_pem: issued.chain_pem,
-                cluster: Box::new(view.cluster.as_ref().clone()),
+                cluster,
                 generations: view.shards.iter().map(|f| f.generation).collect(),
             },
             Err(e) => JoinAnswer::Refused(e.to_string()),

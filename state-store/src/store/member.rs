@@ -28,6 +28,7 @@ use crate::pki::{DirectorKey, PkiError, inspect_pem};
 use crate::raft::{
     self, DriverConfig, DriverThread, Environment, Feed, GroupState, ReplicaKey, Routes,
 };
+use crate::sealing::Sealing;
 use crate::storage::{self, Database, identity};
 use crate::transport::Transport;
 
@@ -128,7 +129,14 @@ impl Dependencies {
         let (runtime, changes) =
             (tokio::runtime::Handle::current(), self.published.changes.clone());
         let on_thread = self.config.on_driver_thread;
-        Environment { db: db.clone(), transport: transport.clone(), runtime, changes, on_thread }
+        Environment {
+            db: db.clone(),
+            transport: transport.clone(),
+            sealing: Box::new(|_| None),
+            runtime,
+            changes,
+            on_thread,
+        }
     }
 }
 
@@ -171,7 +179,9 @@ impl Member {
         let shards = identity.generations.len() as u16;
         let inputs = raft::inputs(&deps.metrics);
         let routes = control_routes(&published);
-        let environment = deps.environment(&control_db, &transport);
+        let sealing =
+            Box::new(move |to: DirectorId| Sealing::towards(&published.view()?.cluster, to));
+        let environment = Environment { sealing, ..deps.environment(&control_db, &transport) };
         let running = raft::start(config, vec![group], environment, routes, None, inputs)
             .map_err(thread_error)?;
         let has_replica = identity.replica != ReplicaId(0) && !deps.config.is_tie_breaker();

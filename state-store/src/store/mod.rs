@@ -24,6 +24,7 @@ mod quic;
 mod recovery;
 mod removal;
 mod renewal;
+mod seal_disk;
 mod stale;
 mod status;
 mod subnets;
@@ -57,6 +58,7 @@ use crate::life::{Action, End, Event};
 use crate::metrics::{Metrics, count};
 use crate::peer::{NetMetrics, TrafficClass};
 use crate::raft::Input;
+use crate::sealing::{self, Sealing};
 use crate::storage::Database;
 use crate::transport::Connector;
 pub use gather::{PeerSource, Peers};
@@ -290,6 +292,15 @@ impl Store {
     ) -> BoxFuture<'a, Result<Response, StoreError>> {
         Box::pin(async move {
             let failed = |cause: String| StoreError::Peer { peer: to.0, cause };
+            if let Request::Control(proposal) = request
+                && sealing::has_secrets(&proposal.command)
+                && let Some(view) = self.shared.published.view()
+                && view.cluster.extensions.tie_breaker.as_ref().is_some_and(|m| m.id == to)
+                && Sealing::sealer(&view.cluster).is_some()
+            {
+                let cause = "a tie-breaker cannot lead this change; it needs a director that is up and not drained";
+                return Err(failed(cause.to_owned()));
+            }
             let body = Bytes::from(codec::encode(request));
             let answer = member
                 .transport

@@ -16,7 +16,7 @@ use super::offline::Offline;
 use super::published::Published;
 use super::quic::Quic;
 use super::types::StoreConfig;
-use super::{Shared, Store, renewal, stale, watch};
+use super::{Shared, Store, renewal, seal_disk, stale, watch};
 use crate::codec::disk::Identity;
 use crate::error::StoreError;
 use crate::keyring::Keyring;
@@ -56,7 +56,13 @@ impl Store {
             None => {
                 make_private(&config.data_dir)?;
                 storage::format::check(&config.data_dir)?;
-                damage::open(&config.data_dir, &config.name)?
+                seal_disk::resume(&config.data_dir)?;
+                let opened = damage::open(&config.data_dir, &config.name)?;
+                if config.is_tie_breaker() {
+                    seal_disk::seal(&config.data_dir, opened)?
+                } else {
+                    opened
+                }
             }
         };
         let published = Arc::new(Published::default());

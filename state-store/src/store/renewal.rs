@@ -23,14 +23,14 @@ use crate::storage::{Database, identity};
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Returns a new certificate chain if the current chain is due for renewal or was signed by another CA. Returns `None`
-/// while the CA's key has not been loaded from the control log.
+/// while the CA's key has not been loaded from the control log, and on a tie-breaker, which lacks that key.
 fn renew_if_due(
     identity: &Identity,
     cluster: &ClusterState,
     ca_key: &str,
     now: SystemTime,
 ) -> Result<Option<String>, PkiError> {
-    if ca_key.is_empty() {
+    if ca_key.is_empty() || crate::sealing::is_sealed(cluster) {
         return Ok(None);
     }
     let authority = Authority::load(&cluster.ca_certificate, ca_key, identity.cluster_id.parse()?)?;

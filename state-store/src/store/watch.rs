@@ -16,6 +16,7 @@ use crate::error::StoreError;
 use crate::liveness::Verdict;
 use crate::peer::PeerInfo;
 use crate::raft::Input;
+use crate::sealing::Sealing;
 
 /// How often liveness is evaluated while a member is down or heartbeats are missing.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,6 +80,8 @@ async fn track_cluster(shared: Weak<Shared>, member: Weak<Member>) {
             me.apply_members(&view, leaving.iter().map(|(_, m)| m.clone()));
             if let Err(e) = me.save_cluster_state(&view) {
                 tracing::error!(%e, "failed to save the member list");
+            } else if me.deps.config.is_tie_breaker() && Sealing::sealer(&view.cluster).is_some() {
+                me.require_restart("the tie-breaker must seal the secrets on its disk");
             }
             previous = Some(view);
         }

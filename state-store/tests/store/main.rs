@@ -17,5 +17,6 @@ mod placement;
 mod quic;
 mod recover;
 mod revert;
+mod sealing;
 mod threads;
 mod young;

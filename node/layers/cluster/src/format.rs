@@ -111,11 +111,12 @@ pub fn holders(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> Vec<St
 }
 
 /// What a cluster lacks until it has switched to each format.
-const POSTPONED: [(Format, &str); 4] = [
+const POSTPONED: [(Format, &str); 5] = [
     (Format::TENTH, "tie-breakers, and active backends and drain deadlines that survive a restart"),
     (Format::ELEVENTH, "the guarantee that a new connection survives the loss of its director"),
     (Format::ELEVENTH, "authenticated PROXY headers for the proxies"),
     (Format::ELEVENTH, "notices to removed machines, and LIPs that a replacement inherits"),
+    (Format::TWELFTH, "tie-breakers that store neither the CA's key nor secrets"),
 ];
 
 /// The format information for `holdfast status`.

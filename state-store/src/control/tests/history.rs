@@ -3,12 +3,14 @@
 use std::collections::BTreeSet;
 
 use holdfast_schema::cluster::{
-    Cause, CertificateChange, ClusterState, DiscoveredBackend, NewRevision, PlacementCommand,
-    PlannedKind, ProxyCommand, ProxyDrain, RevisionCommand, SourceState, SourceUpdate,
+    Cause, CertificateChange, ClusterSecret, ClusterState, DiscoveredBackend, ExtensionCommand,
+    NewRevision, PlacementCommand, PlannedKind, ProxyCommand, ProxyDrain, RevisionCommand,
+    SourceState, SourceUpdate, StorageKeyId,
 };
 use holdfast_schema::config::HealthCheck;
-use holdfast_schema::config::{CheckType, ListenerProtocol, NumberSet};
+use holdfast_schema::config::{CheckType, ListenerProtocol, NumberSet, RuleSpec, Value};
 use holdfast_schema::format::Format;
+use raft::eraftpb::Entry;
 
 use super::*;
 use crate::codec;
@@ -16,6 +18,8 @@ use crate::codec::frames::history::{Checksum, SplitMix64, compare};
 use crate::codec::frames::values::Samples;
 use crate::codec::wire::Response;
 use crate::history::History;
+use crate::sealing::Sealing;
+use crate::store::machines::records_with_history;
 
 /// The number of random log entries that the test applies for each format.
 const ENTRIES: usize = 6_000;
@@ -414,4 +418,82 @@ fn commands_have_same_effect_in_every_release() {
         history.frames().for_each(|frame| sum.add(&frame));
         compare(format, "control", &sum);
     }
+}
+
+const SECRET: &str = "hunter2";
+
+/// Puts a secret into each kind of table of a new configuration.
+fn add_secrets(command: &mut ControlCommand) {
+    let spec = match command {
+        ControlCommand::Configure { spec, .. } => spec.as_mut(),
+        ControlCommand::Revision(RevisionCommand::Create(new)) => &mut new.spec,
+        ControlCommand::ReplaceAuthority { key, .. } => return *key += SECRET,
+        _ => return,
+    };
+    for listener in &mut spec.listeners {
+        listener.options.quic_key = Some(SECRET.into());
+        if listener.protocol.is_proxied() {
+            let (http, headers) = (&mut listener.options.http, vec![SECRET.to_owned()]);
+            http.rules = vec![RuleSpec { headers: headers.clone(), ..Default::default() }];
+            (http.set_request_headers, http.certificates) = (headers, vec!["site".into()]);
+        }
+    }
+    for group in &mut spec.groups {
+        group.health.check.send = Some(SECRET.into());
+        for backend in &mut group.backends {
+            backend.health.insert("path".into(), Value::text(SECRET));
+        }
+        for source in &mut group.discovery {
+            source.endpoints = vec![SECRET.into()];
+        }
+    }
+}
+
+fn has_secret(records: &[(Vec<u8>, Vec<u8>)]) -> bool {
+    records.iter().any(|(_, value)| value.windows(SECRET.len()).any(|w| w == SECRET.as_bytes()))
+}
+
+/// A tie-breaker may send its entries and its state to a director, so they must open to exactly the directors' own.
+#[test]
+fn sealed_log_yields_the_sealed_state() {
+    let (mut rng, mut record) = (SplitMix64(7), Cluster::new().record);
+    let sealer = Sealing::sealer(&record.cluster).unwrap();
+    let opener = Sealing::opener(&record.cluster).unwrap();
+    let mut sealed = record.clone();
+    sealer.state(&mut sealed.cluster).unwrap();
+    let (mut history, mut sealed_history) = (History::default(), History::default());
+    let commands = Samples(Format::NEWEST.0).commands();
+    let (names, mut secrets) = (Vec::from_iter(commands.into_iter().map(|(name, _)| name)), 0);
+    for n in 0..ENTRIES / 2 {
+        let mut command = draw(rng.pick(&names), &mut rng, &record.cluster);
+        if n % 1_000 == 500 {
+            let (authentication, storage_key) = (BucketKey([9; 16]), StorageKeyId(n as u64));
+            let secret = ClusterSecret { authentication, storage_key };
+            command = ControlCommand::Extension(ExtensionCommand::ReplaceSecret(secret));
+        }
+        add_secrets(&mut command);
+        let proposal = Proposal { request: RequestId(n as u128), command, incarnation: n as u64 };
+        let command = ControlEntry::Command(Box::new(proposal));
+        let original = Entry { data: codec::encode(&command).into(), ..Entry::default() };
+        let mut entry = original.clone();
+        sealer.entry(&mut entry).unwrap();
+        assert!(!has_secret(&[(Vec::new(), entry.data.to_vec())]), "{command:?}");
+        let applied = sealed_history.apply(&mut sealed, &codec::decode(&entry.data).unwrap());
+        assert_eq!(applied, history.apply(&mut record, &command));
+        opener.entry(&mut entry).unwrap();
+        assert_eq!(entry, original);
+        if n % 100 == 0 {
+            let plain = records_with_history(&record, &history);
+            let mut sent = plain.clone();
+            sealer.records(&mut sent).unwrap();
+            secrets += usize::from(has_secret(&plain));
+            for mut image in [sent, records_with_history(&sealed, &sealed_history)] {
+                assert!(!has_secret(&image));
+                opener.records(&mut image).unwrap();
+                assert!(image == plain, "the states differ after entry {n}");
+            }
+        }
+    }
+    assert!(secrets > 20 && record.cluster.extensions.secret.is_some());
+    assert_ne!(sealed.cluster.authentication_secret(), record.cluster.authentication_secret());
 }

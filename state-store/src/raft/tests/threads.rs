@@ -66,6 +66,7 @@ async fn driver_works_despite_full_queue_and_stalled_disk() {
     let environment = Environment {
         db: db.clone(),
         transport: counter.clone(),
+        sealing: Box::new(|_| None),
         runtime: tokio::runtime::Handle::current(),
         changes: Default::default(),
         on_thread: || {},
