@@ -352,11 +352,43 @@ pub struct BackendStatus {
     pub draining: bool,
     /// The cluster-wide health state; `None` if it has not been determined yet.
     pub healthy: Option<bool>,
+    /// The result of a check with `writable`, according to the responding director.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<DatabaseRole>,
     /// The reason why the backend is unhealthy or unusable, according to the responding director.
     pub reason: Option<String>,
     /// The proxies that cannot use the backend, although it is healthy. See docs/how-to/proxies.md#unusable-backends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unusable_by: Vec<String>,
+}
+
+impl BackendStatus {
+    /// Whether the backend is unhealthy as a part of normal operation. With `single-active`, a check that reports no role
+    /// may be designed to pass only on the active backend.
+    pub fn may_fail_check(&self) -> bool {
+        self.active == Some(false) && self.role.is_none()
+    }
+
+    /// Whether the backend is kept in reserve for the active one.
+    pub fn is_standby(&self) -> bool {
+        self.role.map_or(self.active == Some(false), |role| role == DatabaseRole::Standby)
+    }
+}
+
+/// The state of a database server.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub enum DatabaseRole {
+    /// The server accepts writes.
+    Writer,
+    /// The server is healthy, but accepts no writes, and so receives no clients.
+    Standby,
+    /// The server does not work.
+    Down,
+    /// The check has no result, for example because the server refuses its login.
+    #[serde(other)]
+    Unknown,
 }
 
 /// Whether a listener can accept new connections.

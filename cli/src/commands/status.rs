@@ -393,8 +393,11 @@ pub fn backends<'b>(backends: impl Iterator<Item = &'b BackendStatus>) -> String
         };
         let backup = if backend.backup { ", backup" } else { "" };
         let priority = backend.priority.map(|p| format!(", priority {p}")).unwrap_or_default();
-        let role =
-            backend.active.map_or("", |active| if active { ", active" } else { ", standby" });
+        let role = match backend.active {
+            _ if backend.is_standby() => ", standby",
+            Some(true) => ", active",
+            _ => "",
+        };
         let drains = if backend.draining { ", draining" } else { "" };
         let origin = source_of(&backend.name)
             .filter(|_| !holdfast_schema::cluster::is_owned(&backend.group))

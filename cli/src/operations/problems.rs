@@ -102,9 +102,7 @@ pub fn backend_warnings(cluster: &ClusterStatus) -> Vec<String> {
         .collect();
     let unhealthy = cluster.backends.iter().filter(|b| b.healthy == Some(false) && !b.draining);
     let mut warnings: Vec<String> = unhealthy
-        // Do not warn about an unhealthy standby. With `single-active`, the check may be designed to pass only on the
-        // active backend.
-        .filter(|b| !failed_groups.contains(&b.group) && b.active != Some(false))
+        .filter(|b| !failed_groups.contains(&b.group) && !b.may_fail_check())
         .map(|b| {
             let reason = b.reason.as_ref().map_or_else(String::new, |reason| format!(": {reason}"));
             format!("backend {}/{} is unhealthy{reason}", b.group, b.name)

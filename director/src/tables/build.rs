@@ -112,7 +112,7 @@ impl ForwardingTables {
         };
         let groups: HashMap<GroupId, GroupEntry> =
             cluster.groups.values().map(group_entry).collect();
-        let fences = Fences::new(cluster, inputs.leases);
+        let fences = Fences::new(cluster, inputs.leases, inputs.transitions);
         let TableInputs { own_id, next_hops, max_bindings, .. } = inputs;
         let listener_entry =
             |listener| listener_entry(cluster, listener, own_id, &groups, previous);

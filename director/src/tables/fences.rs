@@ -1,6 +1,6 @@
-//! Decides whether the packets of an existing session may still pass. Two features can *fence* a backend, that is, stop
-//! its traffic: a drain deadline and `single-active`. With `single-active`, a director forwards only to the backend
-//! whose lease it holds.
+//! Decides whether the packets of an existing session may still pass. Three features can *fence* a backend, that is, stop
+//! its traffic: a drain deadline, a database's promotion and `single-active`. With `single-active`, a director forwards
+//! only to the backend whose lease it holds.
 //!
 //! Times are milliseconds of `CLOCK_MONOTONIC`.
 
@@ -8,7 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use holdfast_schema::availability::Transitions;
 use holdfast_schema::cluster::{BackendId, ClusterState, Drain, GroupId, ListenerId};
+use holdfast_schema::format::Format;
 
 use super::forwarding::ForwardingTables;
 
@@ -51,7 +53,7 @@ pub(crate) enum Fence {
     Ended { since_ms: u64 },
 }
 
-/// A `drain-deadline`.
+/// A `drain-deadline`, or the immediate deadline of a former writer.
 struct Deadline {
     duration_ms: u32,
     /// The drain's countdown, copied from the cluster state. `None` before format 10.
@@ -65,8 +67,34 @@ pub(super) struct Fences {
     deadlines: BTreeMap<BackendId, Deadline>,
 }
 
+/// The backends of groups with one writer that may have no sessions. With `single-active`, the lease also excludes all
+/// but the active backend.
+fn replaced_writers(cluster: &ClusterState, transitions: &Transitions) -> Vec<BackendId> {
+    let mut replaced = Vec::new();
+    for group in cluster.groups.values().filter(|group| group.spec.has_one_writer()) {
+        // A choice that was read from the disk may be outdated.
+        if transitions.resuming.contains(&group.id) {
+            continue;
+        }
+        let writer = transitions.active.get(&group.id).filter(|_| !group.spec.single_active);
+        for backend in group.backends.values() {
+            // Release 0.6.0 spreads sessions over all writers, and an upgrade must not end them.
+            let is_exempt = cluster.format < Format::TWELFTH && !backend.spec.draining;
+            let is_other = writer.is_some_and(|id| *id != backend.id) && !is_exempt;
+            if is_other || transitions.fenced.contains(&backend.id) {
+                replaced.push(backend.id);
+            }
+        }
+    }
+    replaced
+}
+
 impl Fences {
-    pub(super) fn new(cluster: &ClusterState, leases: &Leases) -> Fences {
+    pub(super) fn new(
+        cluster: &ClusterState,
+        leases: &Leases,
+        transitions: &Transitions,
+    ) -> Fences {
         let single = cluster.groups.values().filter(|group| group.spec.single_active);
         let backends = cluster.groups.values().flat_map(|group| group.backends.values());
         let deadlines = backends.filter(|b| b.spec.draining).filter_map(|b| {
@@ -76,9 +104,12 @@ impl Fences {
                 Deadline { duration_ms: b.spec.drain_deadline_ms?, stored, at_ms: u64::MAX },
             ))
         });
+        let replaced = replaced_writers(cluster, transitions);
+        let immediate =
+            |id: &BackendId| (*id, Deadline { duration_ms: 0, stored: None, at_ms: u64::MAX });
         Fences {
             leases: single.map(|group| (group.id, leases.get(&group.id).cloned())).collect(),
-            deadlines: deadlines.collect(),
+            deadlines: deadlines.chain(replaced.iter().map(immediate)).collect(),
         }
     }
 
@@ -98,14 +129,16 @@ impl Fences {
         }
     }
 
-    /// Whether, since `previous`, any group has become `single-active` or had its lease removed or replaced. The fast
-    /// lane may then have sessions that no current lease covers.
+    /// Whether, since `previous`, any group has become `single-active` or had its lease removed or replaced, or any
+    /// backend has got an immediate deadline. The fast lane may then have sessions that must not pass.
     pub(super) fn revokes_since(&self, previous: &Fences) -> bool {
-        self.leases.iter().any(|(group, new)| match previous.leases.get(group) {
-            Some(Some(old)) => new.as_ref().is_none_or(|new| !Arc::ptr_eq(old, new)),
-            Some(None) => false,
-            None => true,
-        })
+        let was_ended = |id| previous.deadlines.get(id).is_some_and(|old| old.duration_ms == 0);
+        self.deadlines.iter().any(|(id, new)| new.duration_ms == 0 && !was_ended(id))
+            || self.leases.iter().any(|(group, new)| match previous.leases.get(group) {
+                Some(Some(old)) => new.as_ref().is_none_or(|new| !Arc::ptr_eq(old, new)),
+                Some(None) => false,
+                None => true,
+            })
     }
 }
 
@@ -155,9 +188,13 @@ impl ForwardingTables {
         }
     }
 
-    /// The backends that are dead or draining.
+    /// The backends that are dead or draining, or have a deadline.
     pub(crate) fn ending_backends(&self) -> impl Iterator<Item = BackendId> + Clone {
-        self.dead.iter().chain(self.draining_since.keys()).copied()
+        self.dead
+            .iter()
+            .chain(self.draining_since.keys())
+            .chain(self.fences.deadlines.keys())
+            .copied()
     }
 
     /// The backends for which this director has a lease, including leases that have expired.
@@ -173,6 +210,7 @@ impl ForwardingTables {
             |group| matches!(leases.get(&group), Some(Some(lease)) if lease.backend != backend);
         self.is_dead(backend)
             || self.draining_since.contains_key(&backend)
+            || self.fences.deadlines.contains_key(&backend)
             || !leases.is_empty() && self.backend(backend).is_none_or(|b| is_standby(b.group))
     }
 

@@ -32,13 +32,16 @@ pub struct Transitions {
     /// For each backend discovered through SRV records, the offset to add to its priority.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub srv_ranks: BTreeMap<BackendId, u16>,
-    /// The backend that the leader has selected for each group with `single-active`.
+    /// The backend that the leader has selected for each group with `single-active` or with one writer.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub active: BTreeMap<GroupId, BackendId>,
     /// The groups whose stored tier or active backend has not passed a health check since the restart. These groups
     /// keep the stored choice for now.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub resuming: BTreeSet<GroupId>,
+    /// The former writers. They have no sessions until they are promoted again, or drained.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub fenced: BTreeSet<BackendId>,
 }
 
 impl Transitions {
@@ -61,6 +64,7 @@ impl Transitions {
             ramp: _,
             stopping: _,
             resuming: _,
+            fenced: _,
         } = self;
         Choices {
             version,

@@ -21,6 +21,7 @@ mod lan;
 mod lips;
 mod members;
 pub mod merge;
+mod migration;
 mod placement;
 pub mod proxies;
 pub mod recovery;
@@ -279,6 +280,7 @@ fn command(record: &mut ControlRecord, proposal: &Proposal) -> CommandResult {
         }
         ControlCommand::ReleaseLip { lip } => lips::release(cluster, *lip),
         ControlCommand::RaiseFormat { to, .. } => {
+            migration::prepare_format(cluster, *to)?;
             proxies::prepare_format(cluster, *to);
             cluster.format = cluster.format.max(*to);
             Ok(None)

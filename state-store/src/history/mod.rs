@@ -185,6 +185,11 @@ impl History {
                     *newest = Arc::new(StoredRevision { info, content: newest.content.clone() });
                 }
             }
+            ControlCommand::RaiseFormat { to, .. } if self.get(cluster.revision).is_none() => {
+                let message = format!("explicit values for format {to}");
+                let info = RevisionInfo { message, ..anonymous(cluster.revision, Cause::Change) };
+                self.push(info, &cluster.spec);
+            }
             _ => {}
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use holdfast_schema::cluster::{NewRevision, RequestId};
-use holdfast_schema::config::{BackendSpec, GroupSpec};
+use holdfast_schema::config::{BackendSpec, CheckType, GroupSpec, HealthCheck, Value};
 
 use super::*;
 use crate::codec::wire::Proposal;
@@ -125,6 +125,35 @@ fn history_begins_at_the_format_switch() {
     let causes: Vec<_> = history.infos().map(|info| (info.revision, info.cause)).collect();
     assert_eq!(causes, [(3, Cause::Change), (2, Cause::Initial)]);
     assert_eq!(history.spec(2), Ok(Some(spec(1))));
+}
+
+#[test]
+fn switch_to_format_12_keeps_password_checks_working() {
+    let mut old = spec(2);
+    let mut overriding = GroupSpec { name: "other".to_owned(), ..old.groups[0].clone() };
+    overriding.health.check = HealthCheck::new(CheckType::Mysql);
+    overriding.backends[0].health.insert("password-file".into(), Value::text("db"));
+    old.groups[0].health.check =
+        HealthCheck { password_file: Some("db".into()), ..HealthCheck::new(CheckType::Postgresql) };
+    old.groups.push(overriding);
+    let mut replica = Replica::new(Format::ELEVENTH);
+    replica.create(NewRevision { confirm_within_ms: Some(60_000), ..change(1, old.clone()) });
+    let switch = ControlCommand::RaiseFormat { to: Format::TWELFTH, next_director: 2 };
+    replica.apply(switch.clone());
+    assert_eq!(replica.history().spec(3), Ok(None), "revision 2 awaits confirmation");
+    replica.apply(ControlCommand::Revision(RevisionCommand::Confirm {
+        revision: 2,
+        author: author(),
+    }));
+    replica.apply(switch.clone());
+    replica.apply(switch);
+    let history = replica.restarted().history();
+    assert_eq!([history.spec(2), history.spec(4)], [Ok(Some(old)), Ok(None)]);
+    let new = history.spec(3).unwrap().unwrap();
+    for group in &new.groups {
+        assert!(group.health_of(&group.backends[0]).check.unverified_password, "{}", group.name);
+    }
+    assert!(!new.groups[1].health.check.unverified_password);
 }
 
 #[test]

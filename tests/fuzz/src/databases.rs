@@ -66,7 +66,7 @@ fn passes(kind: u8, options: u8, replies: &[u8]) -> bool {
     // The fake server cannot complete a TLS handshake, so a check with `starttls` must fail without sending
     // credentials.
     assert!(!check.starttls || result.is_err() && !sent_user && !sent_password, "TLS was omitted");
-    assert!(kind != Mysql || !sent_password, "MySQL received the password without TLS");
+    assert!(kind == Redis || !sent_password, "an unverified server received the password");
     match &result {
         Ok(()) => {
             let evidence = match kind {
@@ -77,7 +77,8 @@ fn passes(kind: u8, options: u8, replies: &[u8]) -> bool {
             assert!(!replies.is_empty(), "a silent server passed");
             assert!(!check.writable || contains(replies, evidence), "a read-only server passed");
         }
-        Err(Failure::Backend(reason)) => {
+        Err(Failure::Standby) => assert!(check.writable, "a standby failed without `writable`"),
+        Err(Failure::Backend(reason) | Failure::Refused(reason)) => {
             let knows_password = sent_password || kind == Mysql && sent_user;
             assert!(!knows_password || !reason.contains(PASSWORD), "{reason}");
             assert!(reason.len() < 1_000 && !reason.contains(char::is_control), "{reason:?}");

@@ -197,11 +197,12 @@ fn chain_of_tracking_has_a_limit() {
 fn password_without_ca_causes_a_warning() {
     for (health, backend, warns) in [
         ("", "", false),
-        (", password-file = 'a'", "", true),
-        (", password-file = 'a', starttls = true", "", true),
+        (", password-file = 'a'", "", false),
+        (", password-file = 'a', unverified-password = true", "", true),
         (", password-file = 'a', ca = 'db'", "", false),
         (", password-file = 'a'", "health.ca = 'db'", false),
-        ("", "health.password-file = 'a'", true),
+        ("", "health = { password-file = 'a', unverified-password = true }", true),
+        ("", "health = { type = 'redis', password-file = 'a' }", true),
     ] {
         let text = file("port = 3306", &format!("type = 'mysql'{health}"), backend);
         let result = format!("{:?}", check_cluster(&text, "c.toml").unwrap());

@@ -242,6 +242,7 @@ fn end_backup_sessions(context: &mut Context<'_>, setting: Origin, pool: &mut Po
     let mut tiers = HashSet::new();
     if pool.servers.iter().filter(|s| s.is_usable()).all(|s| tiers.insert((s.backup, s.priority))) {
         pool.single_active = Some(setting);
+        pool.connection.failback_delay_ms = Some(holdfast_schema::config::FailbackDelay(0));
     } else {
         pool.close(
             context,

@@ -149,9 +149,10 @@ fn listener(cluster: &ClusterStatus, listener: &ListenerStatus, numbers: Numbers
 fn backend(backend: &BackendStatus) -> Row {
     let (severity, state) = match (backend.healthy, backend.draining) {
         (_, true) => (Severity::Warning, "draining"),
-        (Some(false), _) if backend.active == Some(false) => (Severity::Good, "standby"),
+        (Some(false), _) if backend.may_fail_check() => (Severity::Good, "standby"),
         (Some(false), _) => (Severity::Problem, "UNHEALTHY"),
         (None, _) => (Severity::Warning, "unknown"),
+        (Some(true), _) if backend.is_standby() => (Severity::Good, "standby"),
         (Some(true), _) if backend.backup => (Severity::Good, "backup"),
         (Some(true), _) => (Severity::Good, "healthy"),
     };

@@ -10,7 +10,7 @@ pub const TOPICS: [(&str, &str); 15] = [
     ),
     (
         "Scheduling",
-        "kind min-healthy failback slow-start single-active backup priority retr no-backend drain quic server-id",
+        "kind min-healthy failback slow-start single-active multi-writer backup priority retr no-backend drain quic server-id",
     ),
     ("Cookies and persistence", "cookie persistence"),
     (

@@ -27,9 +27,7 @@ pub fn backend_state(backend: &BackendStatus) -> (Tone, &'static str) {
     match backend.healthy {
         _ if backend.draining => (Tone::Warn, "draining"),
         _ if !backend.unusable_by.is_empty() => (Tone::Bad, "unusable"),
-        // Do not show an unhealthy standby as a problem. With `single-active`, the check may be designed to pass only
-        // on the active backend.
-        Some(false) if backend.active == Some(false) => (Tone::Idle, "unhealthy"),
+        Some(false) if backend.may_fail_check() => (Tone::Idle, "unhealthy"),
         Some(false) => (Tone::Bad, "unhealthy"),
         Some(true) => (Tone::Good, "healthy"),
         None => (Tone::Idle, "unchecked"),
@@ -142,7 +140,7 @@ fn backend_row(visit: &Visit, row: &Row<&BackendStatus>, is_in_group: bool) -> M
                 (backend.name)
                 @if backend.backup { span.tag { "backup" } }
                 @if let Some(priority) = backend.priority { span.tag { "priority " (priority) } }
-                @if let Some(active) = backend.active { span.tag { (if active { "active" } else { "standby" }) } }
+                @if backend.is_standby() { span.tag { "standby" } } @else if backend.active == Some(true) { span.tag { "active" } }
             }
             td {
                 (badge(backend_state(backend)))

@@ -66,7 +66,7 @@ fn totals(view: &View, cluster: &ClusterStatus) -> Markup {
             cluster
                 .backends
                 .iter()
-                .filter(|b| b.healthy == Some(true) || b.active != Some(false))
+                .filter(|b| b.healthy == Some(true) || !b.may_fail_check())
                 .count(),
         ),
     ];

@@ -322,6 +322,7 @@ pub fn status() -> Status {
         backup: false,
         priority: None,
         active: None,
+        role: None,
         weight: 100,
         draining: healthy == Some(false),
         healthy,

@@ -6,6 +6,7 @@ use holdfast_director::core::{Forecast, Inquiry};
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_director::tables::Lease;
 use holdfast_schema::bucket::ShardId;
+use holdfast_schema::format::Format;
 
 use super::director::*;
 use crate::dual_stack::read;
@@ -73,6 +74,23 @@ fn new_lease_ends_sessions_in_fast_lane() {
         assert_eq!(director.shares(8), [8, 0]);
         activate(&mut director, 2);
         assert_moves(&mut director);
+    }
+}
+
+#[test]
+fn new_writer_ends_sessions_in_fast_lane() {
+    for (format, is_fenced) in [(Format::NEWEST, false), (Format::ELEVENTH, true)] {
+        let mut director = with_session((FullNat, Tcp));
+        director.cluster.format = format;
+        director.group().spec.health.check.writable = true;
+        director.transitions.active.insert(GroupId(1), backend_id(1));
+        director.install();
+        keep_busy(&mut director);
+        director.transitions.active.insert(GroupId(1), backend_id(2));
+        director.transitions.fenced.extend(is_fenced.then(|| backend_id(1)));
+        director.install();
+        let ack = director.ack(FROM);
+        assert_reset(&mut director, &ack);
     }
 }
 

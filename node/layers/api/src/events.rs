@@ -74,7 +74,7 @@ fn backend_states(cluster: &ClusterState, health: &HealthVersion) -> States {
     });
     backends
         .filter_map(|(group, name, id)| {
-            Some(((Subject::Backend, format!("{group}/{name}")), *health.healthy.get(&id)?))
+            Some(((Subject::Backend, format!("{group}/{name}")), health.is_healthy(id)?))
         })
         .collect()
 }

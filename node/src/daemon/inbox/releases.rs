@@ -93,8 +93,8 @@ fn messages() -> (Vec<Message>, summary::Message) {
         unprotected_sessions: 0,
     };
     let health = vec![
-        Message::HealthReport(HealthReport { healthy: healthy.clone() }),
-        Message::HealthVersion(HealthVersion { version: 1, healthy, ..Default::default() }),
+        Message::HealthReport(HealthReport { healthy: healthy.clone(), ..Default::default() }),
+        Message::HealthVersion(HealthVersion { version: 1, healthy, ..Default::default() }.into()),
     ];
     (health, summary::Message::Summary(summary))
 }

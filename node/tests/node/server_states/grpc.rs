@@ -41,8 +41,15 @@ fn grpc_server_passes_only_while_it_serves() {
             ("port = 50052, tls = true", ""),
             ("port = 50052", "HTTP/2"),
             ("service = 'private'", "gRPC status 16"),
-            ("service = 'private', password-file = 'wrong'", "gRPC status 7"),
-            ("service = 'private', password-file = 'token'", ""),
+            (
+                "service = 'private', password-file = 'token'",
+                "unknown: the server needs the password",
+            ),
+            (
+                "service = 'private', password-file = 'wrong', unverified-password = true",
+                "unknown: gRPC status 7",
+            ),
+            ("service = 'private', password-file = 'token', unverified-password = true", ""),
         ] {
             site.expect(keys, expected).await;
         }

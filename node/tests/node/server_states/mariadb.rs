@@ -68,9 +68,9 @@ fn mariadb_passes_only_while_it_serves_and_is_not_harmed() {
         let writer = format!("{LOGIN}, writable = true");
         site.expect(&writer, "").await;
         sql(site, "SET GLOBAL tx_read_only = 1");
-        site.expect(&writer, "the server is read-only").await;
+        site.expect(&writer, "standby").await;
         sql(site, "SET GLOBAL tx_read_only = 0; SET GLOBAL read_only = 1");
-        site.expect(&writer, "the server is read-only").await;
+        site.expect(&writer, "standby").await;
         site.expect(LOGIN, "").await;
 
         // Fill all connection slots. The server still sends its greeting to one client beyond `max_connections`,
@@ -94,7 +94,10 @@ async fn passwords_and_tls(site: &Site) {
     let target = site.target("user = 'probe', password-file = 'rotated'");
     let mut checker = Checker::new(&target, &site.settings);
     site.run("cp wrong rotated");
-    assert_reason(&repeat(&mut checker, 10).await, "1045: access denied; the next login is in");
+    assert_reason(
+        &repeat(&mut checker, 10).await,
+        "unknown: MySQL error 1045: access denied; the next login is in",
+    );
     site.run("cp right rotated");
     assert_reason(&repeat(&mut checker, 1).await, "");
 

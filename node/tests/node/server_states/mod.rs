@@ -146,6 +146,8 @@ async fn repeat(checker: &mut Checker<'_>, count: usize) -> String {
         reason = match checker.check().await.result {
             Ok(()) => String::new(),
             Err(Failure::Backend(reason)) => reason,
+            Err(Failure::Refused(reason)) => format!("unknown: {reason}"),
+            Err(Failure::Standby) => "standby".to_owned(),
             Err(other) => panic!("unexpected local failure: {other:?}"),
         };
         assert!(!reason.contains("hunter"), "the password is shown: {reason}");

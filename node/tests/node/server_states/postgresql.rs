@@ -72,7 +72,7 @@ fn postgresql_passes_only_while_it_serves_and_is_not_harmed() {
         server.0.wait().unwrap();
 
         let (mut server, writer) = (start(site, ""), format!("{LOGIN}, writable = true"));
-        site.expect(&writer, "the server is read-only").await;
+        site.expect(&writer, "standby").await;
         site.expect(LOGIN, "").await;
         sql(site, &["SELECT pg_promote()"]);
         site.expect(&writer, "").await;
@@ -98,7 +98,10 @@ async fn passwords_and_tls(site: &Site) {
     );
     sql(site, &[&create("clear")]);
     site.expect("user = 'clear', password-file = 'right', starttls = true", "28000").await;
-    for user in ["probe", "plain", "secure", "old", "clear"] {
+    let plain = "user = 'plain', password-file = 'right'";
+    site.expect(plain, "unknown: the server needs the password itself").await;
+    site.expect(&format!("{plain}, unverified-password = true"), "").await;
+    for user in ["probe", "secure", "old", "clear"] {
         site.expect(&format!("user = '{user}', password-file = 'right', writable = true"), "")
             .await;
     }
@@ -108,7 +111,10 @@ async fn passwords_and_tls(site: &Site) {
     site.expect("user = 'probe', writable = true", "set health `password-file`").await;
     site.expect(&format!("{LOGIN}, database = 'absent'"), "the database does not exist").await;
     let target = site.target("user = 'probe', password-file = 'wrong'");
-    assert_reason(&repeat(&mut Checker::new(&target, &site.settings), 5).await, "28P01");
+    assert_reason(
+        &repeat(&mut Checker::new(&target, &site.settings), 5).await,
+        "unknown: PostgreSQL error 28P01",
+    );
     assert_eq!(site.run("grep -c 'password authentication failed' log"), "1");
 }
 

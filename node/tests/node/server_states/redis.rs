@@ -29,7 +29,7 @@ fn redis_passes_only_while_it_serves() {
             (&format!("{LOGIN}, user = 'probe'"), ""),
             (&format!("{LOGIN}, tls = true, port = 6380"), ""),
             (&format!("{writer}, user = 'probe'"), "-NOPERM"),
-            ("password-file = 'wrong'", "-WRONGPASS"),
+            ("password-file = 'wrong'", "unknown: the reply to AUTH is -WRONGPASS"),
             ("writable = true", "-NOAUTH"),
         ] {
             site.expect(keys, expected).await;
@@ -37,7 +37,7 @@ fn redis_passes_only_while_it_serves() {
         assert_eq!(call(site, "DBSIZE"), "0", "the check writes nothing");
 
         for (change, undo, error) in [
-            ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE", "-READONLY"),
+            ("REPLICAOF 127.0.0.1 1", "REPLICAOF NO ONE", "standby"),
             ("CONFIG SET maxmemory 1", "CONFIG SET maxmemory 0", "-OOM"),
             (
                 "CONFIG SET min-replicas-to-write 1",
@@ -70,6 +70,29 @@ fn redis_passes_only_while_it_serves() {
         assert!(outcome.result.is_ok() && outcome.warning.unwrap().contains("`password-file`"));
         call(site, "CONFIG SET key-load-delay 0");
         site.expect(LOGIN, "").await;
+    });
+}
+
+#[test]
+fn replica_that_restarts_is_not_promoted() {
+    with_site("redis", 6379, &["redis-server"], async |site| {
+        let target = site.target(&format!("{LOGIN}, user = 'probe', writable = true"));
+        let mut checker = Checker::new(&target, &site.settings);
+        let allow_probe =
+            || call(site, "ACL SETUSER probe on \">$PASSWORD\" +ping +setrange ~holdfast:check");
+        let server = start(site, "");
+        allow_probe();
+        call(site, "REPLICAOF 127.0.0.1 1");
+        assert_reason(&repeat(&mut checker, 1).await, "standby");
+        call(site, "REPLICAOF NO ONE");
+        assert!(checker.check().await.is_promoted);
+        call(site, "REPLICAOF 127.0.0.1 1");
+        assert_reason(&repeat(&mut checker, 5).await, "standby");
+        drop(server);
+        let _server = start(site, "");
+        allow_probe();
+        let outcome = checker.check().await;
+        assert_eq!((outcome.result, outcome.is_promoted), (Ok(()), false));
     });
 }
 

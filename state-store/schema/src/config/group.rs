@@ -7,8 +7,8 @@ use super::settings::{section, settings};
 use super::value::keywords;
 use super::values::{ValueError, problem};
 use super::{
-    BackendProtocol, BackendSni, BackendSpec, DiscoverySpec, Fields, HealthSpec, Settings,
-    TlsVersion, http_syntax, limits,
+    BackendProtocol, BackendSni, BackendSpec, DiscoverySpec, Fields, HealthSpec, Setting, Settings,
+    TlsVersion, Value, http_syntax, limits,
 };
 use crate::shared::Shared;
 
@@ -40,7 +40,8 @@ settings! {
         "min-healthy" min_healthy: Option<u16> => Kind::Integer(limits::MIN_HEALTHY), absent("1");
         /// How long enough primary backends must be available again before they replace the backup backends. It also
         /// delays the return to a lower `priority`.
-        "failback-delay" failback_delay_ms: u32 => Kind::Millis(limits::FAILBACK_DELAY_MS);
+        "failback-delay" failback_delay_ms: Option<FailbackDelay> => Kind::Millis(limits::FAILBACK_DELAY_MS),
+            absent("no delay, but a group with `single-active` or a `writable` check never returns by itself");
         /// The time over which the weight of a new or recovered backend rises to its full value.
         "slow-start" slow_start_ms: u32 => Kind::Millis(limits::SLOW_START_MS);
         /// The sources from which further backends are discovered.
@@ -85,10 +86,35 @@ settings! {
         /// The only version of TLS that proxies use with the backends. Only with `backend-tls`.
         "backend-tls-version" backend_tls_version: Option<TlsVersion> => Kind::OneOf(TlsVersion::WORDS), absent("both");
     }
+    since 9 {
+        /// Whether the servers are built to accept writes at the same time, as those of a Galera cluster are. Otherwise
+        /// a group with a `writable` check uses one writer, and fences a former writer.
+        "multi-writer" multi_writer: bool => Kind::Bool;
+    }
     other {
         /// See [`Settings::unknown`].
         #[serde(skip)]
         unknown: Fields,
+    }
+}
+
+/// The value of `failback-delay`, in milliseconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct FailbackDelay(pub u32);
+
+impl Setting for FailbackDelay {
+    fn to_value(&self) -> Option<Value> {
+        self.0.to_value()
+    }
+
+    fn from_value(value: &Value) -> Option<FailbackDelay> {
+        u32::from_value(value).map(FailbackDelay)
+    }
+
+    /// Releases below key level 9 cannot distinguish 0 from an absent key, and would drop it.
+    fn since(&self) -> u16 {
+        if self.0 == 0 { 9 } else { 1 }
     }
 }
 
@@ -130,6 +156,22 @@ impl GroupSpec {
     /// A copy of the group without its declared backends.
     pub fn without_backends(&self) -> GroupSpec {
         GroupSpec { backends: Shared::default(), ..self.clone() }
+    }
+
+    /// Whether only one of the servers that accept writes may have clients.
+    pub fn has_one_writer(&self) -> bool {
+        self.health.check.writable && !self.multi_writer
+    }
+
+    /// Whether the leader selects one backend, which receives all new sessions.
+    pub fn selects_backend(&self) -> bool {
+        self.single_active || self.has_one_writer()
+    }
+
+    /// The time in milliseconds after which the group returns to a preferred tier. `None` if it never does.
+    pub fn failback_after_ms(&self) -> Option<u32> {
+        let default = (!self.selects_backend()).then_some(0);
+        self.failback_delay_ms.map(|delay| delay.0).or(default)
     }
 
     /// Whether proxies use the request's host as the server name in TLS handshakes with the backends.

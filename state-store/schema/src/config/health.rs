@@ -130,7 +130,7 @@ settings! {
         /// The PostgreSQL database to which the check connects.
         "database" database: Option<String> => Kind::Text, only(&[Only::Is("type", &["postgresql"])]),
             absent("`\"postgres\"`");
-        /// Whether the server must accept writes, so that a read-only replica fails. The check writes nothing.
+        /// Whether the server must accept writes, so that a standby receives no clients. The check writes nothing.
         "writable" writable: bool => Kind::Bool, only(&[DATABASES]);
         /// Whether the check must switch to TLS within the server's protocol. The backend's certificate is verified only
         /// with `ca`.
@@ -164,6 +164,12 @@ settings! {
         /// The name of the stored certificate that the check presents if it uses TLS.
         "certificate" certificate: Option<String> => Kind::Name, absent("the group's `backend-certificate`"),
             only(&[Only::Is("type", &["tcp", "https", "grpc", "redis", "mysql", "postgresql", "smtp"])]);
+    }
+    since 9 {
+        /// Whether a server whose certificate was not verified receives the password itself if it needs it. Any host that
+        /// takes the server's address can then obtain the password.
+        "unverified-password" unverified_password: bool => Kind::Bool,
+            only(&[Only::Is("type", &["grpc", "mysql", "postgresql"]), Only::With("password-file"), Only::Without("ca")]);
     }
 }
 
@@ -285,6 +291,14 @@ impl HealthCheck {
     pub fn needs_login(&self) -> bool {
         let names_user = self.kind == CheckType::Mysql && self.user.is_some();
         names_user || self.password_file.is_some() || self.writable
+    }
+
+    /// Whether the check has a password, but only answers challenges with it. Redis has no challenges.
+    pub fn withholds_password(&self) -> bool {
+        matches!(self.kind, CheckType::Grpc | CheckType::Mysql | CheckType::Postgresql)
+            && self.password_file.is_some()
+            && self.ca.is_none()
+            && !self.unverified_password
     }
 
     /// The bytes of `expect` or `expect-hex`.

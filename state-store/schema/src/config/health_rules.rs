@@ -104,8 +104,9 @@ impl Validator<'_> {
 
     /// Warns about each group that sends a password to a server without verifying its certificate.
     pub(super) fn warn_about_unverified_servers(&mut self) {
-        let is_unverified =
-            |check: &HealthCheck| check.password_file.is_some() && check.ca.is_none();
+        let is_unverified = |check: &HealthCheck| {
+            check.password_file.is_some() && check.ca.is_none() && !check.withholds_password()
+        };
         for (index, group) in self.spec.groups.iter().enumerate() {
             let overriding =
                 |b: &BackendSpec| !b.health.is_empty() && is_unverified(&group.health_of(b).check);

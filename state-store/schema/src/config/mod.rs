@@ -51,7 +51,7 @@ pub use discovery::{AddressFamily, DiscoverySpec, DiscoveryType, EtcdEndpoint};
 pub use drains::DrainNames;
 pub use duration::{DurationError, format_millis, parse_millis};
 pub use forwarding::{groups_of, is_unicast};
-pub use group::{GroupKind, GroupSpec};
+pub use group::{FailbackDelay, GroupKind, GroupSpec};
 pub use health::{
     CheckProxyHeader, CheckStep, CheckType, HealthCheck, HealthSpec, implied_check_port,
 };

@@ -1,5 +1,6 @@
 //! Tests the order of backends, drain deadlines, retries, `single-active` and QUIC with real clients.
 
+mod databases;
 mod defaults;
 mod ordering;
 mod quic;

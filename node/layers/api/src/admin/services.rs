@@ -18,6 +18,8 @@ struct Tally {
     checked: u32,
     /// The eligible backends that are healthy.
     available: u32,
+    /// The eligible backends that are database standbys. They are not available.
+    standbys: u32,
     tiers: TierSizes,
 }
 
@@ -29,7 +31,11 @@ impl Tally {
         }
         self.eligible += 1;
         self.checked += u32::from(backend.healthy.is_some());
-        if backend.healthy == Some(true) {
+        if backend.healthy == Some(true)
+            && backend.role == Some(holdfast_admin::DatabaseRole::Standby)
+        {
+            self.standbys += 1;
+        } else if backend.healthy == Some(true) {
             self.available += 1;
             self.tiers
                 .add(Tier { backup: backend.backup, priority: backend.priority.unwrap_or(0) });
@@ -45,6 +51,9 @@ impl Tally {
                 format!("every backend of group {group} is draining or has weight 0")
             }
             Tally { checked: 0, .. } => format!("no backend of group {group} has been checked yet"),
+            Tally { standbys: 1.., .. } => {
+                format!("group {group} has no usable writer, only standbys")
+            }
             _ => format!("no backend of group {group} is healthy"),
         })
     }
@@ -126,6 +135,7 @@ mod tests {
             backup: false,
             priority: None,
             active: None,
+            role: None,
             weight: 100,
             draining: false,
             healthy,

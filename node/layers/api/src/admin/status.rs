@@ -6,9 +6,10 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use holdfast_admin::{
-    BackendStatus, ClusterStatus, NodeStatus, Outage, PlannedStatus, RaftGroupStatus, Status,
-    TablesStatus,
+    BackendStatus, ClusterStatus, DatabaseRole, NodeStatus, Outage, PlannedStatus, RaftGroupStatus,
+    Status, TablesStatus,
 };
+use holdfast_node_backends::health::aggregate::Finding;
 use holdfast_node_cluster::Node;
 use holdfast_node_cluster::certificates;
 use holdfast_node_cluster::placement;
@@ -19,6 +20,7 @@ use holdfast_node_routing::announce::state::AnnouncerStatus;
 use holdfast_node_routing::outages::syn_floods::Syns;
 use holdfast_node_traffic::lan;
 use holdfast_schema::cluster::{ClusterState, DirectorId, PROXY_GROUP};
+use holdfast_schema::config::HealthCheck;
 use holdfast_schema::format::Format;
 use holdfast_state_store::Phase;
 
@@ -110,6 +112,7 @@ pub fn build_status(api: &Api) -> Status {
         let mut status = cluster_status(api, &cluster, found.outages, found.syns);
         status.routers = found.routers;
         warnings.extend(several_writers(&cluster, &status.backends));
+        warnings.extend(exposed_passwords(&cluster));
         match eviction_reason {
             None => status,
             Some(reason) => last_known_status(status, &cluster, reason),
@@ -149,17 +152,46 @@ pub fn build_status(api: &Api) -> Status {
 
 fn several_writers(cluster: &ClusterState, backends: &[BackendStatus]) -> Vec<String> {
     let groups =
-        cluster.groups.iter().filter(|(_, g)| g.spec.single_active && g.spec.health.check.writable);
+        cluster.groups.iter().filter(|(_, g)| g.spec.single_active && g.spec.has_one_writer());
     let describe = |(group, _): (&String, _)| {
-        let writers =
-            backends.iter().filter(|b| b.group == *group && b.healthy == Some(true) && !b.draining);
+        let writers = backends.iter().filter(|b| {
+            b.group == *group
+                && b.healthy == Some(true)
+                && b.role == Some(DatabaseRole::Writer)
+                && !b.draining
+        });
         let writers = Vec::from_iter(writers.map(|backend| backend.name.as_str()));
         (writers.len() > 1).then(|| format!(
-            "several servers of group {group} accept writes ({}): unless they replicate to each other, stop or drain the former writer",
+            "several servers of group {group} accept writes ({}): stop or drain all but one, or set `multi-writer` if they replicate to each other",
             writers.join(", ")
         ))
     };
     groups.filter_map(describe).collect()
+}
+
+/// Names the groups whose checks send a password to any server that requests it, although they could avoid that.
+fn exposed_passwords(cluster: &ClusterState) -> Option<String> {
+    let is_exposed = |check: &HealthCheck| {
+        check.unverified_password && check.ca.is_none()
+            || check.withholds_password() && cluster.format < Format::TWELFTH
+    };
+    let groups = cluster.spec.groups.iter().filter(|group| {
+        let mut overriding = group.backends.iter().filter(|backend| !backend.health.is_empty());
+        is_exposed(&group.health.check)
+            || overriding.any(|backend| is_exposed(&group.health_of(backend).check))
+    });
+    let names = Vec::from_iter(groups.map(|group| group.name.as_str()));
+    let remedy = if cluster.format < Format::TWELFTH {
+        "set health `ca`"
+    } else {
+        "set health `ca`, or remove `unverified-password` if the servers use challenges"
+    };
+    (!names.is_empty()).then(|| {
+        format!(
+            "the check of group {} gives its password to unverified servers: {remedy}",
+            names.join(", ")
+        )
+    })
 }
 
 fn failing_links(node: &Node) -> Vec<String> {
@@ -286,6 +318,9 @@ fn cluster_status(
             status.problem =
                 api.single_active.problem(cluster, group, &healthy).or(status.problem.take());
             status.backends = status.problem.is_none().into();
+            let active = api.single_active.active(group.id).filter(|id| healthy(*id));
+            status.served_by_backups =
+                group.backends.values().any(|b| Some(b.id) == active && b.spec.backup);
         }
         if let (None, Some(stored)) = (&status.problem, &stored) {
             status.problem = coverage::listener_problem(stored, listener, now_s());
@@ -385,6 +420,10 @@ fn summaries(api: &Api, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Summ
     summaries
 }
 
+/// The reasons why a server that accepts writes receives no clients.
+const FENCED: &str = "it is a former writer, and may lack confirmed writes: make it a standby, or drain and undrain it to permit its use";
+const SECOND_WRITER: &str = "another server is the writer: make this server a standby, or set `multi-writer` if they replicate to each other";
+
 /// Builds the status of every backend. Without a Raft leader, no new health version is produced. A backend is then
 /// reported as healthy only if the forwarding tables still use it and this director's own health check has not failed.
 fn backends(
@@ -401,9 +440,20 @@ fn backends(
         let active = g.spec.single_active.then(|| api.single_active.active(g.id));
         for (name, backend) in &g.backends {
             let local = local.get(&backend.id);
+            let role = local.and_then(|local| local.role);
             let fails_locally = leaderless && local.is_some_and(|l| l.healthy == Some(false));
-            let healthy = cluster_health.get(&backend.id).map(|healthy| *healthy && !fails_locally);
-            let reason = local.and_then(|local| local.explanation(healthy));
+            let passes = cluster_health.get(&backend.id).map(|healthy| *healthy && !fails_locally);
+            // A leader of release 0.6.0 publishes no standbys.
+            let is_standby = version.has(backend.id, Finding::Standby)
+                || passes == Some(false) && role == Some(DatabaseRole::Standby);
+            let healthy = passes.map(|passes| passes || is_standby);
+            let reason = if !version.withheld.contains(&backend.id) {
+                local.and_then(|local| local.explanation(healthy))
+            } else if version.transitions.fenced.contains(&backend.id) {
+                Some(FENCED.to_owned())
+            } else {
+                Some(SECOND_WRITER.to_owned())
+            };
             let mut row = BackendStatus {
                 group: group.clone(),
                 name: name.clone(),
@@ -416,6 +466,7 @@ fn backends(
                 weight: backend.spec.weight,
                 draining: backend.spec.draining,
                 healthy,
+                role: if is_standby { Some(DatabaseRole::Standby) } else { role },
                 reason,
                 unusable_by: Vec::new(),
             };

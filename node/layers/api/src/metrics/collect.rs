@@ -370,7 +370,11 @@ fn backends_of(
         for (name, backend) in &g.backends {
             let healthy = health.healthy.get(&backend.id) == Some(&true);
             if healthy || !backend.spec.is_spare(group) {
-                out.flag("holdfast_backend_healthy", &[group, name], healthy);
+                out.flag(
+                    "holdfast_backend_healthy",
+                    &[group, name],
+                    health.is_healthy(backend.id) == Some(true),
+                );
             }
             eligible += u64::from(healthy && backend.spec.weight > 0 && !backend.spec.draining);
         }

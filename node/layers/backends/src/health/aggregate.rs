@@ -32,18 +32,111 @@ const FLAP_MEMORY_MS: u64 = 60_000;
 pub struct HealthVersion {
     /// The version number. The upper 32 bits hold the leader's term, and the lower 32 bits hold the counter.
     pub version: u64,
-    /// Whether each backend with a known state is healthy.
+    /// Whether each backend with a known state may receive sessions. A standby may not, although it is healthy.
     pub healthy: BTreeMap<BackendId, bool>,
     /// The failback delays and slow starts that are in progress. Earlier releases do not send this field.
     #[serde(default)]
     pub transitions: Transitions,
+    /// The findings that the directors have reported.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub findings: BTreeMap<BackendId, Finding>,
+    /// The writers that pass their checks, but are false in `healthy` because their group has another writer.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub withheld: BTreeSet<BackendId>,
+}
+
+impl HealthVersion {
+    /// The health that operators see, in which a standby is healthy.
+    pub fn is_healthy(&self, id: BackendId) -> Option<bool> {
+        Some(*self.healthy.get(&id)? || self.has(id, Finding::Standby))
+    }
+
+    /// Whether a backend has this finding.
+    pub fn has(&self, id: BackendId, finding: Finding) -> bool {
+        self.findings.get(&id) == Some(&finding)
+    }
+
+    /// Whether a backend passes its check, even if it is withheld.
+    pub fn passes(&self, id: BackendId) -> Option<bool> {
+        Some(*self.healthy.get(&id)? || self.withheld.contains(&id))
+    }
+
+    /// Puts the results of the withheld writers' checks back into `healthy`.
+    pub(super) fn release(&mut self) {
+        self.healthy.extend(std::mem::take(&mut self.withheld).into_iter().map(|id| (id, true)));
+    }
+}
+
+/// A result of a database check that is more than a pass or a failure.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Finding {
+    /// The server works, but accepts no writes. It does not pass.
+    Standby,
+    /// The server passes, and has been a standby since its last restart.
+    Promoted,
+    /// The server passes, and was a standby before its last restart.
+    Restarted,
+    /// The server answers, but the check cannot log in. There is no new result.
+    LoginRefused,
 }
 
 /// One director's results for the backends that it has checked.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HealthReport {
-    /// Whether each checked backend is healthy.
+    /// Whether each checked backend passes its check.
     pub healthy: BTreeMap<BackendId, bool>,
+    /// The findings of database checks.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub findings: BTreeMap<BackendId, Finding>,
+}
+
+/// The numbers of directors that report each result for a backend.
+#[derive(Default)]
+struct Votes {
+    up: usize,
+    /// The votes in `up` with [`Finding::Promoted`].
+    promoted: usize,
+    /// The votes in `up` with [`Finding::Restarted`].
+    restarted: usize,
+    down: usize,
+    standby: usize,
+    refused: usize,
+}
+
+impl Votes {
+    /// Whether the backend passes. Without a fresh report, the previous state stays. A tie also keeps the previous state.
+    /// If there is no previous state, a tie counts as a pass, because at least one director can reach the backend.
+    fn passes(&self, old: Option<bool>) -> Option<bool> {
+        // One witness of a promotion suffices, because the reports of a standby then predate it.
+        let standby = if self.promoted > 0 { 0 } else { self.standby };
+        match self.up.cmp(&(self.down + standby)) {
+            _ if self.is_undecided() => old,
+            std::cmp::Ordering::Greater => Some(true),
+            std::cmp::Ordering::Less => Some(false),
+            std::cmp::Ordering::Equal => Some(old.unwrap_or(true)),
+        }
+    }
+
+    /// Whether no director knows the backend's state. A refused login shows that the server can be reached.
+    fn is_undecided(&self) -> bool {
+        self.up + self.standby == 0 && self.down <= self.refused
+    }
+
+    fn finding(&self, passes: Option<bool>, old: Option<Finding>) -> Option<Finding> {
+        let was_standby = old == Some(Finding::Standby);
+        if passes == Some(true) && self.promoted > 0 {
+            Some(Finding::Promoted)
+        } else if passes == Some(true) && self.restarted > 0 {
+            Some(Finding::Restarted)
+        } else if passes == Some(false)
+            && (self.standby > 0 || was_standby && (self.promoted > 0 || self.is_undecided()))
+        {
+            Some(Finding::Standby)
+        } else {
+            (self.refused > 0 && self.is_undecided()).then_some(Finding::LoginRefused)
+        }
+    }
 }
 
 struct ReceivedReport {
@@ -105,14 +198,18 @@ impl Aggregator {
         self.reports.retain(|_, r| now_ms < r.at_ms + REPORT_LIFETIME_MS);
         self.damping.retain(|id, _| backends.contains(id));
         let mut healthy = BTreeMap::new();
+        let mut findings = BTreeMap::new();
         for id in backends {
-            let old = current.healthy.get(id).copied();
-            if let Some(is_healthy) = self.evaluate(*id, old, live, now_ms) {
-                healthy.insert(*id, is_healthy);
-            }
+            let votes = self.votes(*id, live);
+            let passes = self.evaluate(*id, current.passes(*id), &votes, now_ms);
+            let finding = votes.finding(passes, current.findings.get(id).copied());
+            healthy.extend(passes.map(|passes| (*id, passes)));
+            findings.extend(finding.map(|finding| (*id, finding)));
         }
         let first_of_term = current.version >> 32 < term;
-        if healthy == current.healthy && !first_of_term {
+        let is_same = healthy.len() == current.healthy.len()
+            && healthy.iter().all(|(id, passes)| current.passes(*id) == Some(*passes));
+        if is_same && findings == current.findings && !first_of_term {
             return None;
         }
         self.last_version_ms = now_ms;
@@ -121,34 +218,44 @@ impl Aggregator {
             version: term << 32 | count,
             healthy,
             transitions: current.transitions.clone(),
+            findings,
+            withheld: BTreeSet::new(),
         })
+    }
+
+    fn votes(&self, id: BackendId, live: &BTreeSet<DirectorId>) -> Votes {
+        let mut votes = Votes::default();
+        for (_, ReceivedReport { report, .. }) in
+            self.reports.iter().filter(|(from, _)| live.contains(from))
+        {
+            let finding = report.findings.get(&id);
+            match (report.healthy.get(&id), finding) {
+                (Some(true), _) => votes.up += 1,
+                (Some(false), Some(Finding::Standby)) => votes.standby += 1,
+                (Some(false), _) => votes.down += 1,
+                (None, Some(Finding::LoginRefused)) => votes.refused += 1,
+                (None, _) => {}
+            }
+            votes.promoted += usize::from(finding == Some(&Finding::Promoted));
+            votes.restarted += usize::from(finding == Some(&Finding::Restarted));
+        }
+        votes
     }
 
     fn evaluate(
         &mut self,
         id: BackendId,
         old: Option<bool>,
-        live: &BTreeSet<DirectorId>,
+        votes: &Votes,
         now_ms: u64,
     ) -> Option<bool> {
-        let (mut up, mut down) = (0, 0);
-        for (from, received) in &self.reports {
-            match received.report.healthy.get(&id) {
-                Some(true) if live.contains(from) => up += 1,
-                Some(false) if live.contains(from) => down += 1,
-                _ => {}
-            }
-        }
-        // Without a fresh report, the previous state stays. A tie also keeps the previous state. If there is no
-        // previous state, a tie counts as healthy, because at least one director can reach the backend.
-        let votes = match up.cmp(&down) {
-            _ if up + down == 0 => old?,
-            std::cmp::Ordering::Greater => true,
-            std::cmp::Ordering::Less => false,
-            std::cmp::Ordering::Equal => old.unwrap_or(true),
-        };
+        let passes = votes.passes(old)?;
         let damping = self.damping.entry(id).or_default();
-        match (old, votes) {
+        // A server that works as a standby is not flapping, and a hold would delay its promotion.
+        if votes.standby > 0 {
+            damping.flaps = 0;
+        }
+        match (old, passes) {
             (Some(true), false) => {
                 if now_ms > damping.down_at_ms + FLAP_MEMORY_MS {
                     damping.flaps = 0;
@@ -163,7 +270,7 @@ impl Aggregator {
                 self.due |= !hold_expired;
                 Some(hold_expired)
             }
-            _ => Some(votes),
+            _ => Some(passes),
         }
     }
 }
@@ -193,7 +300,7 @@ mod tests {
         }
 
         fn report(&mut self, director: u32, healthy: bool) -> &mut Self {
-            let report = HealthReport { healthy: [(B, healthy)].into() };
+            let report = HealthReport { healthy: [(B, healthy)].into(), ..Default::default() };
             self.aggregator.report(DirectorId(director), Arc::new(report), self.now_ms);
             self
         }
@@ -217,6 +324,53 @@ mod tests {
 
         fn health(&self) -> Option<bool> {
             self.version.healthy.get(&B).copied()
+        }
+    }
+
+    #[test]
+    fn findings_follow_the_reports() {
+        // Each letter is one director's report: writer, promoted writer, standby, refused login or failure.
+        let mut cluster = Cluster::with_directors(3);
+        for (reports, passes, finding) in [
+            ("rrr", None, Some(Finding::LoginRefused)),
+            ("sff", Some(false), Some(Finding::Standby)),
+            ("rrr", Some(false), Some(Finding::Standby)),
+            ("wss", Some(false), Some(Finding::Standby)),
+            ("pff", Some(false), Some(Finding::Standby)),
+            ("pss", Some(true), Some(Finding::Promoted)),
+            ("rrf", Some(true), Some(Finding::LoginRefused)),
+            ("rff", Some(false), None),
+        ] {
+            for (director, letter) in (1..).zip(reports.chars()) {
+                let mut report = HealthReport::default();
+                report.healthy.extend((letter != 'r').then_some((B, "wp".contains(letter))));
+                report.findings.extend(match letter {
+                    'p' => Some((B, Finding::Promoted)),
+                    's' => Some((B, Finding::Standby)),
+                    'r' => Some((B, Finding::LoginRefused)),
+                    _ => None,
+                });
+                cluster.aggregator.report(DirectorId(director), Arc::new(report), cluster.now_ms);
+            }
+            cluster.next(1);
+            assert_eq!(
+                (cluster.health(), cluster.version.findings.get(&B).copied()),
+                (passes, finding),
+                "{reports}"
+            );
+        }
+    }
+
+    #[test]
+    fn repeated_switchovers_are_not_damped() {
+        let mut cluster = Cluster::with_directors(1);
+        for finding in [Finding::Promoted, Finding::Standby].repeat(5) {
+            let passes = finding == Finding::Promoted;
+            let report =
+                HealthReport { healthy: [(B, passes)].into(), findings: [(B, finding)].into() };
+            cluster.aggregator.report(DirectorId(1), Arc::new(report), cluster.now_ms);
+            cluster.next(1);
+            assert_eq!(cluster.health(), Some(passes));
         }
     }
 

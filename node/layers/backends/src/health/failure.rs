@@ -12,24 +12,20 @@ const MAX_QUOTED_BYTES: usize = 120;
 const LOCAL_ERRORS: [i32; 6] =
     [libc::EMFILE, libc::ENFILE, libc::ENOMEM, libc::ENOBUFS, libc::EADDRNOTAVAIL, libc::EAGAIN];
 
-/// The failure message for a server that accepts no writes.
-pub const READ_ONLY: &str = "the server is read-only";
-
-/// Whether a reason is [`READ_ONLY`], or quotes the equivalent reply of Redis.
-pub fn describes_standby(reason: &str) -> bool {
-    reason == READ_ONLY || reason.contains("READONLY")
-}
-
 /// The reason why a check did not succeed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// The backend failed the check.
     Backend(String),
+    /// The server works, but is a standby, and the check needs a writer.
+    Standby,
+    /// The server answers, but the check cannot log in, so the server's state is unknown.
+    Refused(String),
     /// A temporary local error prevented the check, so the backend's state is unknown.
     Local(String),
     /// This director cannot run the check until an operator intervenes, for example by installing a program.
     Setup(String),
-    /// This director lacks the check's password, and the backend also failed the part of the check that needs no
+    /// This director lacks a valid password, and the backend also failed the part of the check that needs no
     /// password.
     SetupAndBackend(String),
     /// The backend failed an earlier reachability check, and that check cannot be repeated now. A reachability check
@@ -41,6 +37,19 @@ impl Failure {
     /// A failure of the backend.
     pub fn backend(reason: impl Into<String>) -> Failure {
         Failure::Backend(reason.into())
+    }
+
+    /// The description for an operator.
+    pub fn text(&self) -> &str {
+        match self {
+            Failure::Backend(text)
+            | Failure::Refused(text)
+            | Failure::Local(text)
+            | Failure::Setup(text)
+            | Failure::SetupAndBackend(text) => text,
+            Failure::Standby => "the server is read-only",
+            Failure::Unverifiable => "its VIP cannot be checked from this director",
+        }
     }
 
     /// Classifies an error of a network operation.

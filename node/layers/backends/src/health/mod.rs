@@ -8,7 +8,7 @@
 //! The other modules do no I/O. [`target`] derives each backend's check from the configuration, [`response`] parses
 //! HTTP responses, [`failure`] describes failed checks, [`tracker`] counts one backend's successes and failures,
 //! [`pace`] limits the check rate, `restraint` keeps checks from harming a server, [`aggregate`] turns reports into
-//! versions, and [`proxy`] decides which checks send a PROXY header.
+//! versions, `selection` and `writers` choose the active backends, and [`proxy`] decides which checks send a PROXY header.
 
 pub mod aggregate;
 pub mod check;
@@ -27,3 +27,4 @@ pub mod service;
 pub mod target;
 pub mod timers;
 pub mod tracker;
+mod writers;

@@ -48,13 +48,13 @@ impl Patience {
 pub struct LoginPause {
     length: Duration,
     /// The end of the pause, and the reason for the rejection.
-    current: Option<(Instant, String)>,
+    current: Option<(Instant, Failure)>,
     failed_handshakes: u32,
 }
 
 impl LoginPause {
     /// Starts a pause that is longer than the previous one.
-    pub fn start(&mut self, reason: String, now: Instant) {
+    pub fn start(&mut self, reason: Failure, now: Instant) {
         self.length = (self.length * 4).clamp(FIRST_PAUSE, MAX_PAUSE);
         self.current = Some((now + self.length, reason));
     }
@@ -63,7 +63,7 @@ impl LoginPause {
     pub fn record_handshake(&mut self, failure: Option<String>, now: Instant) {
         self.failed_handshakes = failure.as_ref().map_or(0, |_| self.failed_handshakes + 1);
         if let Some(reason) = failure.filter(|_| self.failed_handshakes >= MAX_FAILED_HANDSHAKES) {
-            self.start(reason, now);
+            self.start(Failure::Backend(reason), now);
         }
     }
 
@@ -71,7 +71,11 @@ impl LoginPause {
     pub fn failure(&self, now: Instant) -> Option<Failure> {
         let (end, reason) = self.current.as_ref().filter(|(end, _)| now < *end)?;
         let seconds = (*end - now).as_secs();
-        Some(Failure::Backend(format!("{reason}; the next login is in {seconds} s")))
+        let text = format!("{}; the next login is in {seconds} s", reason.text());
+        Some(match reason {
+            Failure::Refused(_) => Failure::Refused(text),
+            _ => Failure::Backend(text),
+        })
     }
 }
 
@@ -105,9 +109,9 @@ mod tests {
         let (mut pause, now) = (LoginPause::default(), Instant::now());
         assert_eq!(pause.failure(now), None);
         for seconds in [60, 240, 960, 960] {
-            pause.start("denied".to_owned(), now);
+            pause.start(Failure::Refused("denied".to_owned()), now);
             let expected = format!("denied; the next login is in {seconds} s");
-            assert_eq!(pause.failure(now), Some(Failure::Backend(expected)));
+            assert_eq!(pause.failure(now), Some(Failure::Refused(expected)));
             assert_eq!(pause.failure(now + Duration::from_secs(seconds)), None);
         }
     }

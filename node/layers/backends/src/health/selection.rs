@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use holdfast_schema::availability::Transitions;
-use holdfast_schema::cluster::{BackendId, Group};
+use holdfast_schema::cluster::{Backend, BackendId, Group};
 
 /// Selects the next active backend. A change ends all connections, so `current` is replaced in only two cases: it is
-/// known to be unavailable, or a backend in a better tier is available.
+/// known to be unavailable, or the group has a `failback-delay` and a backend in a better tier is available.
 pub fn select(
     group: &Group,
     current: Option<BackendId>,
@@ -17,6 +17,11 @@ pub fn select(
     // For the first selection, unchecked backends count as candidates. If the best candidate is unchecked, wait for its
     // health check, so that the selection does not change again a moment later.
     let may_be_healthy = |id| healthy.get(&id).copied().unwrap_or(current.is_none_or(|c| c == id));
+    let is_usable =
+        |backend: &Backend| Some(backend.id) == current && backend.is_available(&may_be_healthy);
+    if group.spec.failback_after_ms().is_none() && group.backends.values().any(is_usable) {
+        return current;
+    }
     let tier = group.serving_tier(&may_be_healthy, transitions);
     let mut candidates = group.in_order();
     candidates.retain(|b| b.tier(transitions) == tier && b.is_available(&may_be_healthy));
@@ -28,7 +33,7 @@ pub fn select(
 
 #[cfg(test)]
 mod tests {
-    use holdfast_schema::cluster::{Backend, GroupId};
+    use holdfast_schema::cluster::GroupId;
     use holdfast_schema::config::{BackendSpec, GroupSpec};
 
     use super::*;
@@ -39,7 +44,7 @@ mod tests {
             let spec = BackendSpec { priority: (id == 3).into(), ..Default::default() };
             (id.to_string(), Backend { id: BackendId(id), spec: spec.into() })
         };
-        let group = Group {
+        let mut group = Group {
             id: GroupId(1),
             spec: GroupSpec::new("g"),
             backends: (1..=3).map(backend).collect(),
@@ -60,5 +65,9 @@ mod tests {
                 select(&group, current.map(BackendId), &healthy, &Transitions::default());
             assert_eq!(selected, expected.map(BackendId), "{current:?} with {states}");
         }
+        group.spec.single_active = true;
+        let healthy = (1..=3).map(|id| (BackendId(id), true)).collect();
+        let current = Some(BackendId(3));
+        assert_eq!(select(&group, current, &healthy, &Transitions::default()), current);
     }
 }

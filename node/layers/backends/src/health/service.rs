@@ -26,12 +26,12 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-use super::aggregate::{Aggregator, HealthReport, HealthVersion};
+use super::aggregate::{Aggregator, Finding, HealthReport, HealthVersion};
 use super::repeats::LastReceived;
 use super::runner::Runner;
-use super::selection::select;
 use super::target::have_same_targets;
 use super::timers::{Interim, Timers};
+use super::writers::{self, Seat};
 use crate::proxy_reports::Registry;
 
 /// How often the leader re-evaluates backend health while a new health version is due or a timer is running.
@@ -55,7 +55,7 @@ pub enum Message {
     /// The results of the sender's health checks.
     HealthReport(HealthReport),
     /// The health of the backends, as decided by the leader.
-    HealthVersion(HealthVersion),
+    HealthVersion(Box<HealthVersion>),
 }
 
 /// This director's view of the backends' health.
@@ -138,7 +138,7 @@ impl Health {
                 self.record_report(from, report);
             }
             Message::HealthVersion(version) => {
-                let version = self.last_versions.lock().record(from, bytes, version);
+                let version = self.last_versions.lock().record(from, bytes, *version);
                 self.apply(version);
             }
         }
@@ -188,14 +188,18 @@ impl Health {
     pub fn view(&self, leaderless: bool) -> Arc<HealthVersion> {
         let mut version = self.current();
         if leaderless || version.healthy.is_empty() {
-            let HealthVersion { version, healthy, transitions } = Arc::make_mut(&mut version);
-            if let Some(cluster) = self.node.cluster().filter(|_| *version == 0) {
-                *transitions = Transitions::resumed(&cluster.extensions.choices);
+            let view = Arc::make_mut(&mut version);
+            let cluster = self.node.cluster();
+            if let Some(cluster) = cluster.as_ref().filter(|_| view.version == 0) {
+                view.transitions = Transitions::resumed(&cluster.extensions.choices);
             }
             for (id, local) in self.runner.local() {
                 if let Some(is_healthy) = local.healthy {
-                    healthy.entry(id).or_insert(is_healthy);
+                    view.healthy.entry(id).or_insert(is_healthy);
                 }
+            }
+            if let Some(cluster) = &cluster {
+                writers::withhold_others(cluster, view);
             }
         }
         version
@@ -205,11 +209,23 @@ impl Health {
     /// could otherwise stay stale indefinitely, because a cluster of two has no leader while its voter is down.
     pub fn view_for(&self, leaderless: bool) -> Arc<HealthVersion> {
         let mut version = self.view(leaderless);
-        if leaderless && !self.may_be_cut_off() {
-            Arc::make_mut(&mut version).healthy.extend(&self.runner.report().healthy);
+        if !leaderless {
+            return version;
         }
-        if leaderless && let Some(interim) = &*self.interim.lock() {
-            Arc::make_mut(&mut version).transitions = interim.version.transitions.clone();
+        let view = Arc::make_mut(&mut version);
+        view.release();
+        if !self.may_be_cut_off() {
+            let own = self.runner.report();
+            view.healthy.extend(&own.healthy);
+            view.findings.retain(|id, _| !own.healthy.contains_key(id));
+            view.findings
+                .extend(own.findings.iter().filter(|(id, _)| own.healthy.contains_key(id)));
+        }
+        if let Some(interim) = &*self.interim.lock() {
+            view.transitions = interim.version.transitions.clone();
+        }
+        if let Some(cluster) = self.node.cluster() {
+            writers::withhold_others(&cluster, view);
         }
         version
     }
@@ -243,7 +259,10 @@ impl Health {
         let up = |group: &str| {
             let group = cluster.groups.get(group);
             group.is_some_and(|g| {
-                g.backends.values().any(|b| local.healthy.get(&b.id) == Some(&true))
+                g.backends.values().any(|b| {
+                    local.healthy.get(&b.id) == Some(&true)
+                        || local.findings.get(&b.id) == Some(&Finding::LoginRefused)
+                })
             })
         };
         let listeners = cluster.listeners.values();
@@ -315,7 +334,7 @@ impl Health {
                 self.store_choices(unstored),
                 broadcast::publish(node, report, |report| Message::HealthReport(report.clone())),
                 broadcast::publish(node, version, |version| Message::HealthVersion(
-                    version.clone()
+                    version.clone().into()
                 )),
             );
         })
@@ -396,7 +415,7 @@ impl Health {
         let mut interim = self.interim.lock();
         let interim =
             interim.get_or_insert_with(|| Interim::new(Arc::unwrap_or_clone(self.view(true))));
-        if interim.advance(state, own.healthy, stopping, srv_ranks, now_ms) {
+        if interim.advance(state, own, stopping, srv_ranks, now_ms) {
             self.node.notify();
         }
         interim.is_running()
@@ -422,29 +441,28 @@ impl Health {
         ranks.filter(|(_, rank)| *rank > 0).collect()
     }
 
-    fn next_active(
-        &self,
-        state: &ClusterState,
-        current: &HealthVersion,
-        healthy: &BTreeMap<BackendId, bool>,
-        transitions: &Transitions,
-    ) -> BTreeMap<GroupId, BackendId> {
-        let next = |group: &Group| {
-            let claimed = self.claimed.lock().get(&group.id).copied();
-            let stored = state.extensions.choices.active.get(&group.id);
-            let active = stored.or(current.transitions.active.get(&group.id)).copied().or(claimed);
-            let stays = match active {
-                Some(_) if transitions.resuming.contains(&group.id) => true,
-                // Keep the active backend while the two directors of a pair cannot reach each other. Each director can
-                // then keep its current lease, but cannot obtain a lease for another backend.
-                Some(_) => self.is_split_pair(state),
-                None if state.format >= Format::TENTH => false,
-                None => state.members.len() > 1 && mono_ms() < self.started_ms + LEARN_ACTIVE_MS,
-            };
-            if stays { active } else { select(group, active, healthy, transitions) }
+    fn seat(&self, state: &ClusterState, current: &HealthVersion, group: &Group) -> Seat {
+        let claimed = self.claimed.lock().get(&group.id).copied();
+        // After a promotion, the stored choice is the former writer for a moment.
+        let stored = state.extensions.choices.active.get(&group.id);
+        let stored = stored.filter(|id| !current.transitions.fenced.contains(id));
+        let holder = stored.or(current.transitions.active.get(&group.id)).copied().or(claimed);
+        let is_fixed = match holder {
+            // Keep the active backend while the two directors of a pair cannot reach each other. Each director can then
+            // keep its current lease, but cannot obtain a lease for another backend.
+            Some(_) => self.is_split_pair(state),
+            None if state.format >= Format::TENTH => false,
+            None => state.members.len() > 1 && mono_ms() < self.started_ms + LEARN_ACTIVE_MS,
         };
-        let groups = state.groups.values().filter(|group| group.spec.single_active);
-        groups.filter_map(|group| Some((group.id, next(group)?))).collect()
+        Seat { holder, is_fixed: is_fixed && group.spec.single_active }
+    }
+
+    /// Whether the leader would select the active backends of `current` again.
+    fn keeps_selection(&self, state: &ClusterState, current: &HealthVersion) -> bool {
+        state.groups.values().filter(|group| group.spec.selects_backend()).all(|group| {
+            let next = writers::next_active(group, &self.seat(state, current, group), current);
+            next.as_ref() == current.transitions.active.get(&group.id)
+        })
     }
 
     /// Produces a new health version if one is due. Returns whether there was anything to do.
@@ -477,7 +495,7 @@ impl Health {
             && !timers.is_running()
             && stopping == before.stopping
             && srv_ranks == before.srv_ranks
-            && self.next_active(state, &current, &current.healthy, before) == before.active
+            && self.keeps_selection(state, &current)
         {
             return detached;
         }
@@ -487,21 +505,25 @@ impl Health {
             let live = state.members.values().filter(|m| !m.down).map(|m| m.id).collect();
             self.aggregator.lock().next(term, &current, &backends, &live, mono_ms())
         };
-        let mut next = aggregates.then(aggregate).flatten();
-        let healthy = &next.as_ref().unwrap_or(&current).healthy;
-        let mut transitions = timers.advance(state, &current, healthy, mono_ms());
-        transitions.stopping = stopping;
-        transitions.srv_ranks = srv_ranks;
-        transitions.active = self.next_active(state, &current, healthy, &transitions);
-        if transitions != current.transitions && !new_leader {
-            next.get_or_insert_with(|| HealthVersion {
-                version: current.version + 1,
-                ..(*current).clone()
-            });
-        }
-        if let Some(next) = next {
+        let aggregated = aggregates.then(aggregate).flatten();
+        let is_aggregated = aggregated.is_some();
+        let mut next = aggregated.unwrap_or_else(|| HealthVersion {
+            version: current.version + 1,
+            ..(*current).clone()
+        });
+        let timed = |healthy: &BTreeMap<BackendId, bool>| Transitions {
+            stopping,
+            srv_ranks,
+            ..timers.advance(state, &current, healthy, mono_ms())
+        };
+        writers::decide(state, &current, &mut next, timed, |group| {
+            self.seat(state, &current, group)
+        });
+        let has_changed =
+            next.transitions != current.transitions || next.healthy != current.healthy;
+        if is_aggregated || has_changed && !new_leader {
             tracing::info!(version = next.version, "new health version");
-            self.apply(Arc::new(HealthVersion { transitions, ..next }));
+            self.apply(Arc::new(next));
         }
         true
     }

@@ -11,6 +11,7 @@ use holdfast_schema::config::{
     BackendSpec, CheckProxyHeader, CheckType, HealthSpec, ListenerSpec, implied_check_port,
 };
 use holdfast_schema::flow::Protocol;
+use holdfast_schema::format::Format;
 
 use super::check::{Authority, Dialogue, Identity};
 use super::proxy::{self, HeaderPolicy, Version};
@@ -33,6 +34,8 @@ pub struct Target {
     pub dialogue: Dialogue,
     /// The stored CA that `ca` names.
     pub authority: Option<Arc<Authority>>,
+    /// Whether the server may receive the password itself, and not only the answer to a challenge.
+    pub reveals_password: bool,
     /// The certificate that the check presents.
     pub identity: Option<Arc<Identity>>,
     /// Whether the check begins with a PROXY header.
@@ -51,6 +54,7 @@ impl Target {
             name: String::new(),
             backend: address,
             address,
+            reveals_password: !health.check.withholds_password(),
             health: Arc::new(health),
             dialogue: Dialogue::default(),
             authority: None,
@@ -90,6 +94,7 @@ pub fn have_same_targets(old: &ClusterState, new: &ClusterState) -> bool {
                 || old.backends.values().zip(new.backends.values()).all(is_same_backend))
     };
     old.spec.listeners == new.spec.listeners
+        && old.format == new.format
         && old.listeners == new.listeners
         && old.certificates.version == new.certificates.version
         && old.groups.len() == new.groups.len()
@@ -102,6 +107,7 @@ pub struct Listeners<'c> {
     single_ports: SinglePorts,
     authorities: HashMap<&'c str, Arc<Authority>>,
     certificates: &'c Certificates,
+    format: Format,
 }
 
 impl<'c> Listeners<'c> {
@@ -125,6 +131,7 @@ impl<'c> Listeners<'c> {
             by_group,
             authorities: authorities.collect(),
             certificates: &cluster.certificates,
+            format: cluster.format,
             single_ports: reach::single_ports(specs()),
         }
     }
@@ -140,6 +147,7 @@ impl<'c> Listeners<'c> {
             single_ports: &self.single_ports,
             authorities: &self.authorities,
             certificates: self.certificates,
+            format: self.format,
             identities: HashMap::new(),
             implied_ports: HashMap::new(),
             headers: HashMap::new(),
@@ -158,6 +166,7 @@ pub struct GroupTargets<'g> {
     single_ports: &'g SinglePorts,
     authorities: &'g HashMap<&'g str, Arc<Authority>>,
     certificates: &'g Certificates,
+    format: Format,
     identities: HashMap<String, Option<Arc<Identity>>>,
     implied_ports: HashMap<Protocol, u16>,
     headers: HashMap<Option<u16>, Option<Version>>,
@@ -207,6 +216,8 @@ impl GroupTargets<'_> {
             backend: backend.address,
             address,
             authority: check.ca.as_deref().and_then(|ca| self.authorities.get(ca).cloned()),
+            // The switch to format 12 sets `unverified-password` in the stored checks, which may depend on it.
+            reveals_password: !check.withholds_password() || self.format < Format::TWELFTH,
             header,
             services: if check.skip_vip_check { Arc::default() } else { services.clone() },
             translated: reach::translated(

@@ -10,6 +10,7 @@ use holdfast_schema::availability::{RAMP_STEPS, Tier, Transitions};
 use holdfast_schema::cluster::{BackendId, ClusterState, Group, GroupId};
 
 use super::aggregate::HealthVersion;
+use super::writers;
 
 /// The timers that are running. Times are in milliseconds.
 #[derive(Default)]
@@ -125,9 +126,7 @@ impl Timers {
         healthy: &BTreeMap<BackendId, bool>,
         now_ms: u64,
     ) -> Option<Tier> {
-        if group.spec.failback_delay_ms == 0 {
-            return None;
-        }
+        let delay_ms = group.spec.failback_after_ms().filter(|ms| *ms > 0)?;
         let (transitions, min_healthy) = (&current.transitions, group.spec.min_healthy);
         let sizes = group.tier_sizes(&|id| healthy.get(&id) == Some(&true), transitions);
         let held = transitions.held_tier(group.id);
@@ -145,7 +144,7 @@ impl Timers {
         }
         let running = before.recovered.get(&group.id).filter(|(tier, _)| *tier == best);
         let since_ms = running.map_or(now_ms, |(_, since_ms)| *since_ms);
-        if now_ms >= since_ms + u64::from(group.spec.failback_delay_ms) {
+        if now_ms >= since_ms + u64::from(delay_ms) {
             return Some(best);
         }
         self.recovered.insert(group.id, (best, since_ms));
@@ -171,28 +170,35 @@ impl Interim {
         self.timers.is_running() || !self.version.transitions.stopping.is_empty()
     }
 
-    /// Applies this director's own observations, and returns whether the transitions have changed. The active backends
-    /// stay the same, because all directors must agree on them.
+    /// Applies this director's own observations in `own`, and returns whether the transitions have changed. The active
+    /// backends of groups with `single-active` stay the same, because all directors must agree on them.
     pub fn advance(
         &mut self,
         cluster: &ClusterState,
-        healthy: BTreeMap<BackendId, bool>,
+        mut own: HealthVersion,
         stopping: BTreeSet<BackendId>,
         srv_ranks: BTreeMap<BackendId, u16>,
         now_ms: u64,
     ) -> bool {
-        let timed = self.timers.advance(cluster, &self.version, &healthy, now_ms);
-        let active = self.version.transitions.active.clone();
-        let next = Transitions { stopping, srv_ranks, active, ..timed };
-        self.version.healthy = healthy;
-        std::mem::replace(&mut self.version.transitions, next) != self.version.transitions
+        let before = &self.version;
+        let timed = |healthy: &BTreeMap<BackendId, bool>| Transitions {
+            stopping,
+            srv_ranks,
+            ..self.timers.advance(cluster, before, healthy, now_ms)
+        };
+        let seat = |group: &Group| writers::Seat {
+            holder: before.transitions.active.get(&group.id).copied(),
+            is_fixed: group.spec.single_active,
+        };
+        writers::decide(cluster, before, &mut own, timed, seat);
+        std::mem::replace(&mut self.version, own).transitions != self.version.transitions
     }
 }
 
 #[cfg(test)]
 mod tests {
     use holdfast_schema::cluster::Backend;
-    use holdfast_schema::config::{BackendSpec, GroupSpec};
+    use holdfast_schema::config::{BackendSpec, FailbackDelay, GroupSpec};
 
     use super::*;
 
@@ -231,7 +237,7 @@ mod tests {
             let backups = self.cluster.groups["g"]
                 .serving_tier(&|id| healthy.get(&id) == Some(&true), &transitions)
                 .backup;
-            self.version = HealthVersion { version: 1, healthy, transitions };
+            self.version = HealthVersion { version: 1, healthy, transitions, ..Default::default() };
             (backups, self.version.transitions.ramp.get(&BackendId(1)).copied())
         }
     }
@@ -239,7 +245,7 @@ mod tests {
     #[test]
     fn failback_waits_for_uninterrupted_delay() {
         let mut leader = Leader::new(GroupSpec {
-            failback_delay_ms: 1_000,
+            failback_delay_ms: Some(FailbackDelay(1_000)),
             min_healthy: Some(2),
             ..Default::default()
         });
@@ -262,7 +268,10 @@ mod tests {
 
     #[test]
     fn failback_delay_applies_between_priorities() {
-        let mut leader = Leader::new(GroupSpec { failback_delay_ms: 1_000, ..Default::default() });
+        let mut leader = Leader::new(GroupSpec {
+            failback_delay_ms: Some(FailbackDelay(1_000)),
+            ..Default::default()
+        });
         for backend in leader.cluster.groups.get_mut("g").unwrap().backends.values_mut() {
             (backend.spec.backup, backend.spec.priority) = (false, backend.id.0 as u16);
         }
@@ -299,8 +308,11 @@ mod tests {
 
     #[test]
     fn primaries_added_after_the_backup_serve_at_once() {
-        let spec =
-            GroupSpec { failback_delay_ms: 1_000, min_healthy: Some(2), ..Default::default() };
+        let spec = GroupSpec {
+            failback_delay_ms: Some(FailbackDelay(1_000)),
+            min_healthy: Some(2),
+            ..Default::default()
+        };
         let mut leader = Leader::new(spec);
         let all = std::mem::take(&mut leader.cluster.groups.get_mut("g").unwrap().backends);
         for (name, states, on_backup) in
@@ -320,8 +332,10 @@ mod tests {
     #[test]
     fn restart_does_not_skip_failback_delay() {
         for first_results in ["???", "+??", "??+", "---", "++-"] {
-            let mut leader =
-                Leader::new(GroupSpec { failback_delay_ms: 1_000, ..Default::default() });
+            let mut leader = Leader::new(GroupSpec {
+                failback_delay_ms: Some(FailbackDelay(1_000)),
+                ..Default::default()
+            });
             leader.at(0, "--+");
             let transitions = Transitions::resumed(&leader.version.transitions.choices(0));
             (leader.timers, leader.version) =
@@ -354,18 +368,24 @@ mod tests {
     #[test]
     fn failback_and_slow_start_end_without_a_leader() {
         let mut leader = Leader::new(GroupSpec {
-            failback_delay_ms: 1_000,
+            failback_delay_ms: Some(FailbackDelay(1_000)),
             slow_start_ms: 900,
             ..Default::default()
         });
         assert_eq!(leader.at(0, "--+"), (true, Some(1)));
         let active = BTreeMap::from([(GroupId(2), BackendId(9))]);
+        let spec = GroupSpec { single_active: true, ..Default::default() };
+        leader
+            .cluster
+            .groups
+            .insert("db".to_owned(), Group { id: GroupId(2), spec, backends: [].into() });
         leader.version.transitions.active = active.clone();
         leader.version.transitions.stopping.insert(BackendId(8));
         let mut interim = Interim::new(leader.version);
         let on_backup = [5_000, 5_999, 6_000].map(|now_ms| {
             let healthy = (1..=3).map(|id| (BackendId(id), true)).collect();
-            assert!(interim.advance(&leader.cluster, healthy, [].into(), [].into(), now_ms));
+            let own = HealthVersion { healthy, ..Default::default() };
+            assert!(interim.advance(&leader.cluster, own, [].into(), [].into(), now_ms));
             interim.version.transitions.on_backup.len()
         });
         assert_eq!((on_backup, interim.is_running()), ([1, 1, 0], false));

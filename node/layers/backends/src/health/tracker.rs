@@ -17,11 +17,6 @@ impl HealthTracker {
         self.healthy
     }
 
-    /// Whether the backend still counts as healthy although its last check failed.
-    pub fn is_falling(&self) -> bool {
-        self.healthy == Some(true) && self.contrary_results > 0
-    }
-
     /// Records a check result and returns whether the state changed. A backend becomes healthy again after `rise`
     /// consecutive successes, and unhealthy after `fall` consecutive failures.
     pub fn record(&mut self, success: bool, rise: u8, fall: u8) -> bool {

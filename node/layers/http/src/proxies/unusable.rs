@@ -214,6 +214,7 @@ mod tests {
                 backup: false,
                 priority: None,
                 active: None,
+                role: None,
                 weight: 1,
                 draining: false,
                 healthy: Some(healthy),

@@ -275,7 +275,7 @@ mod tests {
         let (mut health, proxy) = (all_healthy(&cluster), id(&cluster, PROXY_GROUP, "p2"));
         health.healthy.insert(proxy, false);
         for passes in [false, true] {
-            let own = HealthReport { healthy: [(proxy, passes)].into() };
+            let own = HealthReport { healthy: [(proxy, passes)].into(), ..Default::default() };
             let health = without_disputed_proxies(&cluster, health.clone().into(), &own);
             let tables = build_with(
                 &cluster,

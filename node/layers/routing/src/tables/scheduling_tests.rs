@@ -103,7 +103,12 @@ impl Leader {
         let healthy: BTreeMap<_, _> =
             results.filter_map(|(backend, server)| Some((backend.id, server.healthy?))).collect();
         let transitions = self.timers.advance(cluster, &self.health, &healthy, model.now_ms);
-        self.health = HealthVersion { version: self.health.version + 1, healthy, transitions };
+        self.health = HealthVersion {
+            version: self.health.version + 1,
+            healthy,
+            transitions,
+            ..Default::default()
+        };
 
         let router = NextHop { src_mac: [2; 6], dst_mac: [4; 6], mtu: 1_500 };
         let hops = NextHops::new(vec![("0.0.0.0/0".parse().unwrap(), Some(router))]);

@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::connection::{Dialer, Progress};
+use super::promotion::Promotion;
 use super::{exchange, keeps_abandoned_slots, timeout_result};
 use crate::health::failure::Failure;
 use crate::health::password::Password;
@@ -54,11 +55,13 @@ pub struct CheckOutcome {
     pub result: Result<(), Failure>,
     /// A warning about a passed check, which explains why the check could miss a fault.
     pub warning: Option<&'static str>,
+    /// Whether the server is a writer, and has been a standby since its last restart.
+    pub is_promoted: bool,
 }
 
 impl From<Failure> for CheckOutcome {
     fn from(failure: Failure) -> CheckOutcome {
-        CheckOutcome { result: Err(failure), warning: None }
+        CheckOutcome { result: Err(failure), warning: None, is_promoted: false }
     }
 }
 
@@ -72,6 +75,20 @@ struct Attempt<'t> {
     rest: Option<BoxFuture<'t, ()>>,
     /// Whether a later check was postponed because the future `rest` was still running.
     awaited: bool,
+}
+
+impl Attempt<'_> {
+    /// Whether the server has replied in the check's protocol, without a fault.
+    fn is_answered(&self) -> bool {
+        matches!(self.result, Ok(()) | Err(Failure::Standby | Failure::Refused(_)))
+    }
+}
+
+/// Whether an attempt may log in, and with which password.
+#[derive(Clone)]
+enum Account {
+    Usable(Option<Arc<Password>>),
+    Unusable,
 }
 
 /// Checks one backend repeatedly. It has one connection at a time, unless a MySQL server has left checks unfinished.
@@ -89,6 +106,9 @@ pub struct Checker<'t> {
     background: VecDeque<BoxFuture<'t, ()>>,
     patience: Patience,
     pause: LoginPause,
+    /// The reason why logins are paused, if the server has refused one. Checks then run without the account.
+    refusal: Option<String>,
+    promotion: Promotion,
 }
 
 impl<'t> Checker<'t> {
@@ -106,6 +126,8 @@ impl<'t> Checker<'t> {
             background,
             patience,
             pause,
+            refusal: None,
+            promotion: Promotion::default(),
         }
     }
 
@@ -113,7 +135,15 @@ impl<'t> Checker<'t> {
     /// caller should run [`Checker::finish`] until the next check is due.
     pub async fn check(&mut self) -> CheckOutcome {
         let outcome = self.check_backend().await;
-        let Some(fault) = self.password_fault.clone() else { return outcome };
+        let Some(fault) = self.password_fault.clone() else {
+            return match (self.refusal.clone(), &outcome.result) {
+                (None, _) => outcome,
+                (Some(refusal), Err(Failure::Backend(reason))) => {
+                    Failure::SetupAndBackend(format!("{refusal}; without a login: {reason}")).into()
+                }
+                (Some(refusal), _) => Failure::Refused(refusal).into(),
+            };
+        };
         // Without the password file, a gRPC check sends no token, which may be the only reason why the call failed. Do
         // not blame the backend in that case, unless the check could not connect or timed out.
         let may_lack_token = self.target.health.check.kind == CheckType::Grpc
@@ -134,11 +164,12 @@ impl<'t> Checker<'t> {
             return failure.into();
         }
         let attempt = self.attempt_both_forms().await;
-        if attempt.result.is_ok() {
+        if matches!(attempt.result, Ok(()) | Err(Failure::Standby)) && self.refusal.is_none() {
             self.pause = LoginPause::default();
         }
         let warning = attempt.progress.lock().warning;
-        CheckOutcome { result: self.last.insert(attempt).result.clone(), warning }
+        let is_promoted = self.promotion.record(&attempt.result, &attempt.progress.lock());
+        CheckOutcome { result: self.last.insert(attempt).result.clone(), warning, is_promoted }
     }
 
     /// Waits until the server has finished all checks, and closes their connections. This can be cancelled and
@@ -192,10 +223,10 @@ impl<'t> Checker<'t> {
                 last.result = Ok(());
             }
             let result = with_wait(&last.result, self.patience.remaining(age));
-            return Some(CheckOutcome { result, warning: Some(DELAYED) });
+            return Some(CheckOutcome { result, warning: Some(DELAYED), is_promoted: false });
         } else if !in_login && self.background.len() == MAX_BACKGROUND && age < CROWDED_INTERVAL {
             let result = with_wait(&last.result, CROWDED_INTERVAL.saturating_sub(age));
-            return Some(CheckOutcome { result, warning: None });
+            return Some(CheckOutcome { result, warning: None, is_promoted: false });
         }
         let last = self.last.take()?;
         if let Some(rest) = last.rest.filter(|_| self.target.health.check.kind == CheckType::Mysql)
@@ -213,7 +244,7 @@ impl<'t> Checker<'t> {
         None
     }
 
-    /// Reads the password file. Fails if the check must not connect, for example during the pause after a failed login.
+    /// Reads the password file. Fails if the check must not connect, for example after failed TLS handshakes.
     async fn prepare(&mut self) -> Result<(), Failure> {
         let check = &self.target.health.check;
         if check.kind.protocol().is_some() && self.target.address.port() == 0 {
@@ -236,13 +267,24 @@ impl<'t> Checker<'t> {
                 (self.password, self.pause) = (password.map(Arc::new), LoginPause::default());
             }
         }
-        self.pause.failure(Instant::now()).map_or(Ok(()), Err)
+        self.refusal = None;
+        match self.pause.failure(Instant::now()) {
+            Some(Failure::Refused(reason)) => self.refusal = Some(reason),
+            Some(failure) => return Err(failure),
+            None => {}
+        }
+        Ok(())
     }
 
     async fn attempt_both_forms(&mut self) -> Attempt<'t> {
         let send = self.header.send();
-        let first = attempt(self.target, self.local, self.password.clone(), send).await;
-        if first.result.is_ok() {
+        let account = match &self.password {
+            _ if self.refusal.is_some() => Account::Unusable,
+            None if self.target.health.check.password_file.is_some() => Account::Unusable,
+            password => Account::Usable(password.clone()),
+        };
+        let first = attempt(self.target, self.local, account.clone(), send).await;
+        if first.is_answered() {
             self.header.confirm(send);
             return first;
         }
@@ -255,8 +297,8 @@ impl<'t> Checker<'t> {
         }
         // Close the first connection before opening the second, because a check may use only one descriptor at a time.
         drop(first.rest);
-        let mut second = attempt(self.target, self.local, self.password.clone(), !send).await;
-        if second.result.is_ok() || second.progress.lock().understood {
+        let mut second = attempt(self.target, self.local, account, !send).await;
+        if second.is_answered() || second.progress.lock().understood {
             self.header.confirm(!send);
         } else if matches!(second.result, Err(Failure::Backend(_))) {
             second.result = first.result;
@@ -282,22 +324,23 @@ fn without_account(target: &Target) -> Target {
     if health.check.kind == CheckType::Mysql {
         health.check.user = None;
     }
-    Target { identity: target.identity.clone(), ..Target::new(target.address, health) }
+    Target { health: Arc::new(health), ..target.clone() }
 }
 
 async fn attempt<'t>(
     target: &'t Target,
     local: &'t LocalSettings,
-    password: Option<Arc<Password>>,
+    account: Account,
     send_header: bool,
 ) -> Attempt<'t> {
     let (progress, started) = (Arc::new(Mutex::new(Progress::default())), Instant::now());
     let mut dialer = Dialer::new(target, send_header, progress.clone());
     // The future is boxed because it is large, and the task of a backend is idle most of the time.
     let mut running = Box::pin(async move {
-        let password = password.as_deref().map(Password::expose);
-        let lacks_password = password.is_none() && target.health.check.password_file.is_some();
-        let reduced = lacks_password.then(|| without_account(target));
+        let (password, reduced) = match &account {
+            Account::Usable(password) => (password.as_deref().map(Password::expose), None),
+            Account::Unusable => (None, Some(without_account(target))),
+        };
         let target = reduced.as_ref().unwrap_or(target);
         (exchange(target, &mut dialer, password, &local.programs).await, dialer.connection)
     });

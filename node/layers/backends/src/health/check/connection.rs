@@ -45,7 +45,7 @@ pub(super) struct Progress {
     pub(super) unparsed: Option<String>,
     /// Why the server rejected the check. Set only if the server counts the failure against the check's account or
     /// host.
-    pub(super) rejection: Option<String>,
+    pub(super) rejection: Option<Failure>,
     /// Why the TLS handshake failed. Set only if the server counts the failure against this director's host.
     pub(super) failed_handshake: Option<String>,
     /// Whether a login has begun and the server has not accepted it yet. The server may delay its answer to such a
@@ -53,6 +53,8 @@ pub(super) struct Progress {
     pub(super) in_login: bool,
     /// A warning that explains why this check could pass although the backend is faulty.
     pub(super) warning: Option<&'static str>,
+    /// The server's ID of this connection. The IDs increase until the server restarts.
+    pub(super) connection_id: Option<u64>,
     /// The 1-based position of the current step in the key `steps`, or 0 if none of those steps is running.
     pub(super) step: usize,
 }
@@ -151,9 +153,9 @@ impl Connection {
     }
 
     /// Records that the server rejected the check, and returns the failure. A rejection pauses further logins.
-    pub(super) fn reject(&self, reason: String) -> Failure {
-        self.progress().rejection = Some(reason.clone());
-        Failure::Backend(reason)
+    pub(super) fn reject(&self, failure: Failure) -> Failure {
+        self.progress().rejection = Some(failure.clone());
+        failure
     }
 
     /// Quotes a reply, unless it may contain the password.

@@ -6,7 +6,7 @@ use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderValue, Request, StatusCode};
 
 use super::connection::{HIDDEN, drive};
-use super::{Connection, USER_AGENT};
+use super::{Connection, UNVERIFIED, USER_AGENT};
 use crate::health::failure::{Failure, quote};
 use crate::health::target::Target;
 
@@ -19,6 +19,9 @@ const SERVICE_KEY: u8 = 0x0a;
 /// The protobuf key of the response's field `status`: number 1, varint.
 const STATUS_KEY: u64 = 0x08;
 
+/// The gRPC status codes `PERMISSION_DENIED` and `UNAUTHENTICATED`.
+const DENIED: [&str; 2] = ["7", "16"];
+
 /// Formats a part of a reply for use in a failure message.
 type Show = fn(&[u8]) -> String;
 
@@ -28,6 +31,11 @@ pub(super) async fn check(
     password: Option<&str>,
 ) -> Result<(), Failure> {
     let check = &target.health.check;
+    let is_withheld = password.is_some() && !target.reveals_password;
+    let password = password.filter(|_| !is_withheld);
+    let refusal =
+        |reason: &str| Failure::Refused(if is_withheld { UNVERIFIED } else { reason }.to_owned());
+    let has_account = check.password_file.is_some();
     let scheme = if check.begins_with_tls() { "https" } else { "http" };
     let mut request =
         Request::post(format!("{scheme}://{}/grpc.health.v1.Health/Check", target.host()))
@@ -61,6 +69,9 @@ pub(super) async fn check(
         let message = request_message(check.service.as_deref().unwrap_or_default());
         stream.send_data(message.into(), true).map_err(failed)?;
         let (head, mut body) = response.await.map_err(failed)?.into_parts();
+        if has_account && matches!(head.status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+            return Err(refusal(&format!("HTTP status {}", head.status.as_u16())));
+        }
         if head.status != StatusCode::OK {
             return Err(Failure::Backend(format!("HTTP status {}", head.status.as_u16())));
         }
@@ -72,7 +83,13 @@ pub(super) async fn check(
             }
         }
         // A response without a message has its status in the headers.
-        check_call_status(&body.trailers().await.map_err(failed)?.unwrap_or(head.headers), show)?;
+        let trailers = body.trailers().await.map_err(failed)?.unwrap_or(head.headers);
+        let is_denied = trailers
+            .get("grpc-status")
+            .is_some_and(|code| DENIED.iter().any(|denied| code == *denied));
+        check_call_status(&trailers, show).map_err(|failure| {
+            if has_account && is_denied { refusal(failure.text()) } else { failure }
+        })?;
         check_serving_status(&message, show)
     };
     drive(driver, call).await

@@ -9,6 +9,7 @@ mod http;
 mod icmp;
 mod mysql;
 mod postgresql;
+mod promotion;
 mod redis;
 mod smtp;
 mod tcp;
@@ -30,6 +31,10 @@ use super::target::Target;
 
 /// The user that a database check names if the key `user` is not set.
 const DEFAULT_USER: &str = "holdfast";
+
+/// The reason why a check does not send its password, with the remedy.
+const UNVERIFIED: &str =
+    "the server needs the password itself, which only a verified server receives: set health `ca`";
 
 /// The value of the `User-Agent` header.
 const USER_AGENT: &str = "holdfast-health";

@@ -12,6 +12,15 @@ const EMPTY_WRITE: [&str; 4] = ["SETRANGE", "holdfast:check", "0", ""];
 /// about its health.
 const UNAUTHORISED: [&[u8]; 2] = [b"-NOAUTH", b"-NOPERM"];
 
+/// The replies to `AUTH` that concern the password, and not the server's health.
+const WRONG_PASSWORD: [&[u8]; 3] = [b"-WRONGPASS", b"-ERR invalid password", b"-ERR AUTH"];
+
+/// The replies of a replica to a write, and to any command while it has no primary and serves no stale data.
+const REPLICA: [&[u8]; 2] = [b"-READONLY", b"-MASTERDOWN"];
+
+/// The maximum number of lines in the reply to `HELLO`.
+const MAX_HELLO_LINES: usize = 1_000;
+
 /// The error prefixes that are safe to show after the password was sent. Other errors are hidden, because they may
 /// repeat the password.
 const KNOWN_ERRORS: [&str; 15] = [
@@ -50,12 +59,42 @@ pub(super) async fn check(
         );
         return Ok(());
     }
-    expect(connection, "PING", &reply, b"+PONG")?;
-    if check.writable {
-        let reply = call(connection, &EMPTY_WRITE).await?;
+    let is_replica = |reply: &[u8]| REPLICA.iter().any(|error| reply.starts_with(error));
+    if !check.writable || !is_replica(&reply) {
+        expect(connection, "PING", &reply, b"+PONG")?;
+    }
+    if !check.writable {
+        return Ok(());
+    }
+    let reply = call(connection, &EMPTY_WRITE).await?;
+    if !is_replica(&reply) {
         expect(connection, "a write", &reply, b":")?;
     }
-    Ok(())
+    let id = connection_id(connection).await;
+    connection.progress().connection_id = id;
+    if is_replica(&reply) { Err(Failure::Standby) } else { Ok(()) }
+}
+
+/// Reads the connection's ID from the reply to `HELLO`, which needs no permission. Servers before Redis 6 have none.
+async fn connection_id(connection: &mut Connection) -> Option<u64> {
+    let number = |line: &[u8], kind: &[u8]| {
+        str::from_utf8(line.strip_prefix(kind)?).ok()?.trim_end().parse::<u64>().ok()
+    };
+    let mut remaining = number(&call(connection, &["HELLO", "2"]).await.ok()?, b"*")?;
+    let mut previous = Vec::new();
+    for _ in 0..MAX_HELLO_LINES {
+        if remaining == 0 {
+            break;
+        }
+        let line = connection.receive_line().await.ok()?;
+        if previous == b"id\r\n" {
+            return number(&line, b":");
+        }
+        // A string has two lines, of which the first holds its length.
+        remaining -= u64::from(!line.starts_with(b"$"));
+        previous = line;
+    }
+    None
 }
 
 /// Sends a command, and returns the first line of the reply.
@@ -77,5 +116,8 @@ fn expect(
     }
     let known = KNOWN_ERRORS.into_iter().find(|error| reply.starts_with(error.as_bytes()));
     let shown = connection.quote_or(reply, known);
-    Err(Failure::Backend(format!("the reply to {command} is {shown}")))
+    let reason = format!("the reply to {command} is {shown}");
+    let is_refused =
+        UNAUTHORISED.iter().chain(&WRONG_PASSWORD).any(|error| reply.starts_with(error));
+    Err(if is_refused { Failure::Refused(reason) } else { Failure::Backend(reason) })
 }

@@ -241,7 +241,7 @@ impl Runner {
             let _ = tokio::time::timeout_at(next, checker.finish()).await;
             permit.take_if(|_| !checker.is_connected());
             tokio::time::sleep_until(next).await;
-            let Some(healthy) = self.with_state(id, &target, |state| state.healthy()) else {
+            let Some(healthy) = self.with_state(id, &target, |state| state.works()) else {
                 return;
             };
             // An unhealthy backend that passed its last check needs no permit from its group. Its recovery is therefore
@@ -261,7 +261,7 @@ impl Runner {
                 if checked.result.is_ok() {
                     checked.result = self.reach(id, &target, timeout).await;
                 }
-                failed = checked.result.is_err();
+                failed = !matches!(checked.result, Ok(()) | Err(Failure::Standby));
                 self.record(id, &target, checked);
                 let is_starting =
                     failed && healthy != Some(true) && Some(Instant::now()) < starting_until;
@@ -318,10 +318,10 @@ impl Runner {
 
     fn record(&self, id: BackendId, target: &Target, outcome: CheckOutcome) {
         let counter = match &outcome.result {
-            Ok(()) => &self.counters.passed,
+            Ok(()) | Err(Failure::Standby) => &self.counters.passed,
             Err(Failure::Backend(_) | Failure::SetupAndBackend(_)) => &self.counters.failed,
             Err(Failure::Unverifiable) => return,
-            Err(Failure::Local(reason) | Failure::Setup(reason)) => {
+            Err(Failure::Local(reason) | Failure::Setup(reason) | Failure::Refused(reason)) => {
                 self.warn(reason);
                 &self.counters.prevented
             }
@@ -335,15 +335,6 @@ impl Runner {
                 reason = local.reason.as_deref().unwrap_or(""),
                 "local health state of a backend changed"
             );
-            if local.healthy == Some(true)
-                && self.with_state(id, target, |state| state.was_standby) == Some(true)
-            {
-                let mut backends = self.backends.lock();
-                let others = backends.iter_mut().filter(|(other, state)| {
-                    **other != id && state.target().is_some_and(|t| t.group == target.group)
-                });
-                others.for_each(|(_, state)| state.on_promotion());
-            }
             self.generation.fetch_add(1, Ordering::Release);
             self.changed.notify_one();
         }
@@ -387,9 +378,11 @@ impl Runner {
             let backends = self.backends.lock();
             let tracking = self.tracking.lock();
             let inherited = tracking.iter().filter_map(|(id, t)| Some((id, backends.get(&t.id)?)));
-            let results =
-                backends.iter().chain(inherited).filter_map(|(id, c)| Some((*id, c.healthy()?)));
-            let report = HealthReport { healthy: results.collect() };
+            let mut report = HealthReport::default();
+            for (id, state) in backends.iter().chain(inherited) {
+                report.healthy.extend(state.healthy().map(|healthy| (*id, healthy)));
+                report.findings.extend(state.finding().map(|finding| (*id, finding)));
+            }
             // An unchanged report keeps its allocation, so that it is not encoded again.
             let same = report == *cached.1;
             *cached = (generation, if same { cached.1.clone() } else { Arc::new(report) });

@@ -19,19 +19,17 @@ const TIME_LIMIT: Duration = Duration::from_secs(15);
 const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 
 fn reason(failure: Failure) -> String {
-    match failure {
-        Failure::Backend(text)
-        | Failure::Local(text)
-        | Failure::Setup(text)
-        | Failure::SetupAndBackend(text) => printable(&text),
-        Failure::Unverifiable => "its VIP cannot be checked from this director".to_owned(),
-    }
+    printable(failure.text())
 }
 
 impl Runner {
     /// Runs the given check once, whether or not it is in the cluster's configuration. Returns `None` if the check has
     /// no result within `TIME_LIMIT`.
     pub async fn try_check(&self, target: &Target) -> Option<Result<(), String>> {
+        Some(self.check_once(target).await?.map_err(reason))
+    }
+
+    async fn check_once(&self, target: &Target) -> Option<Result<(), Failure>> {
         let mut checker = Checker::new(target, self.settings.get()?);
         // A `program` check takes its permit from the pool for unhealthy backends, so that it cannot delay the regular
         // checks of healthy backends.
@@ -42,7 +40,7 @@ impl Runner {
                 .await
                 .ok()?;
         let _ = timeout(CLOSE_LIMIT, checker.finish()).await;
-        Some(outcome.result.map_err(reason))
+        Some(outcome.result)
     }
 
     /// Runs the configured check of a backend, if it has one.
@@ -57,7 +55,10 @@ impl Runner {
             // If the regular check is failing, return its failure without a new check. A new check would bypass the
             // pause after failed logins, and the server could then block this director.
             local.reason.map_or(Ok(()), Err)?;
-            self.try_check(&target).await.ok_or("the check took too long")??;
+            match self.check_once(&target).await.ok_or("the check took too long")? {
+                Ok(()) | Err(Failure::Standby) => {}
+                Err(failure) => return Err(reason(failure)),
+            }
             self.reach(id, &target, target.timeout()).await.map_err(reason)
         };
         Some(CheckResult {

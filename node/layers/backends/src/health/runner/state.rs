@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use holdfast_admin::DatabaseRole;
 use tokio::task::AbortHandle;
 
+use crate::health::aggregate::Finding;
 use crate::health::check::CheckOutcome;
-use crate::health::failure::{Failure, describes_standby, printable};
+use crate::health::failure::{Failure, printable};
 use crate::health::reach::Reachability;
 use crate::health::target::Target;
 use crate::health::tracker::HealthTracker;
@@ -13,12 +15,15 @@ use crate::health::tracker::HealthTracker;
 /// This director's own health result for one backend.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct LocalHealth {
-    /// Whether the backend is healthy; `None` if it has not been checked yet, or if this director cannot check it.
+    /// Whether the backend passes its check, which a standby does not. `None` if it has not been checked yet, or if this
+    /// director cannot check it.
     pub healthy: Option<bool>,
     /// The reason why the last check failed, as printable text of bounded length.
     pub reason: Option<String>,
     /// A problem of a backend that still counts as healthy, such as not answering at one of its VIPs.
     pub warning: Option<String>,
+    /// The result of a check with `writable`.
+    pub role: Option<DatabaseRole>,
 }
 
 impl LocalHealth {
@@ -58,22 +63,30 @@ pub(super) struct BackendState {
     check_warning: Option<&'static str>,
     /// Whether the backend failed its latest reachability check.
     unreachable: bool,
-    /// Whether the latest check ended with [`Failure::Setup`]. This director then does not report on the backend, so
-    /// that its outdated result cannot outvote the other directors.
+    /// Whether the latest check ended with [`Failure::Setup`] or [`Failure::Refused`]. This director then does not report
+    /// on the backend, so that its outdated result cannot outvote the other directors.
     uncheckable: bool,
     /// The number of checks in a row that ended with [`Failure::SetupAndBackend`]. Once this number reaches `fall`,
     /// this director reports the backend as unhealthy, even though it cannot run the whole check.
     partial_failures: u8,
-    /// Whether the last failed check found a running server that accepts no writes.
-    pub(super) was_standby: bool,
-    /// Whether a standby has been promoted since this backend's last successful check.
-    is_replaced: bool,
+    /// Whether the server was a standby when it last answered. The tracker counts that answer as a success.
+    is_standby: bool,
+    /// Whether the server has ever answered as a standby.
+    was_standby: bool,
+    /// Whether the server was a promoted standby when it last answered.
+    is_promoted: bool,
+    /// Whether the server has refused the latest login.
+    is_refused: bool,
 }
 
 impl BackendState {
     /// Returns the initial state for another backend that takes over a shared health check from this backend.
     pub(super) fn successor(&self) -> BackendState {
-        BackendState { tracker: self.tracker.clone(), ..BackendState::default() }
+        BackendState {
+            tracker: self.tracker.clone(),
+            is_standby: self.is_standby,
+            ..BackendState::default()
+        }
     }
 
     pub(super) fn target(&self) -> Option<&Target> {
@@ -85,7 +98,32 @@ impl BackendState {
     }
 
     pub(super) fn healthy(&self) -> Option<bool> {
+        self.works().map(|works| works && !self.is_standby)
+    }
+
+    /// Whether the backend passes its check or is a standby.
+    pub(super) fn works(&self) -> Option<bool> {
         self.tracker.healthy().filter(|_| !self.uncheckable || self.fails_partial_check())
+    }
+
+    /// The part of the result that [`BackendState::healthy`] does not express.
+    pub(super) fn finding(&self) -> Option<Finding> {
+        match self.works() {
+            Some(true) if self.is_standby => Some(Finding::Standby),
+            Some(true) if self.is_promoted => Some(Finding::Promoted),
+            Some(true) if self.was_standby => Some(Finding::Restarted),
+            None if self.is_refused => Some(Finding::LoginRefused),
+            _ => None,
+        }
+    }
+
+    fn role(&self) -> Option<DatabaseRole> {
+        self.target()?.health.check.writable.then(|| match self.works() {
+            Some(true) if self.is_standby => DatabaseRole::Standby,
+            Some(true) => DatabaseRole::Writer,
+            Some(false) => DatabaseRole::Down,
+            None => DatabaseRole::Unknown,
+        })
     }
 
     fn fails_partial_check(&self) -> bool {
@@ -106,7 +144,12 @@ impl BackendState {
 
     pub(super) fn local(&self) -> LocalHealth {
         let warning = self.warning.clone().or_else(|| self.check_warning.map(str::to_owned));
-        LocalHealth { healthy: self.healthy(), reason: self.reason.clone(), warning }
+        LocalHealth {
+            healthy: self.healthy(),
+            reason: self.reason.clone(),
+            warning,
+            role: self.role(),
+        }
     }
 
     /// Replaces the backend's task, but keeps its health state.
@@ -123,20 +166,27 @@ impl BackendState {
     }
 
     /// Records the result of a check, and returns whether the backend's state changed.
-    pub(super) fn record(&mut self, CheckOutcome { result, warning }: CheckOutcome) -> bool {
+    pub(super) fn record(
+        &mut self,
+        CheckOutcome { result, warning, is_promoted }: CheckOutcome,
+    ) -> bool {
         let Some(Checks { target, .. }) = &self.checks else { return false };
-        let before = (self.healthy(), self.uncheckable);
+        let before = (self.healthy(), self.uncheckable, self.finding());
         let (success, reason) = match &result {
-            Ok(()) => (Some(true), None),
+            Ok(()) | Err(Failure::Standby) => (Some(true), None),
             Err(Failure::Backend(reason)) => (Some(false), Some(reason)),
             // A local error is no evidence about the backend, so it does not count as a failure.
             Err(Failure::Local(reason) | Failure::Setup(reason)) => (None, Some(reason)),
-            Err(Failure::SetupAndBackend(reason)) => (None, Some(reason)),
+            Err(Failure::Refused(reason) | Failure::SetupAndBackend(reason)) => {
+                (None, Some(reason))
+            }
             Err(Failure::Unverifiable) => return false,
         };
         self.reason = reason.map(|reason| printable(reason));
         self.check_warning = warning;
-        self.uncheckable |= matches!(result, Err(Failure::Setup(_) | Failure::SetupAndBackend(_)));
+        self.is_refused = matches!(result, Err(Failure::Refused(_)));
+        self.uncheckable |= self.is_refused
+            || matches!(result, Err(Failure::Setup(_) | Failure::SetupAndBackend(_)));
         self.partial_failures = match result {
             Err(Failure::SetupAndBackend(_)) => self.partial_failures.saturating_add(1),
             Err(Failure::Local(_)) => self.partial_failures,
@@ -147,20 +197,14 @@ impl BackendState {
         }
         if let Some(success) = success {
             self.uncheckable = false;
-            self.was_standby = reason.map_or(self.was_standby, |reason| describes_standby(reason));
-            let fall = if std::mem::take(&mut self.is_replaced) { 1 } else { target.health.fall };
-            self.tracker.record(success, target.health.rise, fall);
+            self.tracker.record(success, target.health.rise, target.health.fall);
         }
-        before != (self.healthy(), self.uncheckable)
-    }
-
-    /// Called when a standby in the group has become writable. That promotion is evidence that this backend has failed,
-    /// so a single failed check now makes this backend unhealthy.
-    pub(super) fn on_promotion(&mut self) {
-        self.is_replaced = true;
-        if self.tracker.is_falling() {
-            self.tracker.record(false, 1, 1);
+        if success == Some(true) {
+            self.is_standby = result == Err(Failure::Standby);
+            self.was_standby |= self.is_standby;
+            self.is_promoted = is_promoted;
         }
+        before != (self.healthy(), self.uncheckable, self.finding())
     }
 
     /// Records the result of the reachability checks, and returns the result of the whole check.

@@ -354,28 +354,39 @@ async fn identical_checks_of_services_run_once_and_keep_their_result() {
 }
 
 #[tokio::test]
-async fn promotion_confirms_one_failure_of_the_writer() {
-    // Each letter is a check result. `W` and `w` are a success and a failure of the writer, `S` and `s` are the same
-    // for the other server, and `r` is a read-only reply.
-    for (results, is_healthy) in [("WrwS", false), ("WrSw", false), ("WrSWw", true), ("WswS", true)]
-    {
-        let (mut cluster, runner) = (cluster(), Runner::new(8));
-        cluster.groups = [("db".to_owned(), group(WEB, 2, ([127, 0, 0, 1], 0).into(), 500))].into();
-        // The tasks never run, because this test does not yield.
+async fn report_separates_standby_refusal_and_failure() {
+    use crate::health::aggregate::Finding;
+    // Each letter is a result: writer, promoted writer, standby, refused login or failure.
+    for (results, passes, finding) in [
+        ("ws", Some(false), Some(Finding::Standby)),
+        ("sp", Some(true), Some(Finding::Promoted)),
+        ("sfw", Some(true), Some(Finding::Restarted)),
+        ("sf", Some(false), Some(Finding::Standby)),
+        ("sff", Some(false), None),
+        ("wrrr", None, Some(Finding::LoginRefused)),
+        ("wrrrw", Some(true), None),
+    ] {
+        let mut cluster = cluster();
+        let runner = Runner::new(8);
+        cluster.groups = [("db".to_owned(), group(WEB, 1, ([127, 0, 0, 1], 0).into(), 500))].into();
+        // The task never runs, because this test does not yield.
         runner.configure(&cluster);
-        let targets = [1, 2].map(|id| {
-            let mut backends = runner.backends.lock();
-            let state = backends.get_mut(&BackendId(id)).unwrap();
-            let target = Arc::new(state.target().unwrap().clone());
-            state.start_checks(target.clone(), tokio::spawn(async {}).abort_handle());
-            (BackendId(id), target)
-        });
+        let target = runner.backends.lock()[&WEB].shared_target().unwrap();
         for letter in results.chars() {
-            let (id, target) = &targets[usize::from(!"Ww".contains(letter))];
-            let reason = if letter == 'r' { crate::health::failure::READ_ONLY } else { "timeout" };
-            let result = if letter.is_uppercase() { Ok(()) } else { Err(Failure::backend(reason)) };
-            runner.record(*id, target, CheckOutcome { result, warning: None });
+            let result = match letter {
+                'w' | 'p' => Ok(()),
+                's' => Err(Failure::Standby),
+                'r' => Err(Failure::Refused("denied".to_owned())),
+                _ => Err(Failure::backend("timeout")),
+            };
+            runner.record(
+                WEB,
+                &target,
+                CheckOutcome { result, warning: None, is_promoted: letter == 'p' },
+            );
         }
-        assert_eq!(runner.local()[&WEB].healthy, Some(is_healthy), "{results}");
+        let report = runner.report();
+        assert_eq!(report.healthy.get(&WEB).copied(), passes, "{results}");
+        assert_eq!(report.findings.get(&WEB).copied(), finding, "{results}");
     }
 }

@@ -25,7 +25,7 @@ impl Tracked {
     pub(super) fn inherit(&self, own: LocalHealth) -> LocalHealth {
         let Some(name) = &self.name else { return own };
         let reason = own.reason.map(|reason| format!("tracks {name}: {reason}"));
-        LocalHealth { healthy: own.healthy, reason, warning: None }
+        LocalHealth { healthy: own.healthy, reason, warning: None, role: own.role }
     }
 }
 

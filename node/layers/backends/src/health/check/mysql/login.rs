@@ -3,7 +3,7 @@
 use ring::digest::{Algorithm, SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 
 use super::packet::{EOF, ERROR, OK, receive, refusal, send};
-use crate::health::check::{Connection, contains, xor};
+use crate::health::check::{Connection, UNVERIFIED, contains, xor};
 use crate::health::failure::Failure;
 use crate::health::target::Target;
 
@@ -38,6 +38,7 @@ const CLEARTEXT: [&[u8]; 3] = [b"sha256_password", b"mysql_clear_password", b"di
 pub(super) struct Greeting {
     pub(super) is_mariadb: bool,
     pub(super) offers_tls: bool,
+    pub(super) connection_id: Option<u64>,
     nonce: Vec<u8>,
     /// The authentication method to try first when logging in with a password.
     method: &'static [u8],
@@ -52,6 +53,7 @@ impl Greeting {
         Some(Greeting {
             is_mariadb: contains(version, b"MariaDB"),
             offers_tls: u32::from(capabilities) & TLS != 0,
+            connection_id: field(0, 4).try_into().ok().map(|id| u32::from_le_bytes(id).into()),
             nonce: [field(4, 8), field(31, NONCE_LEN - 8)].concat(),
             method: if contains(fields, CACHING_SHA2) { CACHING_SHA2 } else { NATIVE },
         })
@@ -72,6 +74,8 @@ pub(super) struct Login<'l> {
     pub(super) user: &'l str,
     pub(super) password: Option<&'l str>,
     pub(super) tls: bool,
+    /// Whether the server may receive the password itself.
+    pub(super) reveals_password: bool,
 }
 
 impl Login<'_> {
@@ -154,7 +158,8 @@ impl Login<'_> {
     fn cleartext(&self) -> Result<Vec<u8>, &'static str> {
         match self.password {
             None => Ok(Vec::new()),
-            Some(password) if self.tls => Ok([password.as_bytes(), &[0]].concat()),
+            Some(password) if self.reveals_password => Ok([password.as_bytes(), &[0]].concat()),
+            Some(_) if self.tls => Err(UNVERIFIED),
             Some(_) => Err("the account's authentication method needs TLS, which the server lacks"),
         }
     }

@@ -29,6 +29,9 @@ const FAULTS: [u16; 7] = [1037, 1040, 1041, 1047, 1053, 1135, 3032];
 /// The error codes for a wrong password, and for an account that is locked after failed logins.
 const DENIED: [u16; 4] = [1045, 1698, 3955, 4150];
 
+/// The error codes for an account that has exceeded a limit, has an expired password or is locked.
+const UNUSABLE_ACCOUNT: [u16; 6] = [1203, 1226, 1820, 1862, 3118, 4151];
+
 /// Returns a row if transactions are read-only by default. The variable's name depends on the server's version.
 const READ_ONLY_DEFAULT: &str = "SHOW GLOBAL VARIABLES WHERE Value = 'ON' \
                                  AND Variable_name IN ('tx_read_only', 'transaction_read_only')";
@@ -45,17 +48,21 @@ pub(super) async fn check(
     let (_, first) = receive(connection).await?;
     connection.progress().understood = true;
     let greeting = Greeting::parse(&first).ok_or_else(|| refusal(connection, &first))?;
+    connection.progress().connection_id = greeting.connection_id;
     if check.switches_to_tls() && !greeting.offers_tls {
         // Log in as the default user without a password. This completes the handshake without sending the account's
         // credentials unencrypted.
-        let login = Login { user: DEFAULT_USER, password: None, tls: false };
+        let login =
+            Login { user: DEFAULT_USER, password: None, tls: false, reveals_password: false };
         login.run(connection, target, &greeting).await?;
-        return Err(connection.reject("the server does not offer TLS".to_owned()));
+        return Err(connection.reject(Failure::backend("the server does not offer TLS")));
     }
     connection.progress().passes_if_late = !check.needs_login();
     let user = check.user.as_deref().unwrap_or(DEFAULT_USER);
     let tls = greeting.offers_tls && (check.switches_to_tls() || password.is_some());
-    let reply = Login { user, password, tls }.run(connection, target, &greeting).await;
+    let reveals_password = tls && target.reveals_password;
+    let reply =
+        Login { user, password, tls, reveals_password }.run(connection, target, &greeting).await;
     let understood = reply.as_ref().is_ok_and(|reply| !refuses_form(&reply.payload));
     connection.progress().understood = understood;
     let reply = match reply {
@@ -75,7 +82,10 @@ pub(super) async fn check(
     // Pause logins after the server denies access, so that it does not lock the account. A login to MariaDB without a
     // password needs no pause, because MariaDB does not count it against the account.
     if DENIED.contains(&code) && (reply.has_password || !greeting.is_mariadb) {
-        return Err(connection.reject(reason));
+        return Err(connection.reject(Failure::Refused(reason)));
+    }
+    if DENIED.contains(&code) || UNUSABLE_ACCOUNT.contains(&code) {
+        return Err(Failure::Refused(reason));
     }
     Err(Failure::Backend(reason))
 }
@@ -108,7 +118,7 @@ async fn check_session(connection: &mut Connection, target: &Target) -> Result<(
             return Ok(());
         }
     }
-    Err(Failure::backend(crate::health::failure::READ_ONLY))
+    Err(Failure::Standby)
 }
 
 async fn query(connection: &mut Connection, statement: &str) -> Result<(), Failure> {

@@ -8,7 +8,7 @@ use md5::{Digest, Md5};
 
 use self::scram::Scram;
 use super::connection::Ending;
-use super::{Connection, DEFAULT_USER, Dialer};
+use super::{Connection, DEFAULT_USER, Dialer, UNVERIFIED};
 use crate::health::failure::Failure;
 use crate::health::target::Target;
 
@@ -34,8 +34,8 @@ const FAULT_CLASSES: [&str; 4] = ["53", "57", "58", "XX"];
 /// The SQLSTATE class (the first two characters of an error code) that indicates a refused login.
 const DENIED_CLASS: &str = "28";
 
-/// The prefix of the failure message when no rule in `pg_hba.conf` admits the client.
-const NOT_ADMITTED: &str = "PostgreSQL error 28000";
+/// The code for a user that may not connect to the database.
+const NO_PRIVILEGE: &str = "42501";
 
 /// The code for a message that the server cannot parse.
 const PROTOCOL_VIOLATION: &str = "08P01";
@@ -57,11 +57,11 @@ pub(super) async fn check(
         (dialer.connect().await?, target.health.check.switches_to_tls());
     let has_tls = (requires_tls || password.is_some()) && negotiate_tls(connection, target).await?;
     let result = log_in(connection, target, password).await;
-    let is_refused =
-        matches!(&result, Err(Failure::Backend(text)) if text.starts_with(NOT_ADMITTED));
+    let is_refused = matches!(result, Err(Failure::Refused(_)));
     // Retry without TLS, because `pg_hba.conf` may admit the user only on unencrypted connections. Do not retry if the
-    // password was already sent (`hides_replies`), because the refusal then means that the password was rejected.
-    if is_refused && has_tls && !requires_tls && !connection.hides_replies {
+    // server has requested a password, because it has then admitted the user.
+    let was_admitted = connection.hides_replies || connection.progress().in_login;
+    if is_refused && has_tls && !requires_tls && !was_admitted {
         dialer.connection = None;
         return log_in(dialer.connect().await?, target, password).await;
     }
@@ -92,8 +92,15 @@ async fn log_in(
                     // Without a password, end the check here. The server logs no error for a client that disconnects at
                     // this point.
                     let reason = "the server requests a password: set health `password-file`";
-                    return if check.writable { Err(Failure::backend(reason)) } else { Ok(()) };
+                    return if check.writable {
+                        Err(Failure::Refused(reason.to_owned()))
+                    } else {
+                        Ok(())
+                    };
                 };
+                if *request == CLEARTEXT && !target.reveals_password {
+                    return Err(Failure::Refused(UNVERIFIED.to_owned()));
+                }
                 let proof = proof(*request, data, user, password, &scram).await?;
                 connection.hides_replies = true;
                 send(connection, b'p', &proof).await?;
@@ -142,7 +149,9 @@ async fn proof(
         MD5 => Ok(format!("md5{}\0", md5(&md5(password, user.as_bytes()), data)).into()),
         SASL => Ok(scram.first_message()),
         SASL_CONTINUE => scram.final_message(data, password).await,
-        _ => Err(Failure::backend("the check does not support the user's authentication method")),
+        _ => Err(Failure::Refused(
+            "the check does not support the user's authentication method".into(),
+        )),
     }
 }
 
@@ -157,7 +166,9 @@ fn refused_login(
     let (is_denied, sent_password) = (code.starts_with(DENIED_CLASS), connection.hides_replies);
     connection.progress().understood |= code != PROTOCOL_VIOLATION;
     if is_denied && sent_password {
-        Err(connection.reject(reason))
+        Err(connection.reject(Failure::Refused(reason)))
+    } else if needs_login && (is_denied || code == NO_PRIVILEGE) {
+        Err(Failure::Refused(reason))
     } else if needs_login || FAULT_CLASSES.iter().any(|class| code.starts_with(class)) {
         Err(Failure::Backend(reason))
     } else {
@@ -165,7 +176,7 @@ fn refused_login(
     }
 }
 
-/// Fails for a standby, and for a primary with `default_transaction_read_only`.
+/// Finds out whether the server is a standby. A primary with `default_transaction_read_only` counts as one.
 async fn check_writable(connection: &mut Connection) -> Result<(), Failure> {
     send(connection, b'Q', b"SHOW transaction_read_only\0").await?;
     for _ in 0..MAX_MESSAGES {
@@ -173,7 +184,7 @@ async fn check_writable(connection: &mut Connection) -> Result<(), Failure> {
         match split(&message) {
             (b'T' | b'S' | b'N', _) => {}
             (b'D', row) if row.ends_with(b"off") => return Ok(()),
-            (b'D', _) => return Err(Failure::backend(crate::health::failure::READ_ONLY)),
+            (b'D', _) => return Err(Failure::Standby),
             _ => return Err(Failure::Backend(describe(connection, &message))),
         }
     }

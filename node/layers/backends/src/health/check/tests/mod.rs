@@ -52,6 +52,8 @@ async fn result_with(
     *header = checker.header;
     outcome.result.map_err(|failure| match failure {
         Failure::Backend(reason) => reason,
+        Failure::Refused(reason) => format!("refused: {reason}"),
+        Failure::Standby => "standby".to_owned(),
         other => panic!("unexpected local failure: {other:?}"),
     })
 }

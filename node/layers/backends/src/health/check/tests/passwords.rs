@@ -20,10 +20,50 @@ async fn repeated_password_is_not_shown() {
         (CheckType::Postgresql, b"", &[b"N", request, b"p\0\0\0\x0chunter2\0"]),
     ];
     for (kind, greeting, replies) in cases {
-        let check =
-            HealthCheck { password_file: Some(PASSWORD_FILE.into()), ..HealthCheck::new(kind) };
+        let check = HealthCheck { unverified_password: true, ca: None, ..verifying(kind) };
         let reason = converse(&check, greeting, replies).await.0.unwrap_err();
         assert!(!reason.contains("hunter"), "{reason}");
+    }
+}
+
+#[tokio::test]
+async fn unverified_postgresql_gets_no_plain_password() {
+    let replies: &[&[u8]] = &[b"N", b"R\0\0\0\x08\0\0\0\x03"];
+    for unverified_password in [false, true] {
+        let check =
+            HealthCheck { unverified_password, ca: None, ..verifying(CheckType::Postgresql) };
+        let (result, sent) = converse(&check, b"", replies).await;
+        assert_eq!(sent.unwrap().ends_with(b"hunter2\0"), unverified_password);
+        assert_eq!(
+            result.unwrap_err().starts_with("refused: the server needs the password"),
+            !unverified_password
+        );
+    }
+}
+
+#[tokio::test]
+async fn unverified_mysql_gets_no_plain_password() {
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join(PASSWORD_FILE), "hunter2").unwrap();
+    let settings = LocalSettings { passwords: folder.path().into(), ..Default::default() };
+    for unverified_password in [false, true] {
+        let (address, server) = serve_once(async |mut stream| {
+            stream.write_all(b"\x14\0\0\0\x0a8.4\0idid12345678\0\0\x08").await.unwrap();
+            stream.read_exact(&mut [0; 36]).await.unwrap();
+            let mut stream = acceptor(&[]).accept(stream).await.unwrap();
+            let mut received = Vec::with_capacity(8192);
+            for reply in [&b"\x02\0\0\x03\x01\x04"[..], b"\x0b\0\0\x05\xff\x15\x04#28000no"] {
+                stream.read_buf(&mut received).await.unwrap();
+                stream.write_all(reply).await.unwrap();
+            }
+            received
+        })
+        .await;
+        let check = HealthCheck { unverified_password, ca: None, ..verifying(CheckType::Mysql) };
+        let target = target(&check, address, TIMEOUT_MS);
+        let result = result_with(&target, &mut ProxyHeader::new(target.header), &settings).await;
+        assert_eq!(server.await.unwrap().ends_with(b"hunter2\0"), unverified_password);
+        assert_eq!(result.unwrap_err().contains("set health `ca`"), !unverified_password);
     }
 }
 
