@@ -18,6 +18,8 @@ use tokio::net::TcpStream;
 /// The minimum length of a secret. Anyone who records a connection can test guesses without limit.
 const MIN_CHARACTERS: usize = 32;
 const MIN_DISTINCT_CHARACTERS: usize = 8;
+/// The number of words from which a secret is a phrase.
+const MIN_WORDS: usize = 3;
 
 const MAX_MESSAGE_BYTES: u64 = 64 << 10;
 
@@ -43,18 +45,15 @@ impl SharedSecret {
         Ok(SharedSecret(text.to_owned()))
     }
 
-    /// Whether the secret looks like the output of a generator, and not like words. That is so if it is hexadecimal, or
-    /// if it changes between lower case, upper case and other characters at every third position. Random base64 does so
-    /// at two of three.
-    pub fn looks_random(&self) -> bool {
-        let bytes = self.0.as_bytes();
-        let class = |byte: u8| [byte.is_ascii_lowercase(), byte.is_ascii_uppercase()];
-        // The separators of a phrase do not count as changes.
-        let letters = Vec::from_iter(bytes.iter().filter(|byte| byte.is_ascii_alphanumeric()));
-        let changes = letters.windows(2).filter(|pair| class(*pair[0]) != class(*pair[1])).count();
-        let is_hexadecimal =
-            letters.len() >= MIN_CHARACTERS && letters.iter().all(|byte| byte.is_ascii_hexdigit());
-        is_hexadecimal || 3 * changes >= bytes.len()
+    /// Whether the secret consists of words and numbers with punctuation between them, which random characters do not.
+    pub(crate) fn is_phrase(&self) -> bool {
+        let is_word = |part: &str| {
+            part.bytes().all(|byte| byte.is_ascii_digit())
+                || part.bytes().all(|byte| byte.is_ascii_uppercase())
+                || part.bytes().skip(1).all(|byte| byte.is_ascii_lowercase())
+        };
+        let parts = self.0.split(['-', '_', '.']);
+        parts.clone().count() >= MIN_WORDS && parts.clone().all(is_word)
     }
 }
 
@@ -124,16 +123,16 @@ mod tests {
     const SECRET: &str = "6d1f0c9be27a48d3a5c4f7091e3b82d6";
 
     #[test]
-    fn only_generated_secrets_look_random() {
-        for (secret, is_random) in [
-            (SECRET, true),
-            ("3f2b8c1e-7a94-4d06-b5e3-90c1d7a2f648", true),
-            ("q7Lr0Zk/xW3mVb9TfA+cYe1HsJ8uNd5GpKo2RiB4wXE=", true),
-            ("holdfast-production-cluster-secret", false),
-            ("HoldfastProductionClusterSecret2027", false),
-            ("correct_horse_battery_staple_1234!", false),
+    fn phrases_are_told_from_random_characters() {
+        for (text, is_phrase) in [
+            ("holdfast-production-cluster-secret", true),
+            ("Holdfast_PRODUCTION_cluster.2027_a", true),
+            (SECRET, false),
+            ("3f2a9c1e-7b4d-4e8a-9d21-c6f05a8be713", false),
+            ("kQ9-zX2_vLm0Tq7-aBn4Rr8sWc1_yHd6Ue3", false),
+            ("qzjxkvwpbmfgdhtnrlscyuioaeqkzxvj", false),
         ] {
-            assert_eq!(SharedSecret::parse(secret).unwrap().looks_random(), is_random, "{secret}");
+            assert_eq!(SharedSecret::parse(text).unwrap().is_phrase(), is_phrase, "{text}");
         }
     }
 

@@ -60,7 +60,7 @@ impl Store {
     /// Makes this machine a member unless it is one, and replies to its peers. Returns only after an error.
     pub fn gather(&self, source: PeerSource) -> BoxFuture<'_, Result<(), StoreError>> {
         Box::pin(async move {
-            if source().is_ok_and(|peers| !peers.secret.looks_random()) {
+            if source().is_ok_and(|peers| peers.secret.is_phrase()) {
                 tracing::warn!("{GUESSABLE}");
             }
             let me = self.shared.config.listen;
@@ -101,7 +101,7 @@ impl Store {
             let step = match source() {
                 Ok(peers) => match self.round(&peers, state).await {
                     // A cluster that already has such a secret must still be able to replace its machines.
-                    Step::Found if !peers.secret.looks_random() => {
+                    Step::Found if peers.secret.is_phrase() => {
                         Step::Wait(format!("no cluster is created, because {GUESSABLE}"))
                     }
                     step => step,
