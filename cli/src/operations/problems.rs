@@ -158,6 +158,14 @@ pub fn switch_off_advice(cluster: &ClusterStatus, name: &str) -> String {
             proxy.name, proxy.state
         );
     }
+    let address = cluster.nodes.iter().find(|node| node.name == name).map(|node| node.address.ip());
+    let mut local = cluster.backends.iter().filter(|backend| Some(backend.address.ip()) == address);
+    if let Some(backend) = local.find(|b| !b.draining && b.healthy != Some(false)) {
+        return format!(
+            "{name} must not be switched off: backend {}/{} on its machine is not drained",
+            backend.group, backend.name
+        );
+    }
     if cluster.placement_of(name).is_some_and(|placed| placed.leaving > 0) {
         return format!("{name} must not be switched off: its replicas are still moving");
     }

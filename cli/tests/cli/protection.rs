@@ -97,3 +97,19 @@ fn explanation_names_unprotected_open_connection() {
         assert!(out.contains(&format!("{MESSAGE}. Remedy: the action.")), "{out}");
     }
 }
+
+#[test]
+fn drained_director_stays_on_while_its_machine_serves_as_a_backend() {
+    for (draining, advice) in
+        [(false, "d2 must not be switched off: backend web/"), (true, "d2 may be switched off")]
+    {
+        let mut status = unprotected(false);
+        let cluster = &mut status["cluster"];
+        cluster["unprotected"] = json!([]);
+        cluster["nodes"][1]["up"] = json!(true);
+        cluster["nodes"][1]["state"] = json!(holdfast_schema::cluster::MemberState::Drained);
+        cluster["backends"][0]["address"] = json!("192.0.2.2:443");
+        cluster["backends"][0]["draining"] = json!(draining);
+        assert!(run(status, &["status"]).ok().contains(advice), "{advice}");
+    }
+}
