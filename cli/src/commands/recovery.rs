@@ -5,7 +5,7 @@ use std::path::Path;
 
 use holdfast_admin::{
     BackupRequest, BackupResponse, Blob, ChangeResponse, RecoverRequest, RecoveryPlan,
-    RestoreRequest, RestoreResponse,
+    RestoreRequest, RestoreResponse, Status,
 };
 use holdfast_schema::config::limits::BACKUP_BYTES;
 use hyper::Method;
@@ -73,6 +73,18 @@ pub async fn back_up(
     file: &Path,
     passphrase_file: Option<&Path>,
 ) -> Result<(), Failure> {
+    if file.is_file() {
+        let cluster = context.client.get::<Status>("/v1/status").await?.value.cluster;
+        if cluster.is_some_and(|cluster| cluster.leader.is_none()) {
+            return Err(Failure::precondition(
+                format!(
+                    "this director has no leader and may have missed changes, so it does not replace {}",
+                    file.display()
+                ),
+                "nothing was written; choose a new file, or use another director",
+            ));
+        }
+    }
     let request = BackupRequest { passphrase: passphrase::read_new(passphrase_file).await? };
     let path = "/v1/cluster/backup";
     let backup = context.client.send::<BackupResponse>(Method::POST, path, &request).await?.value;

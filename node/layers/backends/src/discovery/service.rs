@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use holdfast_node_cluster::Node;
 use holdfast_schema::cluster::{
@@ -11,6 +11,7 @@ use holdfast_schema::cluster::{
 };
 use tokio::time::Instant;
 
+use super::outdated::Listings;
 use super::plan::{self, Inputs};
 use super::poll::Pollers;
 use super::reserve::Reserve;
@@ -48,14 +49,18 @@ pub async fn run(discovery: Arc<Discovery>) {
     let (node, mut leader) = (&discovery.node, None::<Leader>);
     let (mut changes, mut alone_from) = (node.changes(), None);
     let mut reserve = Reserve::default();
+    let mut listings = Listings::default();
     loop {
-        if let Some(cluster) = node.cluster() {
-            reserve.observe(&cluster);
-        }
         let has_leader = node.store.groups().first().is_none_or(|control| control.leader.is_some());
         alone_from = alone_from.or(Some(Instant::now() + LEADERLESS)).filter(|_| !has_leader);
         let until_alone = alone_from.map(|at| at.saturating_duration_since(Instant::now()));
         let term = node.control_term();
+        if let Some(cluster) = node.cluster() {
+            reserve.observe(&cluster);
+            if has_leader && term.is_none() && leader.is_none() {
+                listings.follow(&cluster, SystemTime::now());
+            }
+        }
         let is_active = term.is_some() || until_alone == Some(Duration::ZERO);
         if leader
             .take_if(|leader| leader.term != term || !is_active)
@@ -74,7 +79,7 @@ pub async fn run(discovery: Arc<Discovery>) {
             continue;
         };
         let leader = leader.get_or_insert_with(|| Leader::new(term));
-        leader.step(&discovery, cluster, &reserve).await;
+        leader.step(&discovery, cluster, &reserve, &mut listings).await;
         tokio::time::sleep(STEP_INTERVAL).await;
         if leader.planned.is_some() {
             let expiries = leader.unlisted.values().map(|(since, time)| *since + *time);
@@ -116,6 +121,7 @@ impl Leader {
         discovery: &Arc<Discovery>,
         cluster: Arc<ClusterState>,
         reserve: &Reserve,
+        listings: &mut Listings,
     ) {
         let node = &discovery.node;
         let planned = self.planned.take().filter(|(planned, _)| Arc::ptr_eq(planned, &cluster));
@@ -139,7 +145,8 @@ impl Leader {
             || !expired.is_empty()
             || planned.is_none_or(|(_, version)| version != health_version)
         {
-            let (state, answers) = (cluster.clone(), self.pollers.answers());
+            let state = cluster.clone();
+            let answers = listings.screen(&cluster, self.pollers.answers());
             let publisher = discovery.health.clone();
             // With thousands of backends a plan takes milliseconds, so it must not run on an async task.
             let task = tokio::task::spawn_blocking(move || {
