@@ -44,6 +44,7 @@
 //! | [`liveness`] | the logic of failure detection, without I/O |
 //! | [`life`] | the decisions from a member's start to its stop or removal, without I/O |
 //! | [`permissions`] | what each role may request, without I/O |
+//! | [`sealing`] | the encryption of the secrets that a tie-breaker receives, without I/O |
 //! | [`raft`] | the Raft groups (built on raft-rs), their logs and the threads that drive them |
 //! | [`storage`] | RocksDB, the director's identity |
 //! | [`peer`], [`pki`] | QUIC between directors, keys and certificates |

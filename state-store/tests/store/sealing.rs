@@ -60,6 +60,8 @@ async fn catch_up_from_tie_breaker(by_snapshot: bool) {
     let expected = lab.nodes[0].store.cluster().borrow().clone().unwrap();
     let key = lab.nodes[0].store.authority().unwrap().key_pem();
     let first = lab.nodes.remove(0);
+    // An orderly stop would leave the first director as the only voter.
+    lab.network.isolate(first.id());
     first.store.shutdown().await;
     lab.network.heal();
 
