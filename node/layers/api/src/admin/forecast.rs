@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use axum::Json;
 use axum::extract::{Path, State};
 use futures_util::future::join_all;
-use holdfast_admin::{CheckResult, ErrorCode, Forecast, ListenerForecast};
+use holdfast_admin::{CheckResult, DatabaseRole, ErrorCode, Forecast, ListenerForecast};
 use holdfast_node_backends::health::runner::tracking;
 use holdfast_node_backends::health::target::{Listeners, Target};
 use holdfast_node_http::proxies::{Unusable, status, used_groups};
@@ -172,12 +172,12 @@ pub fn is_risky(api: &Api, old: &ClusterState, new: &ClusterState) -> bool {
     listeners.iter().any(|listener| listener.loses_service)
 }
 
-/// Whether the change only drains the writer of a group with `single-active` while another backend can take over. That
+/// Whether the change only drains a group's active backend or writer while another backend can take over. That
 /// backend becomes available when it is promoted, which follows the drain.
 fn is_switchover(old: Option<&Group>, new: Option<&Group>) -> bool {
     let (Some(old), Some(new)) = (old, new) else { return false };
     let mut remaining = new.backends.values().filter(|b| b.is_available(&|_| true)).peekable();
-    new.spec.single_active
+    new.spec.selects_backend()
         && old.spec.health == new.spec.health
         && remaining.peek().is_some()
         && remaining.all(|backend| old.backends.get(&backend.spec.name) == Some(backend))
@@ -276,7 +276,9 @@ pub async fn check_backend(
             format!("backend {group}/{name} has no health check, so its readiness is unknown");
         ApiError::new(ErrorCode::Precondition, message, "give its group a check")
     })?;
-    if api.health.current().healthy.get(&id) != Some(&true) {
+    // A database server is also ready if it only waits for its turn as the writer.
+    let role = api.health.runner.local().get(&id).and_then(|local| local.role);
+    if api.health.current().passes(id) != Some(true) && role != Some(DatabaseRole::Standby) {
         result
             .failure
             .get_or_insert_with(|| "the directors do not count it as healthy yet".to_owned());

@@ -105,6 +105,7 @@ fn postgresql_clients_never_return_to_a_former_primary() -> Result<()> {
         },
     };
     let load = Load::start(&lab, dir, protocol, &haproxy_check())?;
+    cluster.holdfast("backend drain db b1 --dry-run")?;
 
     first.signal("INT")?;
     first.wait(TIMEOUT)?;
@@ -124,6 +125,8 @@ fn postgresql_clients_never_return_to_a_former_primary() -> Result<()> {
     // The primary keeps running, so only the fence moves the client that keeps its connection.
     let mut third = start_standby(2, 1)?;
     wait_for_role(&cluster, 2, "standby", true)?;
+    cluster.holdfast("backend drain db b3")?;
+    cluster.holdfast("backend undrain db b3 --timeout 30s")?;
     load.wait_for_writes(20)?;
     load.count_lost("PostgreSQL, no event", || numbers(1))?;
     sql(2, "SELECT pg_promote()")?;
