@@ -12,7 +12,7 @@ use holdfast_schema::cluster::{
     BackendId, ClusterState, DirectorId, Group, GroupId, Listener, PROXY_GROUP, source_of,
 };
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::config::{ClientAddress, Scheduler};
+use holdfast_schema::config::{ClientAddress, ListenerOptions, Scheduler};
 use holdfast_schema::flow::Addr;
 use holdfast_schema::format::Format;
 use holdfast_schema::proxy::HeaderKey;
@@ -323,6 +323,8 @@ fn listener_entry(
         options.max_new_connections_per_client,
     ];
     let is_proxied = spec.group == PROXY_GROUP;
+    // Before format 11, an isolated director keeps its traffic, and its retries would leave the others with wrong copies.
+    let retries = options.retries.or((cluster.format < Format::ELEVENTH).then_some(0));
     ListenerEntry {
         id: *id,
         name: spec.name.as_str().into(),
@@ -335,7 +337,7 @@ fn listener_entry(
         idle_timeout_ms: spec.idle_timeout_ms,
         unknown_session: spec.unknown_session,
         new_udp: spec.new_udp,
-        options: options.clone(),
+        options: ListenerOptions { retries, ..options.clone() },
         reset_dead_after_ms: cluster.reset_dead_after_ms(listener),
         group: group_id,
         is_proxied,

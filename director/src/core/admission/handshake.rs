@@ -36,17 +36,13 @@ impl Core {
         segment: &Segment,
     ) -> Result<(), Obstacle> {
         let (session, flags) = (self.table.session(slot), segment.flags);
-        if side == Side::Client
-            && flags.opens()
-            && !segment.has_data
-            && ctx.tables.syn_copies().is_some()
-        {
-            let (incarnation, stamp) =
-                (session.incarnation(), self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms));
-            let age_ms = match incarnation.creator == self.table.me() {
-                true => stamp.saturating_sub(incarnation.stamp),
-                false => session.age_ms(ctx.now_ms),
-            };
+        let incarnation = session.incarnation();
+        if incarnation.creator != self.table.me() {
+            return Ok(());
+        }
+        if side == Side::Client && flags.opens() && !segment.has_data {
+            let stamp = self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms);
+            let age_ms = stamp.saturating_sub(incarnation.stamp);
             if age_ms >= MIN_UNANSWERED_SYN_MS && self.can_retry(ctx, (slot, side), segment.seq) {
                 return Err(Obstacle::Refused);
             }
@@ -58,11 +54,7 @@ impl Core {
         {
             return Ok(());
         }
-        let incarnation = session.incarnation();
-        let listener = ctx.tables.listener_by_id(session.listener());
-        let Some(listener) = listener.filter(|_| incarnation.creator == self.table.me()) else {
-            return Ok(());
-        };
+        let Some(listener) = ctx.tables.listener_by_id(session.listener()) else { return Ok(()) };
         if is_reset {
             let retries = self.can_retry(ctx, (slot, side), segment.ack.wrapping_sub(1));
             return if retries { Err(Obstacle::Refused) } else { Ok(()) };
@@ -153,8 +145,8 @@ impl Core {
     }
 
     /// If the session's SYN can be sent to another backend, returns the saved copy of the SYN and the backends that
-    /// have refused it. Only the director that created the session has a copy. Other directors can retry when the
-    /// client retransmits its SYN.
+    /// have refused it. Only the director that created the session may retry, because it receives the backend's packets:
+    /// after another director's retry, it could still forward the first backend's SYN-ACK.
     fn next_attempt(
         &self,
         ctx: &BatchContext<'_>,
@@ -164,8 +156,8 @@ impl Core {
         let full_nat =
             session.mode() == ForwardingMode::FullNat && listener.mode == ForwardingMode::FullNat;
         let incarnation = session.incarnation();
-        let copy = ctx.tables.syn_copies().filter(|_| full_nat)?.get(incarnation.counter);
-        let copy = copy.filter(|_| incarnation.creator == self.table.me());
+        let may_retry = full_nat && incarnation.creator == self.table.me();
+        let copy = ctx.tables.syn_copies().filter(|_| may_retry)?.get(incarnation.counter);
         let has_syn = side == Side::Client && session.cookie().is_none();
         let refusals = copy.map(|copy| copy.refusals).or(has_syn.then(Refusals::default))?;
         let refusals = refusals.with(session.backend(), listener.options.retries())?;

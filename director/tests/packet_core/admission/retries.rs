@@ -162,15 +162,14 @@ fn lost_syn_ack_causes_no_retry() {
 }
 
 #[test]
-fn any_director_retries_a_retransmitted_syn() {
+fn other_director_does_not_retry_a_syn_that_may_have_been_answered() {
     let (mut creator, from) = (retrying(2, 1), client(1, 2_000));
-    let (silent, mut other) = (creator.open(from).unwrap(), creator.peer());
+    let (first, mut other) = (creator.open(from).unwrap(), creator.peer());
     other.lab.advance_ms(1_000);
     let record = SessionRecord { created_age_ms: 1_000, ..creator.session(from) };
     assert!(other.lab.table.learn(&record, other.now_ms()));
-    assert_eq!(other.open(from), Ok(3 - silent));
-    other.lab.table.duplicate_found(&record);
-    assert_eq!(other.complete(from), Ok(3 - silent));
+    assert_eq!(other.open(from), Ok(first));
+    assert_eq!(other.session(from).incarnation, record.incarnation);
 }
 
 #[test]
