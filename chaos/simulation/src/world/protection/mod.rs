@@ -157,7 +157,9 @@ impl World {
             }
             self.oracle.may_be_accepted(flow, &record)
         });
-        if self.checks_guarantee() && !self.exceed_guarantee(flow, &holders) {
+        // The reply to a steady query has ended its flow, so nothing is left to protect.
+        let has_ended = key.protocol == Protocol::Udp && self.plan.steady.is_some();
+        if self.checks_guarantee() && !has_ended && !self.exceed_guarantee(flow, &holders) {
             let description = format!(
                 "{key} has connected with the coverage {guarantee:?}, but its holders are {holders:?}"
             );
