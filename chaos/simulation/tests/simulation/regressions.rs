@@ -301,9 +301,10 @@ fn expired_connection_ends_only_when_both_ends_are_idle() {
     };
     schedule(|seed| plan(seed, 2)).reach(&[CoveragePoint::BackendResetInPlace]);
     // Lose the probes of overdue sessions, whose replies would keep these sessions from expiring.
-    let with_lost_probes =
-        |cut| schedule(|seed| plan(seed, cut).during(9_000..23_000, Fault::DataLinkDown(cut))).0;
-    Passed([1, 2].into_iter().flat_map(with_lost_probes).collect())
+    let with_lost_probes = |(cut, from_ms)| {
+        schedule(|seed| plan(seed, cut).during(from_ms..23_000, Fault::DataLinkDown(cut))).0
+    };
+    Passed([(1, 9_000), (2, 9_000), (1, 13_000)].into_iter().flat_map(with_lost_probes).collect())
         .reach(&[CoveragePoint::ResumedAfterIdleProbe, CoveragePoint::BackendResetInPlace]);
 }
 
@@ -484,6 +485,17 @@ fn lasting_failure_of_a_pair_breaks_no_rule() {
             Plan { lan, ..plan.during(20_000..80_000, fault.clone()) }
         });
     }
+}
+
+/// A director's link to the backends keeps its carrier, but carries nothing.
+#[test]
+fn silent_second_link_is_detected() {
+    schedule(|seed| {
+        let lan = Some(Wiring { two_interfaces: true, shared_peer_link: false });
+        let fault = Fault::Link(1 + seed as u32 % 2, Interface::Second, LinkFailure::Silent);
+        Plan { lan, ..Plan::scheduled(seed, 2, 30, 5_000..20_000) }.during(10_000..16_000, fault)
+    })
+    .reach(&[CoveragePoint::SecondLinkSilent]);
 }
 
 /// In a two-director cluster, the voting director accepts a change while its link is down. The other director takes
