@@ -361,6 +361,7 @@ impl CoveragePoint {
         CoveragePoint::ResumedAfterIdleProbe,
         CoveragePoint::RetransmittedSynFound,
         CoveragePoint::ClientReleased,
+        CoveragePoint::SecondLinkSilent,
         CoveragePoint::RevisionSuperseded,
         CoveragePoint::CopyInSameDomain,
         CoveragePoint::CommitPreceded,
