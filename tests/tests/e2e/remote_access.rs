@@ -191,7 +191,7 @@ fn changes_predict_their_effect(laptop: &Laptop, tokens: &[String; 4]) -> Result
         (viewer, "config diff secret.toml --exit-code", 8, "cannot read"),
         (editor, "apply git.toml --dry-run", 0, "the drain of site/b1 is kept"),
         (editor, "apply git.toml", 0, "nothing to change"),
-        (editor, "apply typo.toml --dry-run", 0, "site, serving backends: 2 -> 0"),
+        (editor, "apply typo.toml --dry-run", 6, "no serving backend in group site"),
         (editor, "apply typo.toml --keep-drains", 6, "404"),
         (editor, "group set site --path /typo", 6, "404"),
         (deployer, "backend drain site b2", 0, "revision"),

@@ -38,7 +38,9 @@ fn add_services(lab: &Lab, cluster: &Cluster) -> Result<(Vec<Service>, Vec<Serve
             let server = Server::start(lab, number, port)?;
             if mode == "dsr-l2" {
                 serve_udp(lab, number, front)?;
-                backends.push(SocketAddr::new(lab.backends[usize::from(number - 1)].lan[0], port));
+                let checked = SocketAddr::new(lab.backends[usize::from(number - 1)].lan[0], port);
+                serve_udp(lab, number, checked)?;
+                backends.push(checked);
             } else {
                 serve_udp(lab, number, server.address)?;
                 backends.push(server.address);

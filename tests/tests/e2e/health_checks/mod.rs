@@ -145,8 +145,10 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
     director.wait_until_settled(TIMEOUT)?;
     let shown = run(&mut director.command("status"), TIMEOUT)?;
     ensure_contains(shown.text(), &["backend missing/b: cannot use"])?;
+    // A server that refuses the login is uncheckable too, and serves because its group has no other.
+    expect(Some(true), &[("mysql-login", "Access denied for user 'probe'")])?;
     let metric = |name| director.metric(name, &[]);
-    assert_eq!((metric("holdfast_uncheckable_backends")?, metric("holdfast_ready")?), (1.0, 1.0));
+    assert_eq!((metric("holdfast_uncheckable_backends")?, metric("holdfast_ready")?), (2.0, 1.0));
     script(&programs.join("later"), "#!/bin/sh\n")?;
 
     expect(Some(false), &[("tracking", "Connection refused")])?;
@@ -155,7 +157,6 @@ fn real_servers_pass_and_fail_their_checks() -> Result<()> {
     ensure_refused(lab.holdfast("backend remove exchange b"), "not a declared backend")?;
 
     // MariaDB must not block the director, although no login succeeds.
-    expect(Some(false), &[("mysql-login", "Access denied for user 'probe'")])?;
     eventually("MariaDB refuses many logins", TIMEOUT, || {
         let row = machine.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'")?;
         ensure!(row.split_whitespace().last().unwrap_or_default().parse::<u32>()? > 6, "{row}");

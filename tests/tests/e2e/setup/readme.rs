@@ -195,8 +195,10 @@ fn two_machines_run_a_site_without_a_gateway() -> Result<()> {
     for (machine, n) in [&d1, &d2, &host].into_iter().zip(1..) {
         machine.ok(&format!("ip route flush default; ip address add 198.18.0.{n}/24 dev eth1"))?;
     }
-    d2.ok("mkdir /etc/holdfast/discovery; echo 192.0.2.12 >/etc/holdfast/discovery/web")?;
-    d1.ok("mkdir /etc/holdfast/discovery; echo 192.0.2.21 >/etc/holdfast/discovery/web")?;
+    for director in [&d1, &d2] {
+        director
+            .ok("mkdir /etc/holdfast/discovery; echo 192.0.2.21 >/etc/holdfast/discovery/web")?;
+    }
     d1.ok("holdfast backend add web local 192.0.2.12:8080; holdfast group add found; \
            holdfast discovery add found list --type file --file web --port 8080; \
            holdfast listener add outside --vip 203.0.113.9 --port 80 --group found --outside-subnet true")?;
@@ -224,6 +226,7 @@ fn two_machines_run_a_site_without_a_gateway() -> Result<()> {
 
     // Disconnect d1. Then d2 must use its own discovery file, which is the only file that lists a working backend.
     d1.ok("ip link set eth1 down")?;
+    d2.ok("echo 192.0.2.12 >/etc/holdfast/discovery/web")?;
     fetch(&host, "203.0.113.9")?;
 
     let data = "/var/lib/holdfast";

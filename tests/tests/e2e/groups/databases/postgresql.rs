@@ -104,8 +104,10 @@ fn postgresql_clients_never_return_to_a_former_primary() -> Result<()> {
             call(session, &query(&format!("INSERT INTO numbers VALUES ({number})")))
         },
     };
+    // A switchover may begin with a drain of the writer.
+    cluster.holdfast("backend drain db b1")?;
+    cluster.holdfast("backend undrain db b1")?;
     let load = Load::start(&lab, dir, protocol, &haproxy_check())?;
-    cluster.holdfast("backend drain db b1 --dry-run")?;
 
     first.signal("INT")?;
     first.wait(TIMEOUT)?;
