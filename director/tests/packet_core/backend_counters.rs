@@ -92,7 +92,7 @@ fn connection_is_counted_for_listener_and_backend() {
 
 #[test]
 fn failures_are_counted_by_their_cause() {
-    let mut lab = Lab::without_retries();
+    let mut lab = Lab::new();
     let vip = at(VIP, WEB);
     // The backend refuses the connection.
     let (local, backend) = open(&mut lab, &Packet::tcp(at(CLIENT, 1), vip, SYN, 100, 0));

@@ -146,7 +146,7 @@ fn udp_session_is_established_by_first_backend_reply() {
 
 #[test]
 fn a_retransmitted_syn_reuses_its_session() {
-    let mut lab = Lab::without_retries();
+    let mut lab = Lab::new();
     let (client, vip) = (at(CLIENT, 43_002), at(VIP, WEB));
     let syn = Packet::tcp(client, vip, SYN, 100, 0);
     let (local, backend) = open(&mut lab, &syn);

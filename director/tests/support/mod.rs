@@ -223,17 +223,6 @@ impl Lab {
         Lab::with_config(10_000, config)
     }
 
-    /// A lab whose listeners pass a backend's first refusal on to the client.
-    pub fn without_retries() -> Lab {
-        let mut cluster = cluster();
-        for listener in cluster.listeners.values_mut() {
-            listener.spec.options.retries = Some(0);
-        }
-        let mut lab = Lab::new();
-        lab.install(&cluster);
-        lab
-    }
-
     pub fn with_config(max_sessions: u32, config: CoreConfig) -> Lab {
         let table = Arc::new(SessionTable::seeded(max_sessions, max_sessions / 2, ME, 1, 1));
         Lab::with_table(table, tables_of(&cluster()), config)

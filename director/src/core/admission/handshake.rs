@@ -7,6 +7,7 @@
 //! retransmits its SYN-ACK.
 
 use holdfast_schema::cluster::BackendId;
+use holdfast_schema::config::Scheduler;
 use holdfast_schema::flow::Addr;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
@@ -40,7 +41,11 @@ impl Core {
         if incarnation.creator != self.table.me() {
             return Ok(());
         }
-        if side == Side::Client && flags.opens() && !segment.has_data {
+        let Some(listener) = ctx.tables.listener_by_id(session.listener()) else { return Ok(()) };
+        // Silence may only mean a lost packet, which must not separate a client from its backend.
+        let keeps_clients =
+            listener.affinity.is_some() || listener.options.scheduler == Scheduler::SourceHash;
+        if side == Side::Client && flags.opens() && !segment.has_data && !keeps_clients {
             let stamp = self.config.unix_ms_at_zero.wrapping_add(ctx.now_ms);
             let age_ms = stamp.saturating_sub(incarnation.stamp);
             if age_ms >= MIN_UNANSWERED_SYN_MS && self.can_retry(ctx, (slot, side), segment.seq) {
@@ -54,7 +59,6 @@ impl Core {
         {
             return Ok(());
         }
-        let Some(listener) = ctx.tables.listener_by_id(session.listener()) else { return Ok(()) };
         if is_reset {
             let retries = self.can_retry(ctx, (slot, side), segment.ack.wrapping_sub(1));
             return if retries { Err(Obstacle::Refused) } else { Ok(()) };

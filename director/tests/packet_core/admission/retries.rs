@@ -1,5 +1,6 @@
 //! Tests that a SYN which a backend refuses or ignores is sent to another backend.
 
+use holdfast_schema::format::Format;
 use std::collections::BTreeSet;
 
 use etherparse::Icmpv4Type::DestinationUnreachable;
@@ -40,6 +41,8 @@ fn retried_syn_keeps_options_and_connects() {
 #[test]
 fn refused_syn_is_retried_by_default() {
     let mut director = Director::new((FullNat, Tcp), &[1, 1], |_| {});
+    director.cluster.format = Format::ELEVENTH;
+    director.install();
     let first = director.send(&director.syn(client(1, 2_000)));
     let second = refuse(&mut director, &first);
     assert_eq!(destination(&second), Ok(3 - destination(&first).unwrap()));
@@ -110,6 +113,19 @@ fn new_client_is_bound_to_accepting_backend() {
     assert_eq!(director.complete(from), backend);
     director.lab.tables.confirm_bindings(director.now_ms(), 10, drop);
     assert_eq!(director.open(client(1, 2_001)), backend);
+}
+
+#[test]
+fn lost_syn_does_not_move_a_client_that_must_keep_its_backend() {
+    let persistence = |o: &mut ListenerOptions| o.persistence_ms = Some(60_000);
+    let source_hash = |o: &mut ListenerOptions| o.scheduler = Scheduler::SourceHash;
+    for option in [persistence, source_hash] {
+        let (mut director, from) = (retrying(2, 1), client(1, 2_000));
+        director.set_options(option);
+        let first = director.open(from);
+        director.lab.advance_ms(1_000);
+        assert_eq!(director.open(from), first);
+    }
 }
 
 #[test]
