@@ -196,12 +196,19 @@ impl<'a> Cluster<'a> {
     }
 
     /// Starts the daemon of a killed or stopped director, and waits until the cluster serves. See [`Lab::settle`].
-    pub fn restart(&mut self, mut director: Director) -> Result<()> {
-        let daemon = director.start(None)?;
-        director.daemon = daemon.pid();
-        self.restarted.push(daemon);
+    pub fn restart(&mut self, director: Director) -> Result<()> {
+        self.restart_all([director])
+    }
+
+    /// Like [`Cluster::restart`], for directors that need each other for a majority.
+    pub fn restart_all(&mut self, directors: impl IntoIterator<Item = Director>) -> Result<()> {
+        for mut director in directors {
+            let daemon = director.start(None)?;
+            director.daemon = daemon.pid();
+            self.restarted.push(daemon);
+            self.live.push(director);
+        }
         self.lab.is_settling.store(true, std::sync::atomic::Ordering::Relaxed);
-        self.live.push(director);
         self.live.iter().rev().try_for_each(Director::wait_until_serving)
     }
 }

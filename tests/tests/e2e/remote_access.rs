@@ -353,7 +353,7 @@ fn contexts_skip_failed_directors(
 
     laptop.expect(
         admin,
-        "holdfast cluster rotate-ca",
+        "holdfast cluster rotate-ca --force test",
         0,
         "all tokens of the admin API were removed",
     )?;

@@ -144,10 +144,8 @@ fn postgresql_clients_never_return_to_a_former_primary() -> Result<()> {
     third.wait(TIMEOUT)?;
     wait_for_role(&cluster, 2, "down", false)?;
     let mut cluster = cluster;
-    let crashed = ["d1", "d2", "d3"].map(|name| cluster.kill(name));
-    for director in crashed {
-        cluster.restart(director?)?;
-    }
+    let crashed = [cluster.kill("d1")?, cluster.kill("d2")?, cluster.kill("d3")?];
+    cluster.restart_all(crashed)?;
     wait_for_text(&["it is a former writer"], TIMEOUT, || cluster.holdfast("backend list db"))?;
     wait_for_role(&cluster, 1, "writer", false)?;
     cluster.holdfast("backend drain db b2")?;
