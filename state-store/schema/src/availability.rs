@@ -47,9 +47,18 @@ pub struct Transitions {
 impl Transitions {
     /// Rebuilds the transitions from the stored choices after a director restarts.
     pub fn resumed(stored: &Choices) -> Transitions {
-        let Choices { version: _, active, on_backup, on_priority, srv_ranks } = stored.clone();
+        let Choices { version: _, active, on_backup, on_priority, srv_ranks, fenced } =
+            stored.clone();
         let resuming = active.keys().chain(&on_backup).chain(on_priority.keys()).copied().collect();
-        Transitions { on_backup, on_priority, srv_ranks, active, resuming, ..Default::default() }
+        Transitions {
+            on_backup,
+            on_priority,
+            srv_ranks,
+            active,
+            resuming,
+            fenced,
+            ..Default::default()
+        }
     }
 
     /// Returns the fields that must survive a restart. The result replaces the stored `Choices` with version `version`.
@@ -64,7 +73,7 @@ impl Transitions {
             ramp: _,
             stopping: _,
             resuming: _,
-            fenced: _,
+            fenced,
         } = self;
         Choices {
             version,
@@ -72,6 +81,7 @@ impl Transitions {
             on_backup: on_backup.clone(),
             on_priority: on_priority.clone(),
             srv_ranks: srv_ranks.clone(),
+            fenced: fenced.clone(),
         }
     }
 

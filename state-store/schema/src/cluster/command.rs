@@ -193,6 +193,11 @@ impl ControlCommand {
             }
             ControlCommand::Revision(_) => Format::SIXTH,
             ControlCommand::Placement(_) => Format::NINTH,
+            ControlCommand::Extension(ExtensionCommand::Choose(choices))
+                if !choices.fenced.is_empty() =>
+            {
+                Format::TWELFTH
+            }
             ControlCommand::Extension(
                 ExtensionCommand::Choose(_)
                 | ExtensionCommand::CountDown(_)

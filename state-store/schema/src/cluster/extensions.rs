@@ -114,7 +114,9 @@ impl Extensions {
     }
 
     pub(super) fn needs_format_12(&self) -> bool {
-        !self.former_lip_owners.is_empty() || !self.declared_drains.is_empty()
+        !self.choices.fenced.is_empty()
+            || !self.former_lip_owners.is_empty()
+            || !self.declared_drains.is_empty()
     }
 
     pub(super) fn needs_format_11(&self) -> bool {
@@ -132,7 +134,7 @@ impl Extensions {
 pub struct Choices {
     /// A counter that increases with every change.
     pub version: u64,
-    /// The active backend of each group with `single-active`.
+    /// The active backend of each group with `single-active` or with one writer.
     pub active: BTreeMap<GroupId, BackendId>,
     /// The groups that stay on their backup tier until their `failback-delay` has passed.
     pub on_backup: BTreeSet<GroupId>,
@@ -141,6 +143,9 @@ pub struct Choices {
     pub on_priority: BTreeMap<GroupId, u16>,
     /// The amounts that SRV records add to the priorities of discovered backends.
     pub srv_ranks: BTreeMap<BackendId, u16>,
+    /// The former writers. (Since format 12.)
+    #[serde(skip_serializing_if = "is_default")]
+    pub fenced: BTreeSet<BackendId>,
 }
 
 /// The drains that have a deadline.

@@ -359,7 +359,11 @@ impl Health {
     fn unstored_choices(&self, term: u64, state: &ClusterState) -> Option<Choices> {
         let (current, stored) = (self.current(), &state.extensions.choices);
         let may_store = state.format >= Format::TENTH && current.version >> 32 == term;
-        Some(current.transitions.choices(stored.version)).filter(|new| may_store && new != stored)
+        let mut new = current.transitions.choices(stored.version);
+        if state.format < Format::TWELFTH {
+            new.fenced.clear();
+        }
+        (may_store && new != *stored).then_some(new)
     }
 
     /// Configures the checks after each change of the cluster state, and runs the leader's steps.

@@ -21,6 +21,7 @@ impl Samples {
             on_backup: [GroupId(4)].into(),
             on_priority: [(GroupId(5), 6)].into(),
             srv_ranks: [(BackendId(7), 8)].into(),
+            fenced: (self.0 >= 12).then_some(BackendId(33)).into_iter().collect(),
         };
         let drain = Drain { serial: 9, duration_ms: 11, remaining_ms: 10 };
         Extensions {
