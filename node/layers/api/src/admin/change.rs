@@ -72,7 +72,7 @@ pub async fn make(
             }
         }
         let irreversible = way_back::obstacle(in_use, cluster, &new);
-        let losses = losses::find(cluster, &new, now_s());
+        let losses = losses::find(cluster, &new, &api.health.current(), now_s());
         if is_guarded {
             losses::require_none(&losses)?;
             way_back::require(irreversible.clone())?;

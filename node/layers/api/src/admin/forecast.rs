@@ -7,11 +7,12 @@ use axum::Json;
 use axum::extract::{Path, State};
 use futures_util::future::join_all;
 use holdfast_admin::{CheckResult, DatabaseRole, ErrorCode, Forecast, ListenerForecast};
+use holdfast_node_backends::health::aggregate::{Finding, HealthVersion};
 use holdfast_node_backends::health::runner::tracking;
 use holdfast_node_backends::health::target::{Listeners, Target};
 use holdfast_node_http::proxies::{Unusable, status, used_groups};
 use holdfast_schema::availability::Transitions;
-use holdfast_schema::cluster::{BackendId, ClusterState, Group, PROXY_GROUP, name_list};
+use holdfast_schema::cluster::{Backend, BackendId, ClusterState, Group, PROXY_GROUP, name_list};
 use holdfast_schema::config::ListenerSpec;
 use holdfast_state_store::control::edits::unknown_backend;
 
@@ -96,6 +97,12 @@ fn due_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Healthy) 
                     if before.as_ref() == Some(&target)
                         && trial.is_none()
                         && health.healthy.contains_key(&backend.id) => {}
+                // A server that already refuses the login keeps its last result, and another attempt could lock the account.
+                Some(target)
+                    if before
+                        .as_ref()
+                        .is_some_and(|old| old.health.check == target.health.check)
+                        && health.has(backend.id, Finding::LoginRefused) => {}
                 Some(target) => {
                     let rank = (!healthy.contains(&backend.id), due.len() - first);
                     due.push(Due { rank, id: backend.id, target, trial });
@@ -157,7 +164,7 @@ pub async fn of(api: &Api, old: &ClusterState, new: &ClusterState) -> Forecast {
     let mut after = before.clone();
     let due = due_checks(api, [old, new], &mut after);
     let checks = try_checks(api, due, &mut after).await;
-    let listeners = effects([old, new], &before, after, &api.health.current().transitions);
+    let listeners = effects([old, new], &before, after, &api.health.current());
     Forecast { listeners, ..checks }
 }
 
@@ -168,19 +175,23 @@ pub fn is_risky(api: &Api, old: &ClusterState, new: &ClusterState) -> bool {
     for check in due_checks(api, [old, new], &mut after) {
         after.remove(&check.id);
     }
-    let listeners = effects([old, new], &before, after, &api.health.current().transitions);
+    let listeners = effects([old, new], &before, after, &api.health.current());
     listeners.iter().any(|listener| listener.loses_service)
 }
 
 /// Whether the change only drains a group's active backend or writer while another backend can take over. That
 /// backend becomes available when it is promoted, which follows the drain.
-fn is_switchover(old: Option<&Group>, new: Option<&Group>) -> bool {
+fn is_switchover(old: Option<&Group>, new: Option<&Group>, health: &HealthVersion) -> bool {
     let (Some(old), Some(new)) = (old, new) else { return false };
-    let mut remaining = new.backends.values().filter(|b| b.is_available(&|_| true)).peekable();
+    let is_kept_or_drained = |was: &Backend| {
+        new.backends.get(&was.spec.name).is_some_and(|is| is == was || is.spec.draining)
+    };
+    // Only a check with `writable` tells a standby from a failed server.
+    let is_standby = |id| !new.spec.health.check.writable || health.has(id, Finding::Standby);
     new.spec.selects_backend()
         && old.spec.health == new.spec.health
-        && remaining.peek().is_some()
-        && remaining.all(|backend| old.backends.get(&backend.spec.name) == Some(backend))
+        && old.backends.values().all(is_kept_or_drained)
+        && new.backends.values().any(|backend| backend.is_available(&is_standby))
 }
 
 /// Describes the listeners that change, given the healthy backends before and after the change.
@@ -188,13 +199,13 @@ fn effects(
     [old, new]: [&ClusterState; 2],
     was_healthy: &Healthy,
     mut healthy: Healthy,
-    transitions: &Transitions,
+    health: &HealthVersion,
 ) -> Vec<ListenerForecast> {
     for (id, tracked) in tracking::resolve(new) {
         _ = if healthy.contains(&tracked.id) { healthy.insert(id) } else { healthy.remove(&id) };
     }
-    let before = serving(old, was_healthy, transitions);
-    let after = serving(new, &healthy, transitions);
+    let before = serving(old, was_healthy, &health.transitions);
+    let after = serving(new, &healthy, &health.transitions);
     let mut listeners = Vec::new();
     // A renamed listener keeps its clients, so its old version is found by address, ports and protocol.
     let fronts: BTreeMap<_, _> =
@@ -214,7 +225,9 @@ fn effects(
         let served = was.is_some() && (had.is_empty() || had.values().any(|count| *count > 0));
         let is_lost = |group: &str| match had.get(group) {
             Some(0) => false,
-            Some(_) if was == is => !is_switchover(old.groups.get(group), new.groups.get(group)),
+            Some(_) if was == is => {
+                !is_switchover(old.groups.get(group), new.groups.get(group), health)
+            }
             _ => true,
         };
         listeners.push(ListenerForecast {
@@ -251,15 +264,14 @@ pub fn require_service(forecast: &Forecast) -> Result<(), ApiError> {
     if groups.is_empty() {
         return Ok(());
     }
+    let is_lost =
+        |name: &str| name.rsplit_once('/').is_some_and(|(group, _)| groups.contains(group));
+    let cause = forecast.failed_checks.iter().find(|(name, _)| is_lost(name));
+    let cause = cause.map(|(name, reason)| format!("; {name} fails its check: {reason}"));
     let (listeners, groups) = (name_list(losers().map(|l| l.name.as_str())), name_list(groups));
     let mut message =
         format!("listener {listeners} would have no serving backend in group {groups}");
-    message.extend(
-        forecast
-            .failed_checks
-            .first_key_value()
-            .map(|(name, reason)| format!("; {name} fails its check: {reason}")),
-    );
+    message.extend(cause);
     let hint = "nothing was changed; correct the change, first repair, undrain or add another backend, or repeat with --force REASON";
     Err(ApiError::new(ErrorCode::Precondition, message, hint))
 }

@@ -1,17 +1,24 @@
-//! Finds the changes of a listener that fail its clients although its backends stay healthy. This module does no I/O.
+//! Finds the changes that fail a listener's clients although its backends stay healthy. This module does no I/O.
 
 use std::collections::{HashMap, HashSet};
 
 use holdfast_admin::ErrorCode;
+use holdfast_node_backends::health::aggregate::{Finding, HealthVersion};
 use holdfast_node_http::site_certificates::coverage;
-use holdfast_schema::cluster::{ClusterState, name_list};
+use holdfast_schema::cluster::{Backend, ClusterState, name_list};
 use holdfast_schema::config::{ClusterSpec, ListenerSpec};
 
 use super::error::ApiError;
 
 /// Describes each way in which the change from `old` to `new` would fail clients.
-pub fn find(old: &ClusterState, new: &ClusterState, now_s: i64) -> Vec<String> {
+pub fn find(
+    old: &ClusterState,
+    new: &ClusterState,
+    health: &HealthVersion,
+    now_s: i64,
+) -> Vec<String> {
     let mut losses = plain_http(&old.spec, &new.spec);
+    losses.extend(forgotten_writers(old, new, health));
     // A renamed listener keeps its clients, so its old version is found by address, ports and protocol.
     let front = |listener: &ListenerSpec| (listener.front(), listener.transport());
     let removed = old.listeners.iter().filter(|(name, _)| !new.listeners.contains_key(*name));
@@ -34,6 +41,45 @@ pub fn find(old: &ClusterState, new: &ClusterState, now_s: i64) -> Vec<String> {
         if !names.is_empty() {
             let names = name_list(names.iter().map(String::as_str));
             losses.push(format!("listener {name} would have no issued certificate for {names}"));
+        }
+    }
+    losses
+}
+
+/// A renamed backend or group gets a new ID, and so loses its place as the writer or as a former one.
+fn forgotten_writers(
+    old: &ClusterState,
+    new: &ClusterState,
+    health: &HealthVersion,
+) -> Vec<String> {
+    let is_rival = |backend: &&Backend| {
+        let is_fenced = health.transitions.fenced.contains(&backend.id);
+        health.withheld.contains(&backend.id)
+            || is_fenced && !health.has(backend.id, Finding::Standby)
+    };
+    let mut losses = Vec::new();
+    for (name, group) in old.groups.iter().filter(|(_, group)| group.spec.has_one_writer()) {
+        for rival in group.backends.values().filter(is_rival) {
+            let writer = health.transitions.active.get(&group.id);
+            let writer = group.backends.values().find(|backend| Some(&backend.id) == writer);
+            let mut groups = new.groups.values().filter(|group| group.spec.has_one_writer());
+            let forgets = groups.any(|group| {
+                let at = |was: &Backend| {
+                    group.backends.values().find(|is| is.spec.address == was.spec.address)
+                };
+                let is_renamed = |was: &Backend| at(was).is_some_and(|is| is.id != was.id);
+                let is_added = !old.groups.values().any(|old| old.id == group.id);
+                (is_added || group.spec.name == *name)
+                    && at(rival).is_some_and(|is| !is.spec.draining)
+                    && (is_renamed(rival) || writer.is_some_and(is_renamed))
+            });
+            if forgets {
+                losses.push(format!(
+                    "clients could reach {name}/{}, which may lack confirmed writes, because the cluster would forget \
+                     which server is the writer; first drain that backend, or make it a standby",
+                    rival.spec.name
+                ));
+            }
         }
     }
     losses

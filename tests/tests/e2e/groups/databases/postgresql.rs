@@ -107,6 +107,9 @@ fn postgresql_clients_never_return_to_a_former_primary() -> Result<()> {
     // A switchover may begin with a drain of the writer.
     cluster.holdfast("backend drain db b1")?;
     cluster.holdfast("backend undrain db b1")?;
+    for change in ["remove db b1", "set db b1 --weight 0"] {
+        ensure_refused(cluster.holdfast(&format!("backend {change}")), "no serving backend")?;
+    }
     let load = Load::start(&lab, dir, protocol, &haproxy_check())?;
 
     first.signal("INT")?;
@@ -121,6 +124,12 @@ fn postgresql_clients_never_return_to_a_former_primary() -> Result<()> {
     load.wait_for_writes(OBSERVED_WRITES)?;
     let lost = load.count_lost("PostgreSQL, return of the former primary", || numbers(1))?;
     ensure!(lost.holdfast == 0, "clients returned to the former primary");
+    ensure_refused(cluster.holdfast("backend drain db b2"), "no serving backend")?;
+    let mut renamed =
+        lab.directors[0].request("GET /v1/groups/db", None, Value::Null)?["spec"].take();
+    renamed["backends"][0]["name"] = json!("first");
+    let reply = lab.directors[0].request("PUT /v1/groups/db", None, json!({ "spec": renamed }));
+    ensure_contains(format!("{reply:?}"), &["may lack confirmed writes"])?;
     first.signal("INT")?;
     first.wait(TIMEOUT)?;
 
