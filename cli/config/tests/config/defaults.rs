@@ -69,6 +69,8 @@ fn omitted_check_follows_listeners() {
         assert_eq!(spec.groups[0].health.check.kind, kind, "{listeners:?} {group}");
         assert_eq!(parse_cluster(&spec.to_toml(), "c.toml"), Ok(spec));
     }
+    let needs_reply = |listener| file(&[listener], "").groups[0].health.check.expect_hex.is_some();
+    assert!(needs_reply(udp) && !needs_reply("port = 514\nprotocol = 'udp'"));
     let secure = file(&["port = 80\nprotocol = 'http'"], "backend-tls = true");
     assert!(secure.groups[0].health.check.tls);
 }

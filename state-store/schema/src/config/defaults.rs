@@ -14,6 +14,11 @@ use crate::flow::Protocol;
 const RETRIES: u8 = 2;
 const REMOVE_AFTER_MS: u32 = 30_000;
 pub(super) const MYSQL_PORT: u16 = 3306;
+const DNS_PORT: u16 = 53;
+
+/// A query for the root's name servers, without recursion. Any reply passes, even a refusal, because it repeats the ID.
+const DNS_QUERY: &str = "4846 0000 0001 0000 0000 0000 00 0002 0001";
+const DNS_QUERY_ID: &str = "4846";
 
 impl ListenerOptions {
     /// The `retries` in force. Only TCP listeners with full NAT can retry.
@@ -33,7 +38,10 @@ impl GroupSpec {
     /// The check that suits the group and the listeners that use it.
     pub fn default_check(&self, listeners: &[&ListenerSpec]) -> HealthCheck {
         let is_udp = |listener: &&ListenerSpec| listener.transport() == Protocol::Udp;
-        let is_mysql = |listener: &&ListenerSpec| self.is_mysql_for(listener);
+        let is_mysql = |listener: &&ListenerSpec| {
+            listener.protocol == super::ListenerProtocol::Tcp
+                && self.is_reached_only_at(MYSQL_PORT, listener)
+        };
         let kind = if listeners.is_empty() {
             CheckType::Tcp
         } else if listeners.iter().all(is_udp) {
@@ -44,11 +52,19 @@ impl GroupSpec {
         } else {
             CheckType::Tcp
         };
-        HealthCheck { kind, tls: self.backend_tls && kind == CheckType::Tcp, ..Default::default() }
+        let is_dns = kind == CheckType::Udp
+            && listeners.iter().all(|listener| self.is_reached_only_at(DNS_PORT, listener));
+        HealthCheck {
+            kind,
+            tls: self.backend_tls && kind == CheckType::Tcp,
+            send_hex: is_dns.then(|| DNS_QUERY.to_owned()),
+            expect_hex: is_dns.then(|| DNS_QUERY_ID.to_owned()),
+            ..Default::default()
+        }
     }
 
-    /// Whether a listener sends all its connections to MySQL's port.
-    fn is_mysql_for(&self, listener: &ListenerSpec) -> bool {
+    /// Whether a listener sends all its connections to this port of the backends.
+    fn is_reached_only_at(&self, wanted: u16, listener: &ListenerSpec) -> bool {
         let declared = self.backends.iter().map(|backend| backend.address.port());
         let discovered = self.discovery.iter().map(|source| source.port.unwrap_or(0));
         let mut ports: Vec<u16> = declared.chain(discovered).collect();
@@ -56,8 +72,7 @@ impl GroupSpec {
             ports.push(0);
         }
         let target = |port| listener.backend_ports((listener.vip, port).into()).only();
-        listener.protocol == super::ListenerProtocol::Tcp
-            && ports.into_iter().all(|port| target(port) == Some(MYSQL_PORT))
+        ports.into_iter().all(|port| target(port) == Some(wanted))
     }
 }
 
