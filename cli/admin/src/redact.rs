@@ -155,6 +155,15 @@ pub fn value(key: &str, value: &str) -> String {
     }
 }
 
+/// Whether a line of a cluster file may hold a secret.
+pub fn is_sensitive_line(line: &str) -> bool {
+    let mut assignments = line.match_indices('=').map(|(at, _)| {
+        let key = line[..at].trim_end().rsplit([' ', '\t', '{', ',', '.']).next();
+        (key.unwrap_or_default(), &line[at + 1..])
+    });
+    text(line) != line || assignments.any(|(key, rest)| value(key, rest) != rest)
+}
+
 /// Like [`json`], but for compact JSON text. Strings that cannot contain a secret are copied without being parsed. This
 /// saves most of the work for a large status, which consists mainly of names and addresses.
 pub fn json_text(source: &str) -> serde_json::Result<String> {

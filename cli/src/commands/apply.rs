@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use holdfast_admin::{ConfigDocument, Status};
-use holdfast_config::{CheckedCluster, check_cluster};
+use holdfast_config::CheckedCluster;
 use holdfast_schema::config::{ClusterSpec, format_millis};
 use serde_json::json;
 
@@ -207,7 +207,7 @@ pub async fn compare(context: &Context, path: &Path) -> Result<bool, Failure> {
 
 fn check(path: &Path) -> Result<CheckedCluster, Failure> {
     let (text, name) = read(path)?;
-    check_cluster(&text, &name).map_err(|e| Failure::config(&e))
+    diff::check_printable(&text, &name).map_err(|e| Failure::config(&e))
 }
 
 fn show(context: &Context, changes: &[Change]) -> Result<(), Failure> {

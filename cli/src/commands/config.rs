@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use holdfast_admin::Identity;
-use holdfast_config::{ConfigError, ConfigErrors, FileKind, check_cluster, kind_of, parse_node};
+use holdfast_config::{ConfigError, ConfigErrors, FileKind, kind_of, parse_node};
 use holdfast_schema::config::REDACTED;
 use serde_json::{Value, json};
 
@@ -125,7 +125,7 @@ fn check_file(text: &str, name: &str) -> Result<FileReport, ConfigErrors> {
         }
         // A file whose `kind` is unknown is checked as a cluster file. That check then reports the missing `kind`.
         Some(FileKind::Cluster) | None => {
-            let checked = check_cluster(text, name)?;
+            let checked = crate::diff::check_printable(text, name)?;
             let spec = checked.spec;
             let backends: usize = spec.groups.iter().map(|g| g.backends.len()).sum();
             let summary = format!(

@@ -13,7 +13,7 @@ use holdfast_schema::config::{
     BackendSpec, CheckType, ClusterSpec, DiscoverySpec, GroupSpec, HealthSpec, Keys, ListenerSpec,
     OwnerSpec, RuleSpec, Settings, endpoint_text, format_millis,
 };
-pub use secrets::printable;
+pub use secrets::{check_printable, printable};
 use serde::Serialize;
 use values::{key_change, list_change, shown};
 

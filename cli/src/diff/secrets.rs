@@ -1,8 +1,9 @@
-//! Keeps secrets out of the differences that commands print to a pipe or a file, such as the log of a pipeline.
+//! Keeps secrets out of the differences and the quoted lines that commands print to a pipe or a file, such as the log of a pipeline.
 
 use std::io::IsTerminal;
 
 use holdfast_admin::redact;
+use holdfast_config::{CheckedCluster, ConfigError, ConfigErrors, check_cluster};
 use holdfast_schema::config::ClusterSpec;
 use serde_json::json;
 
@@ -11,6 +12,24 @@ use super::{Change, changes};
 /// Like [`changes`], but redacts the secrets unless standard output is a terminal.
 pub fn printable(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
     if std::io::stdout().is_terminal() { changes(old, new) } else { redacted(old, new) }
+}
+
+/// Checks a cluster file. Unless the output is a terminal, errors and warnings quote no line that may hold a secret.
+pub fn check_printable(text: &str, name: &str) -> Result<CheckedCluster, ConfigErrors> {
+    let mut result = check_cluster(text, name);
+    if !(std::io::stdout().is_terminal() && std::io::stderr().is_terminal()) {
+        match &mut result {
+            Ok(checked) => omit_sensitive_lines(&mut checked.warnings),
+            Err(errors) => omit_sensitive_lines(&mut errors.0),
+        }
+    }
+    result
+}
+
+fn omit_sensitive_lines(errors: &mut [ConfigError]) {
+    for error in errors.iter_mut().filter(|error| redact::is_sensitive_line(&error.source)) {
+        error.source.clear();
+    }
 }
 
 fn redacted(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
@@ -28,6 +47,20 @@ mod tests {
 
     use super::*;
     use crate::diff::print;
+
+    #[test]
+    fn only_harmless_lines_are_quoted() {
+        for (line, is_quoted) in [
+            ("health = { type = 'http', path = '/up', typo = 1 }", true),
+            ("health = { type = 'http', path = '/?key=hunter2', typo = 1 }", false),
+            ("health = { type = 'tcp', send='hunter2', typo = 1 }", false),
+        ] {
+            let text = format!("[[group]]\nname = 'g'\n{line}\n");
+            let Err(mut errors) = check_cluster(&text, "c.toml") else { panic!("{line}") };
+            omit_sensitive_lines(&mut errors.0);
+            assert_eq!(errors.to_string().contains(line), is_quoted, "{errors}");
+        }
+    }
 
     #[test]
     fn changed_secret_is_listed_without_its_value() {
