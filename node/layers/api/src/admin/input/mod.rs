@@ -80,6 +80,10 @@ impl Input {
         let is_strict = take_switch("strict", &mut parameters, &mut fields)?;
         // This switch has no effect, but clients of earlier releases send it.
         take_switch("keep_serving", &mut parameters, &mut fields)?;
+        // Generated clients send an empty string for a field that was never set, which must not waive the guards.
+        fields.retain(|name, value| {
+            name != "force" || value.as_str().is_none_or(|reason| !reason.trim().is_empty())
+        });
         let mut walk = Walk { is_strict, ..Walk::default() };
         for name in &shapes.read_only {
             if fields.remove(name).is_some() && name != "version" {

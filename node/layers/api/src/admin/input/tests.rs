@@ -62,6 +62,11 @@ fn annotations_of_many_items_warn_once() {
 }
 
 #[test]
+fn blank_reason_forces_nothing() {
+    assert_eq!(&read(Route::RemoveGroup, "", json!({ "force": " " })).unwrap().body[..], b"{}");
+}
+
+#[test]
 fn handler_receives_everything_but_the_switches() {
     let input = read(Route::Sessions, "strict=True&backend=a%2Fb%2Bc", "").unwrap();
     assert_eq!((input.query.as_str(), input.dry_run), ("backend=a%2Fb%2Bc", false));
