@@ -180,7 +180,7 @@ fn default_services_survive_upgrade_downgrade_and_switch() -> Result<()> {
     let mut stopped = cluster.stop("d1")?;
     stopped.program = previous.join("holdfastd");
     let refusal = run(&mut stopped.daemon_command(None), TIMEOUT)?;
-    ensure_contains(&refusal.text(), &["the data has format 12"])?;
+    ensure_contains(refusal.text(), &["the data has format 12"])?;
     drop(cluster);
     lab.down()
 }
