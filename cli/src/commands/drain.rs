@@ -36,8 +36,10 @@ pub async fn run(
     // Install the signal handlers before sending the request. The drain continues even if this command is interrupted,
     // and the user must be told so.
     let (mut interrupt, mut terminate) = signals()?;
+    let mut has_begun = false;
     let watching = async {
         let response = context.client.send(Method::POST, &path, &request).await?;
+        has_begun = true;
         if wait.no_wait {
             return Ok(response);
         }
@@ -53,8 +55,13 @@ pub async fn run(
         Ok(watched) => watched?,
         Err(_) => {
             let after = format_millis(wait.timeout_ms);
+            let state = if has_begun {
+                "the drain continues"
+            } else {
+                "the cluster has not accepted the drain yet"
+            };
             return Err(Failure::deadline(
-                format!("{name} is not drained after {after}; the drain continues"),
+                format!("{name} is not drained after {after}; {state}"),
                 format!(
                     "`holdfast node drain {name}` watches it again, `holdfast node undrain {name}` ends it"
                 ),

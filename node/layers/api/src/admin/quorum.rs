@@ -56,7 +56,7 @@ fn shutdown_problem(
         (remaining <= all / 2).then(|| format!("group {name} would not serve"))?
     };
     Some(format!(
-        "switching {} off would leave no majority ({remaining} of {all} members up; {} down), so {effect}",
+        "switching {} off would leave no majority ({remaining} of {all} members would remain; {} down), so {effect}",
         member.name,
         down.join(", ")
     ))
@@ -138,7 +138,7 @@ mod tests {
         for (all, down) in [(1, 0), (2, 0), (3, 0), (4, 1), (5, 1), (5, 2), (3, 3)] {
             assert_eq!(problem(all, down, false), None, "{down} of {all} down");
         }
-        assert!(problem(3, 1, false).unwrap().contains("1 of 3 members up; d3 down"));
+        assert!(problem(3, 1, false).unwrap().contains("1 of 3 members would remain; d3 down"));
         assert!(problem(5, 3, false).is_some());
     }
 
