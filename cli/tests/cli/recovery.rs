@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use holdfast_admin::{BackupResponse, Blob, ErrorCode, RecoveryPlan, RestoreResponse};
 use serde_json::json;
 
-use crate::fake::{FakeDirector, done, error, ok};
+use crate::fake::{FakeDirector, done, error, healthy, ok};
 
 fn plan(lost: bool) -> RecoveryPlan {
     RecoveryPlan {
@@ -60,7 +60,10 @@ fn backup_file_is_private_and_secrets_are_not_printed() {
         directors: vec!["d1".into(), "d2".into()],
         file: Blob(vec![1, 2, 3]),
     };
-    let fake = FakeDirector::always(move || ok(&backup_response()));
+    let fake = FakeDirector::start(move |request| match request.line().as_str() {
+        "GET /v1/status" => ok(&healthy()),
+        _ => ok(&backup_response()),
+    });
     let args = ["cluster", "backup", &file, "--passphrase-file", &secret];
     let out = fake.run(&args).ok();
     assert!(out.contains("cluster 0123, configuration revision 7, directors d1, d2"), "{out}");

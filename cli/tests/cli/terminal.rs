@@ -8,7 +8,7 @@ use holdfast_admin::{BackupResponse, Blob, DrainStatus};
 use holdfast_config::reference::EXAMPLE_CLUSTER;
 use holdfast_schema::cluster::MemberState;
 
-use crate::fake::{FakeDirector, example, ok, with_config};
+use crate::fake::{FakeDirector, example, healthy, ok, with_config};
 
 /// Runs a command on a terminal and types `answer` when `prompt` appears. Returns the exit code and all terminal
 /// output.
@@ -131,7 +131,10 @@ fn new_passphrase_is_read_twice_without_echo() {
     let file = dir.path().join("backup");
     let backup = format!("cluster backup '{}'", file.display());
     for (repeated, code) in [("correct horse\n", 0), ("wrong\n", 1)] {
-        let fake = FakeDirector::always(|| {
+        let fake = FakeDirector::start(|request| {
+            if request.line() == "GET /v1/status" {
+                return ok(&healthy());
+            }
             ok(&BackupResponse {
                 cluster_id: "0123".into(),
                 revision: 7,

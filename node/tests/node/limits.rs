@@ -36,7 +36,7 @@ fn numbers(cell: &str) -> Vec<u64> {
 fn documented_limits_match_the_code() {
     let node = parse_node(NODE, "node.toml").expect("the smallest node file is valid");
     let core = CoreConfig::for_workers(node.max_sessions, 1);
-    let rows: [(&str, Vec<u64>); 28] = [
+    let rows: [(&str, Vec<u64>); 31] = [
         (
             "sessions of a director",
             vec![node.max_sessions.into(), (*limits::MAX_SESSIONS.end()).into()],
@@ -44,6 +44,14 @@ fn documented_limits_match_the_code() {
         ("replicated sessions", vec![shard::MAX_SESSIONS as u64]),
         ("sessions of one LIP to one backend", vec![u64::from(CLASS_PORTS) * BUCKETS as u64]),
         ("directors", vec![MAX_MEMBERS as u64, MAX_LAN_DIRECTORS as u64, MAX_VOTERS as u64]),
+        (
+            "the configuration",
+            [limits::CONFIG_BYTES >> 20, limits::CONFIG_VALUES, limits::FILE_BYTES >> 20]
+                .map(|n| n as u64)
+                .into(),
+        ),
+        ("the services of all owners", vec![limits::SERVICES_BYTES as u64 >> 20]),
+        ("a [backup](../how-to/recovery.md#backup)", vec![limits::BACKUP_BYTES as u64 >> 20]),
         ("listeners", vec![limits::LISTENERS as u64]),
         (
             "[rules](http.md)",

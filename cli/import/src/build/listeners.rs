@@ -166,7 +166,7 @@ fn apply_settings(
     // client.
     let per_client = options.max_connections_per_client.or(options.max_new_connections_per_client);
     options.client_prefix6 = (listener.vip.is_ipv6() && per_client.is_some()).then_some(128);
-    // The source programs retry only if they are told to, so the value is written even if it is 0.
+    // The source programs retry only if configured to, so the value is written even if it is 0.
     let retries = options.retries.unwrap_or(0).into();
     let retries = clamp(context, origin, "retries", retries, &limits::RETRIES) as u8;
     options.retries = can_retry.then_some(retries);
