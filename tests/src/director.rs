@@ -111,9 +111,10 @@ impl Director {
         Ok(serde_json::from_value::<SessionList>(list)?.sessions)
     }
 
-    /// The session of a client.
+    /// The newest session of a client. An earlier connection to another listener may have used the same port.
     pub fn session(&self, client: SocketAddr) -> Result<SessionEntry> {
-        let found = self.sessions(&format!("--client {client}"))?.into_iter().next();
+        let all = self.sessions(&format!("--client {client}"))?;
+        let found = all.into_iter().min_by_key(|session| session.record.created_age_ms);
         found.with_context(|| format!("{client} has no session"))
     }
 
