@@ -26,7 +26,7 @@ PACKAGES := $(ALL_PACKAGES)
 $(if $(filter-out $(ALL_PACKAGES),$(or $(PACKAGES),none)),$(error PACKAGES must be some of: $(ALL_PACKAGES)))
 crates = $(patsubst holdfast,holdfast-cli,$(patsubst %-director,%-node,$(filter-out %-kubernetes,$(1))))
 # Builds the programs of the given crates for users.
-optimise = $(if $(filter %-node,$(1)),rocksdb=$$(tests/rocksdb.sh "$(TARGET_DIR)" --release) && eval "$$rocksdb" &&) \
+optimise = $(if $(filter %-node,$(1)),rocksdb=$$(deploy/rocksdb.sh "$(TARGET_DIR)" --release) && eval "$$rocksdb" &&) \
     $(if $(1),$(CARGO) build --release --locked $(addprefix -p ,$(1)))
 # make test-release
 RELEASE_STAGES ?= e2e upgrade ignored openapi kubernetes models seeds fuzz
@@ -227,12 +227,6 @@ test-all: export HOLDFAST_REQUIRE_ALL = 1
 test-all: test test-upgrade test-release ## Run the three targets above, the fault matrix and the tests on real kernels
 	@$(MAKE) chaos HOLDFAST_BIN_DIR=$(BIN)
 	@$(MAKE) test-kernels HOLDFAST_BIN_DIR=$(BIN)
-
-MINIMUM_RUST = $(shell sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-.PHONY: test-minimum-rust
-test-minimum-rust: build-packages ## Check that all crates compile with the oldest supported Rust, which rustup installs
-	@rustc --version | grep -qF ' $(MINIMUM_RUST).' || rustup toolchain install --profile minimal $(MINIMUM_RUST)
-	@RUSTUP_TOOLCHAIN=$(MINIMUM_RUST) tests/cargo.sh check -p 'holdfast-*'
 
 .PHONY: test-peers
 test-peers: lab-requirements packages ## Verify the recorded behaviour of nginx and haproxy, with which the tests compare the proxy

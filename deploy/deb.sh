@@ -31,7 +31,7 @@ for program in "${programs[@]}"; do
     [ "${line#* }" = "$build" ] ||
         fail "the programs come from different builds (${programs[0]} $build, $line); run \`make build'"
 done
-[[ $build =~ ^([0-9.]+)\ \((.+)\)$ ]] || fail "\`holdfast $build' names no commit; package release 0.3.0 or newer"
+[[ $build =~ ^([0-9.]+)\ \((.+)\)$ ]] || fail "\`holdfast $build' names no commit"
 number=${BASH_REMATCH[1]} commit=${BASH_REMATCH[2]}$dirty
 # A build with uncommitted changes, or from an archive, is dated by its files.
 time=${SOURCE_DATE_EPOCH:-$(git -C "$root" log -1 --format=%ct "$commit" -- 2>/dev/null ||

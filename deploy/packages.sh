@@ -77,7 +77,6 @@ image|ethtool|ethtool|is a part of the container image
 image|bird2|bird|is a part of the container image
 test|openssl|openssl|generates RSA keys in the tests
 test|chromium|chromium|opens the web console, the HTML report and an HTTPS site in the tests
-test|npm|npm|installs the linter and the type checker for the JavaScript of the web console
 test|python3-venv|/usr/share/python-wheels|installs the linter, the type checker and the API fuzzer for Python
 test|keepalived|keepalived|is the baseline of the failover on a LAN
 bench|conntrackd|conntrackd|copies the connections of kernel NAT to a backup in the benchmarks

@@ -130,7 +130,7 @@ for part; do
     fi
 done
 
-rocksdb=$(tests/rocksdb.sh "$TARGET_DIR" --release)
+rocksdb=$(deploy/rocksdb.sh "$TARGET_DIR" --release)
 eval "$rocksdb"
 $CARGO build --release --locked --quiet --examples --bins
 

@@ -5,7 +5,7 @@
 # Usage: tests/cargo-install.sh [OPTION...]
 #
 # The options are passed to `cargo install`. `--target-dir FOLDER` keeps the build for the next run. To skip the
-# compilation of RocksDB, first run `eval "$(tests/rocksdb.sh target)"`.
+# compilation of RocksDB, first run `eval "$(deploy/rocksdb.sh target)"`.
 set -euo pipefail
 root=$(realpath "$(dirname "$0")/..")
 SUDO=${SUDO-$([ "$(id -u)" = 0 ] || echo sudo)}

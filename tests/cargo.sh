@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 target=${CARGO_TARGET_DIR:-target}
 if [ -z "${ROCKSDB_LIB_DIR:-}" ]; then
-    rocksdb=$(tests/rocksdb.sh "$target" --locate)
+    rocksdb=$(deploy/rocksdb.sh "$target" --locate)
     eval "$rocksdb"
 fi
 if [ ! -e "$ROCKSDB_LIB_DIR/librocksdb.a" ]; then
@@ -17,7 +17,7 @@ if [ ! -e "$ROCKSDB_LIB_DIR/librocksdb.a" ]; then
     exec {lock}<"$ROCKSDB_LIB_DIR"
     flock "$lock"
     set -m
-    nice tests/rocksdb.sh "$target" </dev/null >/dev/null &
+    nice deploy/rocksdb.sh "$target" </dev/null >/dev/null &
     set +m
     exec {lock}<&-
     trap 'kill -- -$! 2>/dev/null || true' EXIT

@@ -32,3 +32,27 @@ done
 ln -sfn /usr/bin/dash "$DPKG_ROOT/proc/1/exe"
 echo holdfast-backen >"$DPKG_ROOT/proc/1/comm"
 may_purge holdfast-backend || fail "the maintainer script counts as a running backend agent"
+
+# An upgrade is refused if the director could not serve afterwards.
+. deploy/debian/check-upgrade.sh
+state=$DPKG_ROOT/var/lib/holdfast
+mkdir -p "$state"
+daemon=running obstacles=''
+systemctl() { [ $daemon = running ]; }
+holdfast() { printf '{\n  "waits_for": [\n    %s\n  ]\n}\n' "$obstacles"; }
+accepts() { (check_upgrade) || fail "the upgrade of $1 was refused"; }
+refuses() { [[ $( (check_upgrade) 2>&1) == *"$1"* ]] || fail "no refusal of the upgrade names: $1"; }
+accepts "a machine without a cluster"
+touch "$state/last-cluster.json"
+refuses "Stop holdfastd on all directors"
+echo '10 by holdfastd 0.5.0' >"$state/format"
+refuses "Stop holdfastd on all directors"
+daemon=stopped accepts "a stopped director"
+echo '10 by holdfastd 0.6.0' >"$state/format"
+accepts "a cluster that can switch"
+obstacles='"d2 has a hold on the format"'
+refuses "another member"
+touch "$state/hold-format"
+refuses "holdfast cluster release-format"
+echo '11 by holdfastd 0.6.0' >"$state/format"
+accepts "a cluster whose format is served"

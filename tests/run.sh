@@ -87,15 +87,17 @@ prepare_labs() {
     [ -n "${e2e:-}" ] || stage_build
 }
 
-# The previous release is the second heading of the changelog.
-stage_older() {
+# Sets the variable $1 to the folder with the programs of the release in the changelog's heading number $2.
+find_release() {
     local version folder
-    version=$(sed -n 's/^## //p' CHANGELOG.md | sed -n 2p)
-    folder=${HOLDFAST_PREVIOUS_BIN:-$(tests/older-release.sh "$TARGET_DIR" "$version" ${exact:+--exact})} ||
+    version=$(sed -n 's/^## //p' CHANGELOG.md | sed -n "$2p")
+    folder=${!1:-$(tests/older-release.sh "$TARGET_DIR" "$version" "${@:3}")} ||
         if [ $? = 3 ]; then skip "release $version"; else return 1; fi
-    HOLDFAST_PREVIOUS_BIN=$(realpath -e "$folder")
-    export HOLDFAST_PREVIOUS_BIN
+    folder=$(realpath -e "$folder")
+    export "$1=$folder"
 }
+
+stage_older() { find_release HOLDFAST_PREVIOUS_BIN 2 ${exact:+--exact}; }
 
 # Makes the later stages use the programs as users get them.
 stage_release() {
@@ -158,13 +160,11 @@ stage_lab() { needs_lab && tests/cargo.sh test --test chaos -- lab_command::; }
 # Runs nginx and haproxy through the table of HTTP exchanges. The stage `ignored` includes this.
 stage_peers() { tests/cargo.sh test --test proxy -- --ignored comparison::; }
 
-# The wide tables, the upgrade from the first release and all other ignored tests.
+# The wide tables, the upgrades from older formats and all other ignored tests.
 stage_ignored() {
     prepare_labs
     stage_older
-    HOLDFAST_OLD_BIN=${HOLDFAST_OLD_BIN:-$(tests/older-release.sh "$TARGET_DIR")}
-    HOLDFAST_BASELINE_BIN=${HOLDFAST_BASELINE_BIN:-$(tests/older-release.sh "$TARGET_DIR" 0.3.0 --exact)}
-    export HOLDFAST_OLD_BIN HOLDFAST_BASELINE_BIN
+    find_release HOLDFAST_OLD_BIN 3
     run_e2e --ignored --test-threads 1 --skip={openapi,kubernetes}:: || fail_later
     tests/cargo.sh test --exclude=holdfast-simulation --tests --no-fail-fast -- --ignored --test-threads 1 || fail_later
 }
@@ -196,7 +196,11 @@ stage_kubernetes() {
 # Only .ci/run includes this stage.
 stage_kubernetes_short() {
     if programs=$(tests/kubernetes-programs.sh "$TARGET_DIR"); then
+        prepare_labs
+        # These tests mostly wait, so the release for the stage `upgrade` is built meanwhile.
+        start_in_background older
         test_kubernetes kubernetes::short::
+        finish_background
     else
         [ $? = 3 ] && echo "skipped: the tests with Kubernetes, whose programs are not available" >>"$HOLDFAST_SKIPPED"
     fi
@@ -287,7 +291,7 @@ stage_e2e() { run exclusive parallel; }
 stage_upgrade() {
     stage_older
     prepare_labs
-    run_e2e --test-threads 1 upgrade::
+    run_e2e --test-threads 2 upgrade::
 }
 
 if [ -n "${STAGES:-}" ]; then

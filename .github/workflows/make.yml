@@ -19,7 +19,7 @@ jobs:
     runs-on: ${{ inputs.runner }}
     timeout-minutes: 360
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --shm-size 2g
       volumes:
         - /usr/local/lib/android:/unused/android
@@ -36,6 +36,9 @@ jobs:
           # The upgrade tests build older commits.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$PWD" && rustup component add clippy rustfmt
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        targets: [quick, test, test-upgrade, test-minimum-rust]
+        targets: [quick, test, test-upgrade]
     uses: ./.github/workflows/make.yml
     with:
       targets: ${{ matrix.targets }}

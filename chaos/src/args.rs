@@ -40,7 +40,6 @@ pub enum Action {
     ///
     /// Exit codes: 0 pass, 1 fail, 2 unknown (the run is inconclusive), 3 setup or cleanup failed,
     /// 128 + N interrupted by signal N.
-    #[command(alias = "run")]
     Demo(Demo),
     /// Run the fault matrix in several labs, report the surviving connections by fault and age, and clean up
     ///
@@ -275,6 +274,10 @@ pub struct Chaos {
     /// Run all faults in one lab, in the given order, to save the time of creating several labs
     #[arg(long, requires = "faults")]
     pub one_lab: bool,
+    /// Inject N faults that the seed draws, in one lab, each as soon as the cluster is protected; at the end, no session
+    /// may be left
+    #[arg(long, value_name = "N", conflicts_with_all = ["faults", "topology"], value_parser = clap::value_parser!(u16).range(1..))]
+    pub random: Option<u16>,
     /// Run the matrix with each seed from 1 to N
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub seeds: u64,

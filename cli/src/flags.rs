@@ -11,7 +11,7 @@ use holdfast_config::decode;
 use holdfast_schema::config::keys::{Key, Kind, Presence};
 use holdfast_schema::config::{
     BackendSpec, DiscoverySpec, Fields, GroupSpec, HealthSpec, ListenerSpec, OwnerSpec, Settings,
-    Value, closest, limits,
+    SiteSpec, Value, closest, limits,
 };
 
 use crate::failure::Failure;
@@ -50,6 +50,13 @@ flag_sets! {
     }
     /// The flags of `listener set`.
     ChangedListener: ListenerSpec { const EXCLUDED: &[&str] = &["name", "protocol"]; }
+    /// The flags of `site set`.
+    ChangedSite: SiteSpec {
+        const EXCLUDED: &[&str] = &[
+            "name", "host", "servers", "check", "trusted-proxies", "trusted-header", "trusted-only",
+            "header-timeout", "keep-header-case", "header-variables",
+        ];
+    }
     /// The flags for a group's own keys.
     Group: GroupSpec { const EXCLUDED: &[&str] = &["name"]; }
     /// The flags of `discovery add`.
@@ -247,8 +254,7 @@ fn read_text(file: &str) -> Result<String, String> {
     if read.map_err(|error| format!("cannot read the file: {error}"))? > limits::FILE_BYTES {
         return Err(format!("the file has more than {} bytes", limits::FILE_BYTES));
     }
-    let text = decode(bytes).map_err(|error| error.in_file(file))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    decode(bytes).map_err(|error| error.in_file(file))
 }
 
 /// Reads a list from a file that has one item on each line. `#` and `;` begin a comment.

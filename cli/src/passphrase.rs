@@ -18,11 +18,10 @@ pub async fn read_new(file: Option<&Path>) -> Result<Secret, Failure> {
         return read_file(file);
     }
     let first = prompt("Passphrase for the backup: ").await?;
-    match prompt("Repeat the passphrase: ").await? == first {
-        true => Ok(first),
-        false => {
-            Err(Failure::error("the two passphrases differ; nothing was written", "try again"))
-        }
+    if prompt("Repeat the passphrase: ").await? == first {
+        Ok(first)
+    } else {
+        Err(Failure::error("the two passphrases differ; nothing was written", "try again"))
     }
 }
 

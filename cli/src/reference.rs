@@ -92,11 +92,10 @@ fn arguments<'a>(out: &mut String, all: impl Iterator<Item = &'a Arg>) {
     for arg in all {
         let short = arg.get_short().map(|c| format!("`-{c}`, ")).unwrap_or_default();
         let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-        let words: Vec<String> = match arg.get_action().takes_values() {
-            true => {
-                arg.get_possible_values().iter().map(|v| format!("`{}`", v.get_name())).collect()
-            }
-            false => Vec::new(),
+        let words: Vec<String> = if arg.get_action().takes_values() {
+            arg.get_possible_values().iter().map(|v| format!("`{}`", v.get_name())).collect()
+        } else {
+            Vec::new()
         };
         let words =
             if words.is_empty() { String::new() } else { format!(": {}", words.join(", ")) };

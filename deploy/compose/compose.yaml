@@ -24,6 +24,7 @@ services:
     stop_grace_period: 20s
     volumes:
       - director:/var/lib/holdfast
+      - director-logs:/var/log/holdfast
       - socket:/run/holdfast
 
   # Serves the http, https and tls listeners. It needs its capabilities only to enrol itself and to change its user.
@@ -42,6 +43,7 @@ services:
 
 volumes:
   director:
+  director-logs:
   proxy:
   logs:
   socket:

@@ -24,6 +24,7 @@ sed -i '1s|/usr/bin/env |/usr/bin/|' holdfast/usr/share/holdfast/helm/*/kubeconf
 for part in director proxy backend kubernetes; do
     sed '/^set -e$/d; /^#[!A-Z]/d' "$here/removal.sh" "$here/../debian/holdfast-$part.prerm" >"$part.preun"
 done
+{ sed '/^#/d' "$here/../debian/check-upgrade.sh"; echo check_upgrade; } >upgrade.pre
 
 version=$(dpkg-deb --field "$debs"/holdfast_*.deb Version)
 rpmbuild -bb --quiet --define "_topdir $work" --define "_builddir $work" --define "_rpmdir $out" --define "_dbpath $work/db" \

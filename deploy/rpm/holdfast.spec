@@ -1,4 +1,4 @@
-# deploy/rpm/build.sh provides the files, their lists and the removal scripts.
+# deploy/rpm/build.sh provides the files, their lists and the scripts that the Debian packages share.
 %global __os_install_post %{nil}
 %global _build_id_links none
 %global _binary_payload w6.gzdio
@@ -26,7 +26,7 @@ The daemon that forwards packets. "holdfast setup" configures and starts it.
 
 %package proxy
 Summary: HTTP proxy of the Holdfast load balancer
-Requires: procps-ng
+Requires: ca-certificates, procps-ng
 Requires(post): systemd
 
 %description proxy
@@ -50,11 +50,12 @@ mkdir -p %{buildroot}
 cp -a holdfast*/* %{buildroot}
 
 %files -f holdfast.files
+%pre -f %{_builddir}/upgrade.pre
 
 %files director -f holdfast-director.files
 %preun director -f %{_builddir}/director.preun
-%pre director
-[ ! -x /usr/share/holdfast/check-downgrade.sh ] || /usr/share/holdfast/check-downgrade.sh %{version}
+%pre director -f %{_builddir}/upgrade.pre
+[ ! -x /usr/share/holdfast/check-downgrade.sh ] || /usr/share/holdfast/check-downgrade.sh %{version} || exit 1
 %triggerprein director -- holdfast-director < 0.6.0
 /usr/share/holdfast/check-downgrade.sh 0.5.0
 %post director

@@ -160,6 +160,16 @@ static __always_inline void count_packets(struct cpu_stats *cpu_stats, __u32 slo
 	}
 }
 
+/* Counts a packet's data for the access log. The addition is atomic, because a worker may forward the same flow. */
+static __always_inline void count_payload(struct extension *extension, const struct packet *p, const int is_v6)
+{
+	__u64 bytes = p->length - IP_LEN(is_v6) - 8;
+
+	if (p->protocol == TCP)
+		bytes = p->seq_len - (p->flags & CLOSES) / CLOSES - (p->flags & ANSWERS) / ANSWERS;
+	__sync_fetch_and_add(&extension->bytes, bytes);
+}
+
 /*
  * Forwards a packet using its flow entry. Returns -1 if the fast lane cannot forward the packet. `word` is the entry's
  * first word as the caller read it. `is_nat` is set for the common case: translation within one address family,
@@ -225,6 +235,9 @@ static __always_inline int forward_by(struct context *ctx, struct pass_info *pas
 	seen_ms = ONCE(entry->seen_ms);
 	if (seen_ms - (__u32)now > MAX_CLOCK_LEAD || !seen_ms)
 		ONCE(entry->seen_ms) = now;
+	/* Count before recording an event, because the daemon may log the session as soon as it sees a FIN. */
+	if (word & COUNTS_BYTES)
+		count_payload(entry_at(group, word >> EXTENSION_SHIFT), p, is_v6);
 	if (ring) {
 		record_events(progress, p, r->from_backend, events);
 		write_notice(ring, (__u64)p->offer << 32 | session_slot);

@@ -47,23 +47,24 @@ struct flow_entry {
 #define PROXY_LEN_SHIFT 32    /* 8 bits: the length of the PROXY header, or 0 */
 #define ACTION_SHIFT 40       /* enum action */
 #define ACTION_MASK 7
-#define EXTENSION_SHIFT 43    /* 4 bits: with IS_V6 or TO_V6, the position of the extension in the group */
+#define EXTENSION_SHIFT 43    /* 4 bits: with IS_V6, TO_V6 or COUNTS_BYTES, the position of the extension in the group */
 #define SPLICE_SHIFT 47       /* see `splice` in struct rewrite */
 #define SPLICE_MASK 0x1f
+#define COUNTS_BYTES 0x10000000000000 /* the session is logged, so the extension counts its payload */
 
 /*
- * An entry with IPv6 addresses uses a second entry of its group as an extension. The first entry's state word guards
- * both entries.
+ * An entry with IPv6 addresses or with COUNTS_BYTES uses a second entry of its group as an extension. The first entry's
+ * state word guards both entries.
  *
  * An entry may be reused as an extension while a processor is still recording a packet of the entry's previous flow.
- * That late write can damage only the extension's key. The key then matches no packet, so the new flow's packets are
- * passed to the worker.
+ * That late write can damage only the extension's key and its count of bytes. The key then matches no packet, so the new
+ * flow's packets are passed to the worker.
  */
 struct extension {
 	__u64 word;                /* the state, and the flow label at FLOW_LABEL_SHIFT */
 	__u32 new_addresses[3][2]; /* the first three words of the source and the destination */
 	__u32 addresses[3][2];
-	__u64 unused;
+	__u64 bytes;
 };
 
 #define FLOW_LABEL_SHIFT 8

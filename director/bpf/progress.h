@@ -13,6 +13,7 @@
 /* The events of the client. */
 #define ESTABLISHED 0x01
 #define CLIENT_FIN 0x02
+#define NO_DATA 0x40 /* its FIN acknowledges no data; valid only after ANSWERED */
 /* The events of the backend. */
 #define ANSWERED 0x04      /* the SYN-ACK, or the first reply of a UDP flow */
 #define ADDRESS_ACKED 0x08 /* the backend has received the PROXY header or the TOA option */
@@ -107,7 +108,9 @@ static __always_inline int find_events(struct context *ctx, const struct progres
 		/* After its FIN, the client of a PROXY session may only acknowledge (core/forwarding/proxy_guard.rs). */
 		if (r->shift && seen & CLIENT_FIN && (p->seq_len || p->seq != ONCE(progress->end)))
 			return TO_WORKER;
-		return p->flags & CLOSES ? CLIENT_FIN & ~seen : 0;
+		if (!(p->flags & CLOSES) || seen & CLIENT_FIN)
+			return 0;
+		return p->ack - ONCE(progress->end) <= (seen & BACKEND_FIN) / BACKEND_FIN ? CLIENT_FIN | NO_DATA : CLIENT_FIN;
 	}
 	if (!(p->flags & CLOSES) || seen & BACKEND_FIN)
 		return events;

@@ -136,7 +136,7 @@ static __always_inline void write_reply(struct link_fields *link, __u32 cookie, 
 	tcp->checksum = ~fold_checksum(pseudo_header_sum(ip, REPLY_TCP_LEN, is_v6) + sum_words(tcp, REPLY_TCP_LEN / 4));
 }
 
-/* Whether the source has credits from completed handshakes (director/src/core/cookies/evidence.rs). */
+/* Whether the source has credits from completed handshakes (director/src/core/evidence.rs). */
 static __always_inline int is_known_client(const struct syn *syn, void *ip, const int is_v6)
 {
 	__u64 hash = maglev_hash(syn->plan->hash_key, ip, 0, is_v6), *cell = note_cell(hash);

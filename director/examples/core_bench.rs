@@ -92,7 +92,8 @@ fn keys(n: u32) -> (FlowKey, FlowKey) {
         dst_port: WEB,
         protocol: Protocol::Tcp,
     };
-    let (index, port) = (n / 64_000, 1024 + (n % 64_000) as u16);
+    let index = n / 64_000;
+    let port = 1024 + (n % 64_000) as u16;
     let reply = FlowKey {
         src: Ipv4Addr::new(10, 1, 0, 1 + (index % 200) as u8).into(),
         dst: Ipv4Addr::new(10, 9, 0, 1 + (index / 200) as u8).into(),
@@ -124,7 +125,7 @@ fn open(table: &SessionTable, n: u32, cookie: Option<Cookie>) {
         replaces: None,
         cookie,
     };
-    table.open(new, START / 1_000_000).expect("the table has room");
+    table.opener().open(new, START / 1_000_000).expect("the table has room");
 }
 
 /// Builds a packet of session number `n`. With `reply`, the packet comes from the backend instead of the client.
@@ -184,12 +185,15 @@ fn measure(sessions: u32, packets: usize, cookie: Option<Cookie>) {
     let frames = frames(sessions, PACKETS_PER_ROUND);
     let mut umem = vec![0u8; CHUNK_BYTES * 4096];
     let mut batches = umem.chunks_mut(CHUNK_BYTES * BATCH).collect::<Vec<_>>();
-    let (mut rounds, mut spent, mut in_round, mut done) = (Vec::new(), 0, 0, 0);
+    let mut rounds = Vec::new();
+    let mut spent = 0;
+    let mut in_round = 0;
+    let mut done = 0;
     // Three unmeasured passes fill the flow cache and add all sessions to the table from which the XDP program
     // forwards.
     let warm_up = frames.len() * 3;
     let mut index = 0;
-    for batch in frames.chunks_exact(BATCH).cycle() {
+    for batch in frames.as_chunks::<BATCH>().0.iter().cycle() {
         if done >= warm_up + packets {
             break;
         }

@@ -69,7 +69,8 @@ impl CpuTimer {
     }
 
     fn elapsed(&self) -> Duration {
-        let (cpu, wall) = (cpu_time() - self.0, self.1.elapsed());
+        let cpu = cpu_time() - self.0;
+        let wall = self.1.elapsed();
         if wall < Duration::from_millis(50) { wall } else { cpu }
     }
 }
@@ -82,7 +83,8 @@ fn print_per_item(name: &str, count: u32, took: Duration) {
 /// during which every session becomes due twice.
 fn measure_idle(name: &str, table: &SessionTable, mut step: impl FnMut(usize) -> usize) {
     const SECONDS: u64 = 450;
-    let (started, budget) = (CpuTimer::now(), Sweeper::budget(table, STEP_MS));
+    let started = CpuTimer::now();
+    let budget = Sweeper::budget(table, STEP_MS);
     let visited: usize = (0..SECONDS * 1_000 / STEP_MS).map(|_| step(budget)).sum();
     let percent = started.elapsed().as_secs_f64() * 100.0 / SECONDS as f64;
     println!("{name:<44} {percent:>9.3} % of a core");
@@ -118,7 +120,7 @@ fn main() {
             replaces: None,
             cookie: None,
         };
-        table.open(new, 0).expect("the table has room for every session");
+        table.opener().open(new, 0).expect("the table has room for every session");
     }
     print_per_item("open", sessions, started.elapsed());
 
@@ -205,7 +207,7 @@ fn main() {
     }
 
     let started = CpuTimer::now();
-    let removed = table.remove_where(|_| true);
+    let removed = table.removal().remove_where(|_| true);
     print_per_item("remove", removed as u32, started.elapsed());
     println!("{:?}\nresident: {} MB", table.stats(), resident_mb());
 }

@@ -177,7 +177,7 @@ impl Director {
                 config.incarnation,
             ))
         });
-        let ended = sessions.configure(tables.configured());
+        let ended = sessions.removal().configure(tables.configured());
         log_ended_sessions(ended, tables.revision);
         let pool_config = PoolConfig {
             interface: config.interface,
@@ -202,10 +202,12 @@ impl Director {
                     .with_query_limits(&config.query_limits, config.workers)
             },
         };
-        let (vips, lips) = (tables.vips(), tables.lips());
+        let vips = tables.vips();
+        let lips = tables.lips();
         let initial_tables = tables.clone();
         let tables = Arc::new(ArcSwap::new(tables));
-        let (mut workers, mut incoming) = (Vec::new(), Vec::new());
+        let mut workers = Vec::new();
+        let mut incoming = Vec::new();
         let consumer = Arc::new(RingConsumer::default());
         let pool = Pool::start_replacing(
             config.previous_link,
@@ -235,7 +237,7 @@ impl Director {
         let fast_lane = pool.fast_lane();
         fast_lane.prepare(&initial_tables);
         fast_lane.activate(&initial_tables);
-        sessions.set_fast_lane(fast_lane.clone());
+        sessions.flow_entries().set_fast_lane(fast_lane.clone());
         if !config.fast_lane {
             fast_lane.close("it is disabled in the node file");
         }
@@ -263,13 +265,14 @@ impl Director {
     ///
     /// After an error the workers have the new tables, but the XDP program may lack new addresses or access lists.
     pub fn install(&self, tables: Arc<ForwardingTables>) -> Result<(), DirectorError> {
-        let (vips, lips) = (tables.vips(), tables.lips());
+        let vips = tables.vips();
+        let lips = tables.lips();
         self.fast_lane.prepare(&tables);
         self.tables.store(tables.clone());
         self.fast_lane.activate(&tables);
         self.update_syn_maps();
-        log_ended_sessions(self.sessions.configure(tables.configured()), tables.revision);
-        self.sessions.revalidate_flow_entries(&tables);
+        log_ended_sessions(self.sessions.removal().configure(tables.configured()), tables.revision);
+        self.sessions.flow_entries().revalidate(&tables);
         self.pool.set_direct(&tables.direct)?;
         self.pool.set_addresses(vips, lips)?;
         self.pool.set_sources(tables.dnat_sources())?;
@@ -412,7 +415,8 @@ impl Director {
     /// the keys of SYN cookies have changed.
     pub fn review_floods(&self, now_ms: u64) {
         self.syns.lock().report_counts();
-        let (mut received, mut unread) = (0, self.fast_lane.unread());
+        let mut received = 0;
+        let mut unread = self.fast_lane.unread();
         for counters in self.workers.iter().map(|(shared, _)| shared.counters.read()) {
             received += counters.count(Count::ReceivedPackets);
             unread.waiting += counters.parked();
@@ -428,7 +432,7 @@ impl Director {
         // tables.
         let mut syns = self.syns.lock();
         let keys = self.sessions.cookie_keys.issuing();
-        if let Err(error) = syns.update(self.tables(), keys, self.sessions.counter_slots()) {
+        if let Err(error) = syns.update(self.tables(), keys, self.sessions.counters().slots()) {
             tracing::warn!(%error, "cannot update the XDP program, so the workers handle all SYNs");
         }
     }
@@ -474,7 +478,9 @@ impl Director {
         let by_worker: Vec<Counters> =
             self.workers.iter().map(|(shared, _)| shared.counters.read()).collect();
         let mut packets = Counters::default();
-        by_worker.iter().for_each(|worker| packets += worker);
+        for worker in by_worker.iter() {
+            packets += worker;
+        }
         let fast_lane = self.fast_lane.forwarded();
         packets.add_fast_lane(&fast_lane, self.fast_lane.answered_syns());
         Ok(CounterSnapshot {

@@ -105,7 +105,7 @@ holdfast_schema::labels! {
             "A backend refused a health check sent over the client path, or replied to a port from which no check was \
              sent.";
         EndAtRest "end_at_rest"
-            "Always 0 from release 0.5.0 on, which forwards an idle endpoint's reply to a probe.";
+            "Always 0, because an idle endpoint's reply to a probe is forwarded.";
         CookieHandshake "cookie_handshake"
             "The session began with a SYN cookie, and its backend has not answered, or the packet repeats its SYN.";
         Contended "contended" "A lock of the session table was held for longer than a packet may wait.";

@@ -92,7 +92,9 @@ impl MemoryNetwork {
 impl Inner {
     fn reconnect(&self) {
         let nodes: Vec<Arc<Node>> = self.nodes.lock().values().cloned().collect();
-        nodes.iter().for_each(|node| node.receiver.connected());
+        for node in nodes.iter() {
+            node.receiver.connected();
+        }
     }
 
     fn loses_message(&self) -> bool {

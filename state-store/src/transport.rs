@@ -46,14 +46,10 @@ pub trait Transport: Send + Sync {
     /// Sends messages of the class `Control` at once. If this director's heartbeat is nearly due, it is sent early in
     /// the same packets.
     fn send_with_heartbeat(&self, messages: Vec<(DirectorId, Bytes)>) {
-        messages
-            .into_iter()
-            .for_each(|(to, message)| self.send(to, TrafficClass::Control, message));
+        for (to, message) in messages {
+            self.send(to, TrafficClass::Control, message);
+        }
     }
-    /// Sets whether periodic messages may be delayed. Initially they may not.
-    fn allow_deferral(&self, _allowed: bool) {}
-    /// Enables relaying through other members when a direct link is broken.
-    fn allow_relays(&self) {}
     /// See [`crate::liveness::links::Links::failing`].
     fn failing_links(&self) -> Vec<(DirectorId, DirectorId)> {
         Vec::new()

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, ControlFormation, DirectorId, Member, MemberState};
-use holdfast_schema::format::Format;
 
 use crate::codec::disk::{ControlRecord, ShardGeneration};
 use crate::history::History;
@@ -40,11 +39,25 @@ impl View {
         }
     }
 
-    /// Lists the members, each identified by its replica in this shard.
-    pub fn session_members(&self, shard: ShardId) -> Vec<MemberView> {
-        let view = |m: &Member| MemberView {
-            placed: self.cluster.is_placed_on(shard, m.id),
-            ..member_view(&self.cluster, m, m.replica.0)
+    /// Lists the members, each identified by its replica in this shard. In a pair, the shards follow the control group's
+    /// only voter, because the loss of either director would otherwise stop some groups.
+    pub fn session_members(&self, shard: ShardId, control_voters: &[u64]) -> Vec<MemberView> {
+        let can_vote = |member: &&Member| {
+            let MemberView { live, serving, .. } = member_view(&self.cluster, member, 0);
+            live && serving
+        };
+        let sole_voter = match control_voters {
+            [voter] if self.cluster.members.len() == 2 => self.control_director(*voter),
+            _ => None,
+        };
+        let sole_voter = sole_voter.and_then(|id| self.cluster.members.get(&id)).filter(can_vote);
+        let view = |m: &Member| {
+            let view = member_view(&self.cluster, m, m.replica.0);
+            MemberView {
+                placed: self.cluster.is_placed_on(shard, m.id),
+                serving: view.serving && sole_voter.is_none_or(|voter| voter.id == m.id),
+                ..view
+            }
         };
         self.cluster.members.values().map(view).collect()
     }
@@ -69,10 +82,29 @@ impl View {
 }
 
 fn member_view(cluster: &ClusterState, member: &Member, replica: u64) -> MemberView {
-    let stopped =
-        cluster.format >= Format::ELEVENTH && cluster.extensions.stopped.contains(&member.id);
+    let stopped = cluster.extensions.stopped.contains(&member.id);
     let serving = !stopped && !matches!(member.state, MemberState::Draining | MemberState::Drained);
     let domains = &cluster.placement.domains;
     let domain = domains.get(&member.id).and_then(|own| domains.values().position(|d| d == own));
     MemberView { replica, live: !member.down, serving, stopped, placed: true, domain }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::control::tests::Cluster;
+
+    #[test]
+    fn shards_of_a_pair_follow_the_control_groups_voter() {
+        let serving = |cluster: &Cluster, voters: &[u64]| {
+            let members = View::of(&cluster.record).session_members(ShardId(0), voters);
+            Vec::from_iter(members.iter().map(|member| member.serving))
+        };
+        let mut pair = Cluster::of(2);
+        assert_eq!([serving(&pair, &[1]), serving(&pair, &[2])], [[true, false], [false, true]]);
+        assert_eq!(serving(&pair, &[1, 2]), [true, true], "the vote is moving");
+        assert_eq!(serving(&Cluster::of(3), &[1]), [true; 3]);
+        pair.record.cluster.members.entry(DirectorId(1)).and_modify(|voter| voter.down = true);
+        assert_eq!(serving(&pair, &[1]), [true, true]);
+    }
 }

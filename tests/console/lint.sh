@@ -7,8 +7,8 @@ set -euo pipefail
 tools=$(realpath -m "${1:?usage: tests/console/lint.sh TARGET_DIR}")/tools/javascript
 cd "$(dirname "$0")/../.."
 . tests/skip.sh
-needs "the lint of the JavaScript" npm hash npm
-packages=(eslint@9.39.1 @eslint/js@9.39.1 typescript@5.9.3)
+needs "the lint of the JavaScript" "Node.js 26 or newer" node --eval 'process.exit(+(parseInt(process.versions.node) < 26))'
+packages=(eslint@10.17.0 @eslint/js@10.0.1 typescript@7.1.2)
 
 if [ "$(cat "$tools/installed" 2>/dev/null)" != "${packages[*]}" ]; then
     mkdir -p "$tools"

@@ -1,4 +1,4 @@
-"""Checks a lab's admin API against docs/openapi.json. tests/tests/e2e/openapi.rs starts this script.
+"""Checks a lab's admin API against docs/openapi.json. tests/e2e/openapi.rs starts this script.
 
 Usage: HOLDFAST_TOKEN=TOKEN REQUESTS_CA_BUNDLE=FILE check.py URL LAB_FILE
 """
@@ -35,7 +35,7 @@ def bearer(token):
 schema = schemathesis.openapi.from_path(DESCRIPTION)
 schema.validate()
 OPERATIONS = {op["operationId"]: op for path in schema.raw_schema["paths"].values() for op in path.values()}
-succeeded = set()
+succeeded: set[str] = set()
 
 
 def call(operation_id, body=None, *, query=None, token=ADMIN, status=None, **path):

@@ -7,7 +7,7 @@ tools=$(realpath -m "${1:?usage: tests/openapi/lint.sh TARGET_DIR}")/tools/pytho
 cd "$(dirname "$0")"
 . ../skip.sh
 needs "the lint of the Python scripts" python3-venv python3 -c "import ensurepip"
-packages=(ruff==0.14.0 mypy==1.18.2)
+packages=(ruff==0.17.9 mypy==2.5.0)
 
 if [ "$(cat "$tools/installed" 2>/dev/null)" != "${packages[*]}" ]; then
     python3 -m venv "$tools"

@@ -149,8 +149,8 @@ impl<'a> Cluster<'a> {
         self.wait_for_value("holdfast_listener_sessions_unreplicated", &[&label], 0.0)
     }
 
-    /// Waits until all running directors protect new connections, and another fault would not count as flapping. A
-    /// probation alone can take 64 s.
+    /// Waits until all running directors protect new connections, and another fault would not count as flapping. An
+    /// isolation alone can take 64 s.
     pub fn wait_until_protected(&self) -> Result<()> {
         let mut steadiness = Steadiness::default();
         eventually("new connections are protected", 2 * TIMEOUT, || {

@@ -60,10 +60,11 @@ impl Lab {
         Lab::up_with(directors, backends, clients, &[options, &["--no-settle"]].concat())
     }
 
-    /// Creates a lab with one backend and one client, whose directors run the release in the directory `programs`.
+    /// Creates a lab with two backends and one client, whose directors run the release in the directory `programs`. Like
+    /// [`Lab::serving`], it does not wait for the cluster to settle.
     pub fn of_release(directors: u32, programs: &str) -> Result<Lab> {
         let guard = Path::new(programs).join("holdfast-guard");
-        Lab::up_with_guard(directors, 1, 1, &["--older-bin-dir", programs], &guard)
+        Lab::up_with_guard(directors, 2, 1, &["--older-bin-dir", programs, "--no-settle"], &guard)
     }
 
     /// Like [`Lab::up_with`], but runs the program `guard` in place of `holdfast-guard`.

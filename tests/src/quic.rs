@@ -4,8 +4,9 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use holdfast_test_support::certificates::Certified;
 use quinn::rustls::RootCertStore;
-use quinn::rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use quinn::rustls::pki_types::CertificateDer;
 use quinn::{ClientConfig, Endpoint, EndpointConfig, ServerConfig, TokioRuntime};
 use tokio::runtime::{Handle, Runtime};
 
@@ -26,10 +27,10 @@ pub fn serve(
     address: SocketAddr,
     settings: EndpointConfig,
 ) -> Result<CertificateDer<'static>> {
-    let generated = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()])?;
-    let certificate = generated.cert.der().clone();
-    let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
-    let config = ServerConfig::with_single_cert(vec![certificate.clone()], key.into())?;
+    let generated = Certified::self_signed(SERVER_NAME);
+    let certificate = generated.der.clone();
+    let key = generated.key_der();
+    let config = ServerConfig::with_single_cert(vec![certificate.clone()], key)?;
     let runtime = runtime()?;
     let endpoint = endpoint(&runtime, (netns, address), settings, Some(config))?;
     std::thread::spawn(move || {

@@ -22,10 +22,9 @@ pub fn binary(name: &str) -> PathBuf {
         None => {
             let exe =
                 std::env::current_exe().expect("cannot determine the path of the test program");
-            exe.parent()
-                .and_then(|deps| deps.parent())
-                .expect("the test program must be in target/PROFILE/deps")
-                .into()
+            let build = exe.ancestors().find(|dir| dir.ends_with("build"));
+            let profile = build.and_then(|build| build.parent());
+            profile.expect("the test program must be under target/PROFILE/build").into()
         }
     };
     let path = dir.join(name);
@@ -33,10 +32,10 @@ pub fn binary(name: &str) -> PathBuf {
     path
 }
 
-/// Returns the directory with the programs of the first Holdfast release.
+/// Returns the directory with the programs of the release before [`previous_release`].
 pub fn older_release() -> Result<String> {
     std::env::var("HOLDFAST_OLD_BIN").context(
-        "HOLDFAST_OLD_BIN is not set; `tests/older-release.sh target` creates the directory for it",
+        "HOLDFAST_OLD_BIN is not set; `tests/older-release.sh target VERSION` creates the directory for it",
     )
 }
 

@@ -234,9 +234,10 @@ fn main() -> ExitCode {
                 reaching,
             };
             let last_printed = std::sync::Mutex::new(Duration::ZERO);
-            let interval = match std::io::stderr().is_terminal() {
-                true => Duration::from_millis(200),
-                false => Duration::from_secs(10),
+            let interval = if std::io::stderr().is_terminal() {
+                Duration::from_millis(200)
+            } else {
+                Duration::from_secs(10)
             };
             let tally = soak.run(|tally, elapsed| {
                 let Ok(mut last_printed) = last_printed.lock() else { return };

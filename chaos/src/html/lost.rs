@@ -55,7 +55,9 @@ pub fn render(report: &Report) -> String {
         )
         .ok();
         let name = step.name.name();
-        groups.iter().for_each(|(key, lost)| group(&mut html, name, key, lost));
+        for (key, lost) in groups.iter() {
+            group(&mut html, name, key, lost);
+        }
         let all: u64 = step.ages.iter().map(|a| a.lost + a.unconnected).sum();
         let listed = step.lost.len() as u64;
         if all > listed {
@@ -93,7 +95,6 @@ fn classification(step: &StepReport, lost: &LostConnection) -> LossClass {
         return LossClass::NotPermitted;
     };
     if lost.cause == LossCause::NotOpened {
-        // In reports from older versions, a connection that failed to open never failed the run.
         return if age.refused > 0 { LossClass::NotPermitted } else { LossClass::WithinShare };
     }
     let comparable =
@@ -133,10 +134,8 @@ fn summarize_established_losses(step: &StepReport) -> String {
     let parts: Vec<String> = parts.collect();
     let all: u64 = step.ages.iter().map(|a| a.lost).sum();
     let listed = opened().count() as u64;
-    let listed_prefix = match all > listed {
-        true => format!("of the {} listed: ", number(listed)),
-        false => String::new(),
-    };
+    let listed_prefix =
+        if all > listed { format!("of the {} listed: ", number(listed)) } else { String::new() };
     format!("{} lost; {listed_prefix}{}", number(all.max(listed)), parts.join(", "))
 }
 
@@ -171,7 +170,9 @@ fn group(html: &mut String, fault: &str, key: &LossGroup, lost: &[&LostConnectio
         escape(key.rule),
     )
     .ok();
-    lost.iter().for_each(|lost| row(html, lost));
+    for lost in lost.iter() {
+        row(html, lost);
+    }
     html.push_str("</tbody></table></div></details>");
 }
 

@@ -21,13 +21,10 @@ pub fn head(report: &MatrixReport) -> Head {
     });
     let mut totals = LossTotals::default();
     report.faults.iter().for_each(|f| totals.add(f.name, &f.ages));
-    let headline = match report.faults.is_empty() {
-        true => "No step was evaluated.".to_owned(),
-        false => run::summarize_losses(
-            &totals,
-            report.verdict,
-            report.faults.iter().map(|f| f.runs).sum(),
-        ),
+    let headline = if report.faults.is_empty() {
+        "No step was evaluated.".to_owned()
+    } else {
+        run::summarize_losses(&totals, report.verdict, report.faults.iter().map(|f| f.runs).sum())
     };
     Head {
         subtitle: format!(
@@ -51,9 +48,10 @@ pub fn body(report: &MatrixReport) -> String {
     }
     html += &queries::render(report.runs.iter().flat_map(|run| &run.steps));
     html += &web::render(report.runs.iter().flat_map(|run| &run.steps));
-    let hint = match report.runs.iter().any(|run| repro_command(run).is_some()) {
-        true => " The command below each reason reruns only that lab.",
-        false => "",
+    let hint = if report.runs.iter().any(|run| repro_command(run).is_some()) {
+        " The command below each reason reruns only that lab."
+    } else {
+        ""
     };
     let note = format!("Each lab is created once per seed and runs its faults in sequence.{hint}");
     html += &section("Labs", &note, &labs(report));
@@ -84,8 +82,7 @@ fn verdict(report: &Report) -> String {
     format!("<span class=\"verdict small {}\">{word}</span>", word.to_lowercase())
 }
 
-/// Returns the command that repeats only this lab. Returns `None` for a report from an older version, which stored the
-/// command of the whole matrix instead.
+/// Returns the command that repeats only this lab. Returns `None` if the report has no such `make` command.
 fn repro_command(report: &Report) -> Option<&str> {
     Some(report.environment.command.as_str()).filter(|command| command.starts_with("make "))
 }

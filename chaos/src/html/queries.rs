@@ -32,7 +32,7 @@ pub fn render<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
             "<tr><td class=\"name\">{}<td class=\"n\">{sent}<td class=\"n\">{unanswered}\
              <td class=\"n\">{in_outage}<td class=\"{class}\">{other}<td class=\"n\">{}</tr>",
             fault.name.name(),
-            total.limit.map_or("-".into(), number)
+            number(total.limit)
         )
         .ok();
     }
@@ -51,7 +51,7 @@ mod tests {
             render_run(&Report { steps, ..Report::default() })
         };
         assert!(!page(None).contains("DNS-like"));
-        let queries = QueryReport { sent: 9_000, unanswered: 70, in_outage: 40, limit: Some(25) };
+        let queries = QueryReport { sent: 9_000, unanswered: 70, in_outage: 40, limit: 25 };
         let row =
             "9,000<td class=\"n\">70<td class=\"n\">40<td class=\"n bad\">30<td class=\"n\">25";
         assert!(page(Some(queries)).contains(row));

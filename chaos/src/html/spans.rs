@@ -46,13 +46,10 @@ pub fn state_spans(history: &DirectorHistory, end: u64) -> Vec<Span<LabelledStat
     let first_ms = first.map_or(0, |first| history.changes[first].at_ms);
     director_spans(history, end, |at_ms, status| {
         let Some(status) = status else {
-            return match at_ms < first_ms {
-                true => {
-                    LabelledState { state: DirectorState::NotStarted, label: "not started".into() }
-                }
-                false => {
-                    LabelledState { state: DirectorState::Unresponsive, label: "no answer".into() }
-                }
+            return if at_ms < first_ms {
+                LabelledState { state: DirectorState::NotStarted, label: "not started".into() }
+            } else {
+                LabelledState { state: DirectorState::Unresponsive, label: "no answer".into() }
             };
         };
         let state = status.state.as_deref().unwrap_or("waiting");

@@ -40,16 +40,13 @@ pub fn results_by_step(report: &Report) -> String {
 pub fn faults(report: &MatrixReport) -> String {
     let mut html = String::from(AGES_HEAD);
     for fault_report in &report.faults {
-        let happened = match fault_report.happened == fault_report.runs {
-            true => {
-                format!("took effect in {} of {} runs", fault_report.happened, fault_report.runs)
-            }
-            false => {
-                format!(
-                    "<b class=\"doubt\">took effect in {} of {} runs</b>",
-                    fault_report.happened, fault_report.runs
-                )
-            }
+        let happened = if fault_report.happened == fault_report.runs {
+            format!("took effect in {} of {} runs", fault_report.happened, fault_report.runs)
+        } else {
+            format!(
+                "<b class=\"doubt\">took effect in {} of {} runs</b>",
+                fault_report.happened, fault_report.runs
+            )
         };
         let first = |rows: usize| {
             format!(
@@ -125,14 +122,11 @@ fn age_rows(
         };
         let class = |n: u64| if n > 0 { lost } else { "n" };
         let name = age.age.name();
-        // In reports from older versions, the reset count is only an upper bound. It includes connections that were
-        // reset after they had already timed out.
-        let at_most = if age.silent_reset.is_none() && age.reset > 0 { "≤ " } else { "" };
         write!(
             html,
             "<tr class=\"{row_class}\" data-fault=\"{fault}\" data-cohort=\"{name}\">{first}\
              <td title=\"{}\">{name}<td class=\"n\">{}<td class=\"n\">{}<td class=\"n\">{}\
-             <td class=\"{}\">{}<td class=\"{}\">{}<td class=\"{}\">{at_most}{}<td class=\"{}\">{}\
+             <td class=\"{}\">{}<td class=\"{}\">{}<td class=\"{}\">{}<td class=\"{}\">{}\
              <td class=\"n\">{}<td class=\"n\">{}<td class=\"{}\">{}</tr>",
             escape(&age.rule),
             number(age.eligible),
@@ -176,8 +170,8 @@ fn fault(index: usize, step: &StepReport, rows: usize) -> String {
             }
             (Some(ms), _) => write!(html, "routes moved after {}", duration(ms)).ok(),
             // The step did not wait for route changes, but some directors temporarily gave up their traffic.
-            (None, Some(n)) if n > 0 => write!(html, "routes moved {n} times").ok(),
-            (None, _) => write!(html, "no route had to move").ok(),
+            (None, n @ 1..) => write!(html, "routes moved {n} times").ok(),
+            (None, 0) => write!(html, "no route had to move").ok(),
         };
     } else {
         html.push_str("<b class=\"doubt\">did not take effect</b>");
@@ -295,10 +289,8 @@ mod tests {
             let step = StepReport { routes_moved_ms, routes_changed, ..StepReport::test_crash() };
             fault(0, &step, 1)
         };
-        assert!(render(Some(30), Some(2)).contains("routes moved after 30 ms"));
-        assert!(render(None, Some(6)).contains("routes moved 6 times"));
-        for none in [None, Some(0)] {
-            assert!(render(None, none).contains("no route had to move"));
-        }
+        assert!(render(Some(30), 2).contains("routes moved after 30 ms"));
+        assert!(render(None, 6).contains("routes moved 6 times"));
+        assert!(render(None, 0).contains("no route had to move"));
     }
 }

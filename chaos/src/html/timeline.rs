@@ -439,9 +439,10 @@ impl Drawing<'_> {
             let (from, until) = (self.x_at(change.from), self.x_at(change.until));
             // Most bars are too short for their label, so each label is drawn beside its bar.
             if text_width(&change.value) + 10.0 >= until - from {
-                let (beside, anchor) = match until + 4.0 + text_width(&change.value) < RIGHT {
-                    true => (until + 4.0, Anchor::Start),
-                    false => (from - 4.0, Anchor::End),
+                let (beside, anchor) = if until + 4.0 + text_width(&change.value) < RIGHT {
+                    (until + 4.0, Anchor::Start)
+                } else {
+                    (from - 4.0, Anchor::End)
                 };
                 self.svg.text("small", (beside, y + 12.0), anchor, &change.value);
             }

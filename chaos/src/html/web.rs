@@ -35,3 +35,21 @@ pub fn render<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
     }
     section("HTTPS, gRPC and WebSocket", NOTE, &(html + "</tbody></table></div>"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::html::render_run;
+    use crate::scenario::report::Report;
+    use crate::workload::web::log::WebKind;
+
+    #[test]
+    fn page_marks_failed_exchanges() {
+        let kind = WebKind::GrpcUnary;
+        let web =
+            WebReport { kind, succeeded: 9, repeated: 0, at_deadline: 0, permitted: 0, failed: 1 };
+        let steps = vec![StepReport { web: vec![web], ..StepReport::test_crash() }];
+        let page = render_run(&Report { steps, ..Report::default() });
+        assert!(page.contains("<td class=\"n bad\">1</tr>"), "{page}");
+    }
+}

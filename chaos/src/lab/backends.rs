@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use holdfast_schema::flow::Protocol;
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 use super::plan::{Machine, Plan, VIPS};
 use super::spawn::{Priority, spawn};

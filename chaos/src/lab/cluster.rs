@@ -8,7 +8,9 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use holdfast_admin::ClusterStatus;
 use serde_json::Value;
 
-use super::plan::{BACKENDS_PORT, DATA_INTERFACE, METRICS_PORT, Machine, PEER_PORT, Plan};
+use super::plan::{
+    ADMIN_PORT, BACKENDS_PORT, DATA_INTERFACE, METRICS_PORT, Machine, PEER_PORT, Plan,
+};
 use super::spawn::{Priority, alive, spawn};
 use super::{backends, clocks, describe, dnat_return, fabric, fd_store, second_lan};
 use crate::admin;
@@ -242,32 +244,23 @@ pub fn last_lines(log: &std::path::Path, count: usize) -> String {
 fn node_file(plan: &Plan, machine: Machine) -> String {
     let (name, addr) = (machine.name(), machine.addr());
     let path = |file: &str| plan.file(&name, file).display().to_string();
-    // Early releases do not support these keys, so write each key only if the lab needs it.
-    let (mut newer_keys, peers) = fabric::node_keys(plan.topology, machine);
+    let (mut optional_keys, peers) = fabric::node_keys(plan.topology, machine);
     if plan.hooks.is_native(machine) {
-        newer_keys += "xdp-mode = \"native\"\n";
+        optional_keys += "xdp-mode = \"native\"\n";
     }
     if plan.no_fast_lane {
-        newer_keys += "fast-lane = false\n";
+        optional_keys += "fast-lane = false\n";
     }
     if plan.second_interface {
-        newer_keys += &format!("second-interface = \"{}\"\n", second_lan::INTERFACE);
+        optional_keys += &format!("second-interface = \"{}\"\n", second_lan::INTERFACE);
     }
-    if !plan.starts_with_early_release() {
-        newer_keys += &format!("backends-address = \"{addr}:{BACKENDS_PORT}\"\n");
-        newer_keys += &format!("discovery-dir = \"{}\"\n", path("discovery"));
+    if let Some(timeout_ms) = plan.guard_timeout_ms {
+        optional_keys += &format!("guard-timeout = \"{timeout_ms}ms\"\n");
     }
-    if plan.older_bin_dir.is_none() {
-        newer_keys += &format!("admin-address = \"{addr}:{}\"\n", super::plan::ADMIN_PORT);
-    }
-    // Always set `guard-timeout` for older releases, because their default is too short for a busy machine.
-    let guard_timeout = match plan.guard_timeout_ms.is_some() || plan.older_bin_dir.is_some() {
-        true => format!("guard-timeout = \"{}ms\"\n", plan.guard_timeout_ms()),
-        false => String::new(),
-    };
-    let announce = match plan.topology.is_lan() {
-        true => "mode = \"lan\"".to_owned(),
-        false => format!("bird-socket = \"{}\"", path("bird.ctl")),
+    let announce = if plan.topology.is_lan() {
+        "mode = \"lan\"".to_owned()
+    } else {
+        format!("bird-socket = \"{}\"", path("bird.ctl"))
     };
     format!(
         "kind = \"node\"\n\
@@ -277,12 +270,16 @@ fn node_file(plan: &Plan, machine: Machine) -> String {
          data-dir = \"{}\"\n\
          admin-socket = \"{}\"\n\
          metrics-address = \"{addr}:{METRICS_PORT}\"\n\
+         backends-address = \"{addr}:{BACKENDS_PORT}\"\n\
+         admin-address = \"{addr}:{ADMIN_PORT}\"\n\
+         discovery-dir = \"{}\"\n\
          max-sessions = {}\n\
-         {guard_timeout}{newer_keys}\n\
+         {optional_keys}\n\
          [announce]\n\
          {announce}\n{peers}",
         path("data"),
         path("admin.sock"),
+        path("discovery"),
         plan.max_sessions.unwrap_or(65_536),
     )
 }
@@ -294,14 +291,6 @@ mod tests {
 
     use super::*;
     use crate::lab::modes;
-
-    #[test]
-    fn default_guard_timeout_is_written_only_for_older_releases() {
-        let (plan, d1) = (Plan::default(), crate::lab::plan::director(1));
-        assert!(!node_file(&plan, d1).contains("guard-timeout"));
-        let key = format!("guard-timeout = \"{}ms\"", plan.guard_timeout_ms());
-        assert!(node_file(&Plan { older_bin_dir: Some("/".into()), ..plan }, d1).contains(&key));
-    }
 
     #[test]
     fn generated_configuration_files_are_valid() {

@@ -22,13 +22,10 @@ pub struct Description {
     /// Unused VIPs, for listeners that users add.
     pub spare_vips: Vec<IpAddr>,
     /// IPv6 VIPs of the lab's own listeners.
-    #[serde(default)]
     pub vips6: Vec<IpAddr>,
     /// Unused IPv6 VIPs, for listeners that users add.
-    #[serde(default)]
     pub spare_vips6: Vec<IpAddr>,
     /// The LIP pools.
-    #[serde(default)]
     pub lip_pools: Vec<String>,
     /// The namespace of the bridge, if the lab has one. Each port has its machine's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -71,10 +68,8 @@ pub struct BackendDescription {
     /// The machine's address.
     pub addr: IpAddr,
     /// The machine's IPv6 address.
-    #[serde(default = "no_address")]
     pub addr6: IpAddr,
     /// The machine's addresses in the subnet that it shares with the directors, IPv4 first.
-    #[serde(default)]
     pub lan: Vec<IpAddr>,
 }
 
@@ -88,7 +83,6 @@ pub struct DirectorDescription {
     /// The machine's address.
     pub addr: IpAddr,
     /// The machine's IPv6 address.
-    #[serde(default = "no_address")]
     pub addr6: IpAddr,
     /// The path of the director's admin socket.
     pub admin_socket: String,
@@ -96,11 +90,6 @@ pub struct DirectorDescription {
     pub metrics: String,
     /// The machine's processes.
     pub pids: Pids,
-}
-
-/// The IPv6 address to assume for a machine in an older lab description, which lacks this field.
-fn no_address() -> IpAddr {
-    std::net::Ipv6Addr::UNSPECIFIED.into()
 }
 
 /// A proxy on a director's machine.

@@ -27,13 +27,11 @@ impl Hooks {
     }
 }
 
-/// Prepares the far ends of a director's links for native XDP. This is needed if the director is configured for native
-/// XDP or starts with an older release. Checksum offload is disabled, so that the director receives finished checksums.
-/// GRO is enabled, because the far end receives the frames of `XDP_TX` only with GRO.
+/// Prepares the far ends of a director's links, if the director is configured for native XDP. Checksum offload is
+/// disabled, so that the director receives finished checksums. GRO is enabled, because the far end receives the frames of
+/// `XDP_TX` only with GRO.
 pub(super) async fn prepare_port(plan: &Plan, machine: Machine, port: &str) -> Result<()> {
-    if machine.kind == MachineKind::Director
-        && (plan.hooks.is_native(machine) || plan.older_bin_dir.is_some())
-    {
+    if machine.kind == MachineKind::Director && plan.hooks.is_native(machine) {
         for netns in plan.far_ends(machine) {
             run_in(&netns, &["ethtool", "-K", port, "tx", "off", "gro", "on"]).await?;
         }

@@ -16,9 +16,10 @@ use crate::command::run_in;
 
 /// The source address of packets to backends, with its prefix length and its interface.
 fn source(plan: &Plan) -> (&'static str, u8, &'static str) {
-    match plan.second_interface {
-        true => ("10.96.0.1", second_lan::PREFIX_LENGTH, second_lan::INTERFACE),
-        false => ("10.76.0.1", PREFIX_LENGTHS.0, DATA_INTERFACE),
+    if plan.second_interface {
+        ("10.96.0.1", second_lan::PREFIX_LENGTH, second_lan::INTERFACE)
+    } else {
+        ("10.76.0.1", PREFIX_LENGTHS.0, DATA_INTERFACE)
     }
 }
 
@@ -80,9 +81,10 @@ fn rules(plan: &Plan, vip: IpAddr, setup: Setup) -> String {
     for backend in plan.backends() {
         write!(backends, "{} : {}, ", backend.number - 1, plan.backend_address(backend)).ok();
     }
-    let choice = match setup.hashes {
-        true => format!("jhash ip saddr . tcp sport mod {count} seed 1"),
-        false => format!("numgen inc mod {count}"),
+    let choice = if setup.hashes {
+        format!("jhash ip saddr . tcp sport mod {count} seed 1")
+    } else {
+        format!("numgen inc mod {count}")
     };
     format!(
         "table ip balancer {{\nchain incoming {{\ntype nat hook prerouting priority dstnat\n\

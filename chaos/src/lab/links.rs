@@ -178,9 +178,10 @@ pub async fn restore_port(netns: &str, port: &str) -> Result<()> {
 pub async fn silence(plan: &Plan, router: Machine, is_silent: bool) -> Result<()> {
     let chain =
         |hook| format!("chain {hook}s {{ type filter hook {hook} priority 0; policy drop; }};");
-    let rules = match is_silent {
-        true => format!("table inet silent {{ {} {} }}", chain("prerouting"), chain("output")),
-        false => "delete table inet silent".to_owned(),
+    let rules = if is_silent {
+        format!("table inet silent {{ {} {} }}", chain("prerouting"), chain("output"))
+    } else {
+        "delete table inet silent".to_owned()
     };
     run_in(&plan.netns(router), &["nft", &rules]).await.map(drop)
 }

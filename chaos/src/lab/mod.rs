@@ -99,18 +99,6 @@ impl LabSpec {
             !self.topology.is_fabric() || self.cluster && self.older_bin_dir.is_none(),
             "several routers are configured by a cluster of this release: leave out --no-cluster and --older-bin-dir"
         );
-        let recent = [
-            (self.modes, "--modes"),
-            (self.proxies, "--proxies"),
-            (self.topology.is_lan(), "--lan"),
-        ];
-        if let Some((_, option)) = recent.into_iter().find(|(is_used, _)| *is_used) {
-            ensure!(
-                !self.older_bin_dir.as_deref().is_some_and(plan::is_early_release),
-                "with {option}, --older-bin-dir must name release 0.3.0 or a later one, including its {}",
-                proxies::PROGRAM
-            );
-        }
         let cluster = ["holdfastd", "holdfast-guard", "holdfast"].iter().filter(|_| self.cluster);
         let agent = [&modes::PROGRAM].into_iter().filter(|_| self.modes);
         let proxy = [&proxies::PROGRAM].into_iter().filter(|_| self.proxies);
@@ -241,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_and_proxies_are_rejected_with_early_release() {
+    fn missing_program_is_named() {
         let spec = LabSpec {
             directors: 3,
             backends: 3,
@@ -259,16 +247,12 @@ mod tests {
             replicate_after: "3s".into(),
             session_copies: None,
             bin_dir: "/".into(),
-            older_bin_dir: Some("/".into()),
+            older_bin_dir: None,
             cluster: false,
             clocks: false,
             own_disk: None,
         };
-        let error = spec.clone().plan().unwrap_err().to_string();
-        assert!(error.contains("with --modes, --older-bin-dir must name release 0.3.0"), "{error}");
-        let error = LabSpec { modes: false, proxies: true, ..spec.clone() }.plan().unwrap_err();
-        assert!(error.to_string().contains("with --proxies, --older-bin-dir"), "{error}");
-        let error = LabSpec { older_bin_dir: None, ..spec }.plan().unwrap_err().to_string();
+        let error = spec.plan().unwrap_err().to_string();
         assert!(error.contains("holdfast-backend is not in /"), "{error}");
     }
 }

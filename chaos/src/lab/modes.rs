@@ -120,7 +120,7 @@ pub fn services(topology: Topology) -> impl Iterator<Item = Service> {
         let tcp = Service { name, variant, protocol, port, backend_port };
         let (name, protocol, port) = (format!("{}-udp", variant.name), Protocol::Udp, UDP_PORT);
         let udp = Service { name, variant, protocol, port, backend_port: port };
-        [Some(tcp), Some(udp).filter(|_| !variant.passes_client_address)].into_iter().flatten()
+        [Some(tcp), (!variant.passes_client_address).then_some(udp)].into_iter().flatten()
     })
 }
 
@@ -209,9 +209,10 @@ mod tests {
     fn backend_listens_on_every_destination_address() {
         for service in services(Topology::Routed) {
             let machine = backend(2);
-            let at = match service.variant.mode.is_direct() {
-                true => service.variant.vip.into(),
-                false => service.backend(machine).ip(),
+            let at = if service.variant.mode.is_direct() {
+                service.variant.vip.into()
+            } else {
+                service.backend(machine).ip()
             };
             let everywhere =
                 [addresses(Topology::Routed, machine), vec![machine.addr().into()]].concat();

@@ -64,28 +64,20 @@ pub struct Plan {
     /// The directors' `max-sessions` setting. `None` selects a small table.
     pub max_sessions: Option<u32>,
     /// The network settings of the directors, clients and backends.
-    #[serde(default)]
     pub sysctls: Sysctls,
     /// The directors' hooks.
-    #[serde(default)]
     pub hooks: Hooks,
     /// Disables the directors' fast lane.
-    #[serde(default)]
     pub no_fast_lane: bool,
     /// The address families that the lab serves.
-    #[serde(default)]
     pub families: Families,
     /// Whether the lab has listeners for every forwarding mode.
-    #[serde(default)]
     pub modes: bool,
     /// Whether each director's machine also runs a proxy.
-    #[serde(default)]
     pub proxies: bool,
     /// How the machines are connected.
-    #[serde(default)]
     pub topology: Topology,
     /// MTU of all links.
-    #[serde(default = "default_mtu")]
     pub mtu: u16,
     /// The `replicate-after` setting of the lab's listeners.
     pub replicate_after: String,
@@ -94,22 +86,16 @@ pub struct Plan {
     /// The directory that contains `holdfastd`, `holdfast-guard` and `holdfast`.
     pub bin_dir: PathBuf,
     /// The directory of an older release's binaries. If it is set, the directors initially run that release.
-    #[serde(default)]
     pub older_bin_dir: Option<PathBuf>,
     /// The directors that run the older release.
-    #[serde(default)]
     pub older: BTreeSet<u8>,
     /// Whether the wall clock of each daemon can be set.
-    #[serde(default)]
     pub clocks: bool,
     /// The number of the director, if any, whose data directory is a separate disk that a test can fill or freeze.
-    #[serde(default)]
     pub own_disk: Option<u8>,
     /// Whether the backends and the LIPs of a LAN are behind a second data interface.
-    #[serde(default)]
     pub second_interface: bool,
     /// Whether the directors' machines have [containers](super::containers), clients and backends.
-    #[serde(default)]
     pub has_tenants: bool,
     /// The PID and start time (clock ticks since boot) of the process that created the lab.
     pub owner: (u32, u64),
@@ -118,15 +104,6 @@ pub struct Plan {
     pub persistent: bool,
     /// Whether creating the lab turned /run/netns into a mount point. If so, removing the lab unmounts it.
     pub made_netns_mount: bool,
-}
-
-fn default_mtu() -> u16 {
-    1500
-}
-
-/// Whether `bin_dir` holds a release older than 0.3.0. Such releases have no proxy.
-pub fn is_early_release(bin_dir: &Path) -> bool {
-    !bin_dir.join("holdfast-proxy").is_file()
 }
 
 impl Plan {
@@ -204,11 +181,6 @@ impl Plan {
         older.unwrap_or(&self.bin_dir).join("holdfastd")
     }
 
-    /// Whether the directors start with a release before 0.3.0.
-    pub fn starts_with_early_release(&self) -> bool {
-        self.older_bin_dir.as_deref().is_some_and(is_early_release)
-    }
-
     /// A director's admin socket.
     pub fn admin_socket(&self, machine: Machine) -> PathBuf {
         self.file(&machine.name(), "admin.sock")
@@ -242,9 +214,10 @@ impl Plan {
 
     /// The address at which the directors reach a backend.
     pub fn backend_address(&self, machine: Machine) -> IpAddr {
-        match self.second_interface {
-            true => second_lan::address(machine).into(),
-            false => self.families.backend_address(machine),
+        if self.second_interface {
+            second_lan::address(machine).into()
+        } else {
+            self.families.backend_address(machine)
         }
     }
 

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use holdfast_admin::NodeStatus;
-use holdfast_schema::format::Format;
 use holdfast_schema::protection::Shortfall::{SoleDirector, SoleDomain};
 
 use super::Plan;
@@ -12,7 +11,7 @@ use super::cluster::SETTLE_TIMEOUT;
 use crate::admin;
 use crate::wait::until;
 
-/// A failure within three seconds of a recovery counts as flapping, and quadruples the time until the next recovery.
+/// A failure within three seconds of a recovery counts as flapping, and quadruples the length of an isolation.
 const FLAPPING: Duration = Duration::from_secs(3);
 
 /// Tracks for how long a cluster has been protected, so that successive faults stay independent.
@@ -40,8 +39,8 @@ pub fn check_protection(node: &NodeStatus) -> Result<()> {
     Ok(())
 }
 
-/// Waits until every director reports protection, unless an older release's format has none. Returns the format.
-pub async fn wait(plan: &Plan) -> Result<Format> {
+/// Waits until every director reports protection.
+pub async fn wait(plan: &Plan) -> Result<()> {
     until("new connections are protected", SETTLE_TIMEOUT, async || check(plan).await).await
 }
 
@@ -49,23 +48,17 @@ pub async fn wait(plan: &Plan) -> Result<Format> {
 pub async fn wait_until_steady(plan: &Plan) -> Result<()> {
     let mut steadiness = Steadiness::default();
     until("the protection is steady", SETTLE_TIMEOUT, async || {
-        steadiness.observe(check(plan).await.map(drop))
+        steadiness.observe(check(plan).await)
     })
     .await
 }
 
-async fn check(plan: &Plan) -> Result<Format> {
-    let mut format = Format::FIRST;
+async fn check(plan: &Plan) -> Result<()> {
     for machine in plan.directors() {
         let status = admin::status(&plan.admin_socket(machine)).await?;
         let cluster = status.cluster.context("a director is not in the cluster")?;
-        let Some(formats) = &cluster.format else { continue };
-        format = formats.in_use;
-        let expected = if plan.older_bin_dir.is_some() { format } else { formats.newest };
-        if expected >= Format::ELEVENTH {
-            let node = cluster.nodes.iter().find(|node| node.name == machine.name());
-            check_protection(node.context("a director is not a member")?)?;
-        }
+        let node = cluster.nodes.iter().find(|node| node.name == machine.name());
+        check_protection(node.context("a director is not a member")?)?;
     }
-    Ok(format)
+    Ok(())
 }

@@ -132,11 +132,7 @@ pub async fn start(plan: &Plan, machine: Machine) -> Result<()> {
     let drain_timeout = format!("{DRAIN_TIMEOUT_MS}ms");
     let files = plan.dir().display().to_string();
     let mut argv = vec![program.as_str(), "run", "--state-dir", &state, "--user", USER];
-    // Pass `--files-dir` only if the proxy supports it, because an upgrade test starts with an older release.
-    let help = tokio::process::Command::new(&program).args(["run", "--help"]).output().await?;
-    if String::from_utf8_lossy(&help.stdout).contains("--files-dir") {
-        argv.extend(["--files-dir", &files]);
-    }
+    argv.extend(["--files-dir", &files]);
     argv.extend(["--threads", "1", "--log-dir", &access_logs, "--drain-timeout", &drain_timeout]);
     let (netns, log) = (plan.netns(machine), log(plan, machine));
     let pid = spawn(&netns, &argv, Priority::Normal, &log, &[("RUST_BACKTRACE", "1")]).await?;

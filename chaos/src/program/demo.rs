@@ -50,9 +50,10 @@ pub async fn run(demo: Demo) -> Result<ExitCode> {
         options.topology.get_or_insert(lab::Topology::TwoRouters);
     }
     let plan = options.spec(true)?.plan()?;
-    let steps = match demo.steps.is_empty() {
-        true => steps::demo(plan.topology, plan.directors.len()),
-        false => demo.steps.clone(),
+    let steps = if demo.steps.is_empty() {
+        steps::demo(plan.topology, plan.directors.len())
+    } else {
+        demo.steps.clone()
     };
     if let Some(step) = steps.iter().find(|s| s.needs_matrix_lab()) {
         bail!(

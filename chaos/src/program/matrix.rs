@@ -9,8 +9,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use holdfast_admin::SessionList;
 
-use super::testbeds::{Job, jobs, one_lab};
+use super::testbeds::{Job, jobs, one_lab, random};
 use crate::args::Chaos;
 use crate::clock::now_ms;
 use crate::interrupt::{Outcome, run_interruptible};
@@ -31,11 +32,15 @@ use crate::scenario::table::{
     AGE_HEAD, AGE_INTRO, age_rows, aligned, by_mode, unconnected, verdict_label,
 };
 use crate::scenario::{replicate_after_ms, run_scenario};
+use crate::wait::until_every;
 use crate::{doctor, files, html};
 
 /// The maximum number of lost connections per lab for which `holdfast explain` is run, and the timeout of each call.
 const EXPLAINED_LOSSES: usize = 5;
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The time within which sessions must end. It exceeds the idle timeout of UDP, but not that of TCP.
+const SESSIONS_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs the matrix, reports the results and cleans up.
 pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
@@ -46,9 +51,14 @@ pub async fn chaos(chaos: Chaos) -> Result<ExitCode> {
         None => 1..=chaos.seeds,
     };
     let topology = chaos.lab_options().topology();
-    let jobs = match chaos.one_lab {
-        true => seeds.map(|seed| one_lab(topology, chaos.directors, &chaos.faults, seed)).collect(),
-        false => jobs(topology, chaos.directors, &chaos.faults, seeds),
+    let jobs = match chaos.random {
+        Some(count) => {
+            seeds.map(|seed| Ok(random(topology, chaos.directors, count.into(), seed))).collect()
+        }
+        None if chaos.one_lab => {
+            seeds.map(|seed| one_lab(topology, chaos.directors, &chaos.faults, seed)).collect()
+        }
+        None => jobs(topology, chaos.directors, &chaos.faults, seeds),
     }?;
     let repro = ReproCommand::from_args("chaos", std::env::args());
     let command = command(&chaos, &repro);
@@ -135,7 +145,8 @@ async fn run_job(
         young: YoungLoad::for_matrix(chaos.young),
     };
     *current_run.borrow_mut() = Some(plan.run.clone());
-    let command = repro.command(&[("SEED", job.seed.to_string()), ("FAULTS", joined(&job.faults))]);
+    let faults = if chaos.random.is_some() { String::new() } else { joined(&job.faults) };
+    let command = repro.command(&[("SEED", job.seed.to_string()), ("FAULTS", faults)]);
     let environment = environment::capture(&plan, chaos.commit.as_deref(), command);
     let progress = Progress::start(true);
     let ended = run_scenario(plan.clone(), settings, job.faults, progress, began_ms).await;
@@ -146,6 +157,12 @@ async fn run_job(
     report.lab = job.testbed.name.into();
     report.environment = Environment { load_after: environment::load(), ..environment };
     explain_losses(&plan, &report).await;
+    if chaos.random.is_some()
+        && let Err(error) = wait_until_sessions_end(&plan).await
+    {
+        report.verdict = Verdict::Fail;
+        report.reason = format!("{error:#}; {}", report.reason);
+    }
     if report.verdict != Verdict::Pass || chaos.keep_logs.is_some() {
         let to = chaos
             .keep_logs
@@ -163,6 +180,19 @@ async fn run_job(
         report.reason
     );
     Ok(report)
+}
+
+/// Waits until the sessions of the clients, which have exited, have ended.
+async fn wait_until_sessions_end(plan: &Plan) -> Result<()> {
+    let director = plan.directors().next().context("the lab has no director")?;
+    until_every("no session is left", SESSIONS_TIMEOUT, Duration::from_secs(2), async || {
+        let list = cluster::holdfast(plan, director, &["session", "list"]).await?;
+        let SessionList { sessions, missing, .. } = serde_json::from_str(&list)?;
+        ensure!(missing.is_empty(), "no answer from {missing:?}");
+        ensure!(sessions.is_empty(), "{} remain, such as {:?}", sessions.len(), sessions[0]);
+        Ok(())
+    })
+    .await
 }
 
 /// Runs `holdfast explain` for a few connections whose loss was not permitted, starting with the last step. Saves the
@@ -218,7 +248,6 @@ fn combine(command: &str, runs: &[Report], took_ms: u64) -> MatrixReport {
         let at = faults.iter().position(|f| f.name == step.name).unwrap_or_else(|| {
             let ages = Age::ALL.map(|age| AgeReport {
                 excess: Some(0),
-                silent_reset: Some(0),
                 ..AgeReport::new(age, rule(step.name, age).text())
             });
             faults.push(FaultReport {
@@ -257,7 +286,9 @@ fn combine(command: &str, runs: &[Report], took_ms: u64) -> MatrixReport {
     let reason = if reasons.is_empty() {
         let happened: u64 = faults.iter().map(|f| f.happened).sum();
         let mut totals = LossTotals::default();
-        faults.iter().for_each(|f| totals.add(f.name, &f.ages));
+        for f in faults.iter() {
+            totals.add(f.name, &f.ages);
+        }
         format!(
             "{happened} faults, and no connection that had to survive was lost{}{}",
             totals.reason_suffix(),

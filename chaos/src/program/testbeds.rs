@@ -1,8 +1,10 @@
 //! Assigns the faults of the matrix to labs.
 
 use anyhow::{Result, bail};
+use clap::ValueEnum;
 
 use crate::lab::Topology;
+use crate::scenario::draws::Draw;
 use crate::scenario::steps::{self, StepName};
 
 /// A lab, and the faults that are injected in it, one after another.
@@ -250,6 +252,30 @@ pub(super) fn one_lab(
     Ok(Job { seed, testbed: &THREE, directors, faults: faults.to_vec() })
 }
 
+/// Returns a job with `count` faults that the seed draws from all that one lab can repeat. Each occurs once before any
+/// recurs.
+pub(super) fn random(topology: Topology, size: Option<u8>, count: usize, seed: u64) -> Job {
+    let directors = MACHINES.initial_directors(size);
+    let is_repeatable = |step: &StepName| {
+        step.added_directors() == 0
+            && !step.changes_release()
+            && step.check_topology("", topology).is_ok()
+            && steps::check("", &[*step], directors.into()).is_ok()
+    };
+    let round = |nth| {
+        let mut all =
+            Vec::from_iter(StepName::value_variants().iter().copied().filter(is_repeatable));
+        all.sort_by_key(|step| Draw { seed, step: *step, nth }.sort_key(0));
+        all
+    };
+    let mut faults = Vec::new();
+    for fault in (0..).flat_map(round).take(count) {
+        faults.push(fault);
+        faults.extend((fault == StepName::DrainNode).then_some(StepName::UndrainNode));
+    }
+    Job { seed, testbed: &MACHINES, directors, faults }
+}
+
 #[cfg(test)]
 mod tests {
     use clap::ValueEnum;
@@ -339,6 +365,17 @@ mod tests {
                 }
                 directors += fault.added_directors() as u8;
             }
+        }
+    }
+
+    #[test]
+    fn random_faults_follow_the_seed_and_include_every_kind() {
+        for topology in [Topology::default(), Topology::Lan] {
+            let faults = |seed| random(topology, None, 60, seed).faults;
+            assert!(faults(1) == faults(1) && faults(1) != faults(2));
+            steps::check("", &faults(1), 3).unwrap();
+            let mut wanted = [MACHINES, FLOODS].into_iter().flat_map(|testbed| testbed.faults);
+            assert!(wanted.all(|fault| faults(1).contains(fault)));
         }
     }
 }

@@ -47,10 +47,7 @@ pub fn count_by_age(
     limits: &SilenceLimits,
 ) -> (Vec<AgeReport>, Vec<LostConnection>) {
     let within = |at: &u64| (facts.begin_ms..until).contains(at);
-    let mut ages = Age::ALL.map(|age| AgeReport {
-        silent_reset: Some(0),
-        ..AgeReport::new(age, facts.rule(age).text())
-    });
+    let mut ages = Age::ALL.map(|age| AgeReport::new(age, facts.rule(age).text()));
     let mut losses = Vec::new();
     for record in records {
         let Some(age) = age(record, facts, until, params, limits) else { continue };
@@ -90,7 +87,7 @@ pub fn count_by_age(
         cohort.moved_lost += u64::from(moved);
         cohort.reset += u64::from(lost.cause == LossCause::Reset);
         let late = u64::from(lost.cause == LossCause::SilentThenReset);
-        cohort.silent_reset = cohort.silent_reset.map(|sum| sum + late);
+        cohort.silent_reset += late;
         cohort.not_covered += u64::from(!covered);
         losses.push(lost);
     }
@@ -357,7 +354,7 @@ mod tests {
         let (ages, lost) =
             count_by_age(&records, &facts, u64::MAX, &PARAMS, &SilenceLimits::default());
         let young = &ages[Age::Young as usize];
-        assert_eq!((young.lost, young.reset, young.silent_reset), (2, 1, Some(1)));
+        assert_eq!((young.lost, young.reset, young.silent_reset), (2, 1, 1));
         let evaluate = |id| lost.iter().find(|l| l.id == id).map(|l| (l.cause, l.at_ms));
         assert_eq!(evaluate(1), Some((LossCause::Reset, 9_499)));
         assert_eq!(evaluate(2), Some((LossCause::SilentThenReset, 500)));
@@ -370,9 +367,10 @@ mod tests {
             let mut records: Vec<Record> = (11..=2_011).map(|id| record(id, 9_990)).collect();
             records[2_000] = record(2_011, 9_000);
             for (record, n) in records.iter_mut().rev().zip(0..) {
-                match n <= newborn {
-                    true => record.failed(10_400, "exchanging: early eof", None),
-                    false => record.finished(10_400),
+                if n <= newborn {
+                    record.failed(10_400, "exchanging: early eof", None)
+                } else {
+                    record.finished(10_400)
                 }
             }
             let facts = facts(StepName::KillInSynFlood);

@@ -51,7 +51,7 @@ impl Timers {
             StepName::DamageLog => EXIT_MS,
             // The guard may detect a hang up to a quarter of `guard-timeout` late.
             StepName::HangDaemon | StepName::FreezeFollower => self.guard_timeout_ms * 5 / 4,
-            // On a LAN, peers detect the loss after 350 ms, plus the amount by which `guard-timeout` exceeds 200 ms.
+            // On a LAN, peers detect the loss within 350 ms in any format, plus the amount by which `guard-timeout` exceeds 200 ms.
             StepName::LoseMachine if self.is_lan => self.guard_timeout_ms.max(200) + 150,
             StepName::LoseMachine | StepName::LoseRack => BFD_MS,
             _ if step.breaks_path() => BFD_MS,

@@ -22,17 +22,17 @@ impl Draw {
     /// Sorts the candidates into a pseudo-random order. The step takes its targets from the front.
     pub fn order(self, candidates: impl IntoIterator<Item = Machine>) -> Vec<Machine> {
         let mut order: Vec<Machine> = candidates.into_iter().collect();
-        order.sort_by_cached_key(|machine| (self.sort_key(*machine), *machine));
+        order.sort_by_cached_key(|machine| (self.sort_key(machine.number), *machine));
         order
     }
 
-    /// The director's sort key.
-    fn sort_key(self, machine: Machine) -> u64 {
+    /// The sort key of the director with this number. With 0, it orders the steps themselves.
+    pub fn sort_key(self, number: u8) -> u64 {
         let parts = [
             &self.seed.to_le_bytes()[..],
             self.step.name().as_bytes(),
             &self.nth.to_le_bytes(),
-            &[machine.number],
+            &[number],
         ];
         // Use FNV-1a, because it gives the same hash on every machine and in every version.
         let hash = parts.concat().iter().fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {

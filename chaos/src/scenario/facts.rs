@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use super::faults::{ConnectFailureRule, LossRule, connect_failure_rule, rule};
-use super::old_format;
 use super::report::Age;
 use super::steps::StepName;
 use super::verdict::MARGIN_MS;
@@ -42,8 +41,6 @@ pub struct StepFacts {
     pub failed: BTreeSet<String>,
     /// Whether the step left no director serving.
     pub no_survivor: bool,
-    /// Whether the cluster's format was below 11.
-    pub is_old_format: bool,
     /// The router's path for each connection just before the step.
     pub before: Paths,
     /// The router's path for each connection once the step had taken effect.
@@ -83,7 +80,6 @@ impl StepFacts {
             bfd_ms: None,
             failed: BTreeSet::from(["d1".into()]),
             no_survivor: false,
-            is_old_format: false,
             before: Paths::new(),
             after: Paths::new(),
             moves: Moves::new(),
@@ -126,7 +122,7 @@ impl StepFacts {
 
     /// Returns the rule for the losses that this step permits in one age group.
     pub fn rule(&self, age: Age) -> LossRule {
-        if self.is_old_format { old_format::rule(self.name, age) } else { rule(self.name, age) }
+        rule(self.name, age)
     }
 
     /// Whether every established connection must survive this step.

@@ -122,7 +122,9 @@ pub fn description(step: StepName) -> &'static str {
         StepName::Reconfigure => {
             "the certificate is replaced, and four changes of the HTTPS listeners' rules and groups are applied"
         }
-        StepName::UpgradeProxies => "every proxy hands its sockets to a new process, and drains",
+        StepName::UpgradeProxies => {
+            "every proxy hands its sockets to a new process, and keeps its connections"
+        }
         StepName::RestartProxy => "SIGTERM of a proxy that has not been drained",
         StepName::KillInAckFlood => "kill -9 of a daemon during a flood of forged ACKs",
         StepName::KillInResetFlood => "kill -9 of a daemon during a flood of forged resets",
@@ -204,10 +206,8 @@ impl LossRule {
                 )
             }
             LossRule::AtRisk(PermittedLoss { reason, all, reset, one_in }) => {
-                let scope = match all {
-                    true => "",
-                    false => " of those that may have used an affected director",
-                };
+                let scope =
+                    if all { "" } else { " of those that may have used an affected director" };
                 let resets = if reset { "" } else { ", but none by a reset" };
                 let others = if all { "" } else { "; no others may be lost" };
                 format!(
@@ -218,11 +218,10 @@ impl LossRule {
         }
     }
 
-    /// The reason why the rule permits losses. `NoLoss` has a reason too, because a report may describe a cluster of
-    /// an older release.
+    /// The reason why the rule permits losses.
     pub fn reason(self) -> String {
         match self {
-            LossRule::NoLoss => "permitted below format 11".into(),
+            LossRule::NoLoss => "no loss is permitted".into(),
             LossRule::AtMost(per_mille) => {
                 format!("at most {per_mille} in 1000 of those that changed director")
             }

@@ -13,7 +13,6 @@ pub mod fast_lane;
 pub mod faults;
 pub mod inject;
 pub mod loss_totals;
-mod old_format;
 pub mod overview;
 pub mod progress;
 pub mod queries;

@@ -60,7 +60,7 @@ pub fn evaluate(report: &mut Report, log: &QueryLog, facts: &[StepFacts]) {
         let sent = unanswered + count(&log.answered_ms, &period);
         let outage = outage(facts);
         let in_outage = count(&log.unanswered_ms, &(outage.start..outage.end.min(period.end)));
-        let queries = QueryReport { sent, unanswered, in_outage, limit: Some(LIMIT) };
+        let queries = QueryReport { sent, unanswered, in_outage, limit: LIMIT };
         if queries.exceeds_limit() {
             let beyond = if outage.is_empty() { "" } else { " outside its outage" };
             failures.push(format!(
@@ -84,10 +84,8 @@ pub fn worsen(report: &mut Report, verdict: Verdict, reasons: &[String]) {
         return;
     }
     let reasons = reasons.join("; ");
-    report.reason = match report.verdict == verdict {
-        true => format!("{}; {reasons}", report.reason),
-        false => reasons,
-    };
+    report.reason =
+        if report.verdict == verdict { format!("{}; {reasons}", report.reason) } else { reasons };
     report.verdict = verdict;
 }
 

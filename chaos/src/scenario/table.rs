@@ -200,7 +200,7 @@ pub fn queries<'a>(steps: impl IntoIterator<Item = &'a StepReport>) -> String {
         let counts = [total.sent, total.unanswered, total.in_outage, total.unexplained()];
         let mut row = vec![fault.name.name().to_owned()];
         row.extend(counts.map(|count| count.to_string()));
-        row.push(total.limit.map_or("-".into(), |limit| format!("{limit}{mark}")));
+        row.push(format!("{}{mark}", total.limit));
         rows.push(row);
     }
     let intro = "\nDNS-like queries: each is a new UDP flow, sent once. In outage: sent while the router still used a\n\

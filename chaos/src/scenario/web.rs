@@ -68,9 +68,10 @@ impl WebTraffic {
         let lost_by_director = !facts.name.is_kill_daemon()
             && failure.opened_ms <= facts.repaired_ms
             && matches!(facts.rule(age), LossRule::AtRisk(_));
-        match failure.cause != Cause::WrongAnswer && (lost_with_machine || lost_by_director) {
-            true => Class::Permitted,
-            false => Class::Failed,
+        if failure.cause != Cause::WrongAnswer && (lost_with_machine || lost_by_director) {
+            Class::Permitted
+        } else {
+            Class::Failed
         }
     }
 
@@ -294,14 +295,13 @@ mod tests {
     }
 
     #[test]
-    fn table_and_page_sum_the_runs() {
+    fn table_sums_the_runs() {
         let failures = [closed(), Failure { proxy: source(2), ..closed() }];
         let report = evaluate(&traffic(&failures), StepFacts::for_test(StepName::DrainNode, BEGIN));
         let text = table::web(report.steps.iter().chain(&report.steps));
         let row: Vec<&str> = text.lines().last().unwrap().split_whitespace().collect();
         assert_eq!(row, ["websocket", "2", "0", "2", "0", "2"]);
         assert!(table::render(&report).contains("websocket through d2"));
-        assert!(crate::html::render_run(&report).contains("<td class=\"n bad\">1</tr>"));
         assert_eq!(table::web(&[StepReport::test_crash()]), "");
     }
 }

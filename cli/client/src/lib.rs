@@ -122,12 +122,10 @@ impl Client {
             *request.headers_mut() = self.headers.clone();
             let stream = directors.connect_to(index).await?;
             let response = exchange(stream, &directors.addresses[index], request).await;
-            match response.map_err(|f| f.message().to_owned())?.headers().contains_key(STALE_HEADER)
-            {
-                true => {
-                    Err("no contact with a leader; it gives every token the role viewer".to_owned())
-                }
-                false => Ok(()),
+            if response.map_err(|f| f.message().to_owned())?.headers().contains_key(STALE_HEADER) {
+                Err("no contact with a leader; it gives every token the role viewer".to_owned())
+            } else {
+                Ok(())
             }
         };
         let errors =

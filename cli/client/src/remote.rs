@@ -83,7 +83,7 @@ impl Directors {
             verify(authority, leaf, chain, now)
         });
         let mut config =
-            ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+            ClientConfig::builder_with_provider(Arc::new(holdfast_common::tls::provider()))
                 .with_protocol_versions(&[&rustls::version::TLS13])
                 .map_err(|e| Failure::error(format!("cannot configure TLS: {e}"), ""))?
                 .dangerous()

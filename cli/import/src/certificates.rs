@@ -1,6 +1,6 @@
 //! Names the certificates and other files that the imported file refers to, and writes notes on how to store them.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use super::Class;
 use super::build::Names;
@@ -20,6 +20,15 @@ const MAX_HOSTS: usize = 100;
 pub struct Certificates {
     names: Names,
     by_arguments: HashMap<String, String>,
+    hosts: HashMap<String, BTreeSet<String>>,
+}
+
+impl Certificates {
+    /// The host names for which the imported file uses a certificate, as far as they are known.
+    pub fn hosts(&self, name: &str) -> &BTreeSet<String> {
+        static NONE: BTreeSet<String> = BTreeSet::new();
+        self.hosts.get(name).unwrap_or(&NONE)
+    }
 }
 
 impl Context<'_> {
@@ -33,6 +42,10 @@ impl Context<'_> {
     ) -> String {
         let arguments = format!("--chain {} --key {}", quoted(chain), quoted(key));
         let name = self.stored(origin, chain, arguments.clone());
+        let served = self.certificates.hosts.entry(name.clone()).or_default();
+        served.extend(hosts.iter().map(|host| host.to_ascii_lowercase()));
+        // The empty name stands for names that are not known.
+        served.extend(hosts.is_empty().then(String::new));
         if let Some(lineage) = certbot_lineage(chain) {
             let hosts = hosts.iter().chain(hosts.is_empty().then_some(&lineage));
             let hosts = Vec::from_iter(hosts.take(MAX_HOSTS).map(|host| quoted(host))).join(",");
@@ -83,7 +96,7 @@ impl Context<'_> {
         let stem =
             last.rsplit_once('.').filter(|_| !extension.is_empty()).map_or(last, |parts| parts.0);
         let stem = String::from_iter(stem.replace('.', "-").chars().take(32));
-        let Certificates { names, by_arguments } = &mut self.certificates;
+        let Certificates { names, by_arguments, .. } = &mut self.certificates;
         let name =
             by_arguments.entry(format!("file {source}")).or_insert_with(|| names.unique(&stem));
         let name = format!("{name}{extension}");
@@ -103,7 +116,7 @@ impl Context<'_> {
             Some(stem) if GENERIC_STEMS.contains(&stem) => parts.next().unwrap_or(stem),
             _ => stem.unwrap_or(last),
         };
-        let Certificates { names, by_arguments } = &mut self.certificates;
+        let Certificates { names, by_arguments, .. } = &mut self.certificates;
         let name =
             by_arguments.entry(arguments.clone()).or_insert_with(|| names.unique(wanted)).clone();
         let folder = match stem {
@@ -131,8 +144,9 @@ fn certbot_lineage(file: &str) -> Option<&str> {
 /// Quotes a path, so that it stays one word when the command is pasted into a shell.
 fn quoted(path: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
-    match path.chars().all(is_plain) && !path.is_empty() {
-        true => path.to_owned(),
-        false => format!("'{}'", path.replace('\'', "'\\''")),
+    if path.chars().all(is_plain) && !path.is_empty() {
+        path.to_owned()
+    } else {
+        format!("'{}'", path.replace('\'', "'\\''"))
     }
 }

@@ -4,12 +4,13 @@ use std::collections::{BTreeSet, HashMap};
 use std::iter::successors;
 use std::ops::RangeInclusive;
 
+use holdfast_common::text::printable;
 use holdfast_schema::config::{closest, limits};
 
 use super::certificates::Certificates;
 use super::notes::{Class, Note};
 use super::statement::{Origin, Place, Statement, Tree, is_one_of};
-use super::text::{decode, printable};
+use super::text::decode;
 use super::{Error, Options, values};
 
 /// The maximum size of a file together with its includes and the values of its variables.

@@ -42,6 +42,7 @@ mod tests;
 
 use std::net::IpAddr;
 
+use holdfast_common::text::printable;
 use holdfast_config::check_cluster;
 use holdfast_schema::config::NumberSet;
 use holdfast_schema::flow::Protocol;
@@ -50,7 +51,6 @@ use holdfast_schema::prefix::Prefix;
 use context::Context;
 pub use context::{Files, MAX_BYTES, NO_MATCH};
 pub use notes::{Class, Note, report};
-pub use text::printable;
 pub use values::mark as parse_mark;
 
 /// The programs whose configuration can be imported.
@@ -153,6 +153,8 @@ const BUG_HINT: &str = "this is a bug in `holdfast import`; please report it wit
 pub struct Imported {
     pub program: Program,
     pub text: String,
+    /// A line for each site, which says whether it serves.
+    pub sites: Vec<String>,
 }
 
 /// Translates the file `name` with contents `bytes`. The notes are returned even if the import fails, because they may
@@ -170,10 +172,8 @@ pub fn import(
 
 fn translate(context: &mut Context<'_>, name: &str, bytes: &[u8]) -> Result<Imported, Error> {
     let source = context.add_file(name, bytes)?;
-    let error = |message: &str, hint| Error {
-        message: format!("{}: {message}", text::printable(name)),
-        hint,
-    };
+    let error =
+        |message: &str, hint| Error { message: format!("{}: {message}", printable(name)), hint };
     let program = context.options.from.or_else(|| Program::detect(&source.text)).ok_or_else(|| {
         error(
             "the file is not recognised as a configuration of keepalived, IPVS, haproxy or nginx",
@@ -205,11 +205,10 @@ fn translate(context: &mut Context<'_>, name: &str, bytes: &[u8]) -> Result<Impo
     let is_lan = model.lan.is_some();
     let built = build::build(context, model)?;
     if built.spec.listeners.is_empty() {
-        let hint = match is_lan {
-            true => {
-                "name the ports that the machines serve on the floating address, as in `--ports 80,443`"
-            }
-            false => "see the notes; if the format is wrong, name it with `--from`",
+        let hint = if is_lan {
+            "name the ports that the machines serve on the floating address, as in `--ports 80,443`"
+        } else {
+            "see the notes; if the format is wrong, name it with `--from`"
         };
         return Err(error(
             &format!("the file has no {} service that can become a listener", program.name()),
@@ -221,10 +220,12 @@ fn translate(context: &mut Context<'_>, name: &str, bytes: &[u8]) -> Result<Impo
         return Err(error("the cluster file would be larger than 8 MiB", context::SPLIT_HINT));
     }
     match check_cluster(&text, "result") {
-        Ok(checked) if checked.spec == built.spec => Ok(Imported { program, text }),
+        Ok(checked) if checked.spec == built.spec => {
+            Ok(Imported { program, text, sites: built.verdicts })
+        }
         Ok(_) => Err(error("the result does not have the intended settings", BUG_HINT)),
         Err(errors) => {
-            let first = errors.0.first().map(|e| text::printable(&e.message)).unwrap_or_default();
+            let first = errors.0.first().map(|e| printable(&e.message)).unwrap_or_default();
             Err(error(&format!("the result is invalid: {first}"), BUG_HINT))
         }
     }

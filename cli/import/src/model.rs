@@ -271,6 +271,7 @@ impl Pool {
         server_name: Option<&str>,
     ) {
         let group = &mut self.connection;
+        group.backend_unverified = ca.is_none();
         (group.backend_tls, group.backend_ca) = (true, ca);
         group.backend_server_name = server_name.map(str::to_owned);
         if !is_valid(group) {

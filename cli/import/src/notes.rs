@@ -1,9 +1,11 @@
 //! Defines the notes that list every difference between the imported file and the cluster file.
 
+use std::collections::{HashMap, HashSet};
+
 use super::model::{FORGEABLE_REASON, SERVER_NAME_REASON};
 
 /// The kinds of note.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Class {
     /// The cluster file has an example address that the operator must replace.
     Placeholder,
@@ -87,16 +89,32 @@ impl Note {
     }
 }
 
-/// Formats the notes, one on each line, followed by their counts. Harmless notes are only counted, unless `lists_all`.
+/// Formats the notes, followed by their counts. A note that applies in several places has one line. Harmless notes are
+/// only counted, unless `lists_all`.
 pub fn report(notes: &[Note], lists_all: bool) -> String {
-    let count = |class| notes.iter().filter(|note| note.class == class).count();
-    let line = |Note { file, line, class, setting, reason, .. }: &Note| {
-        format!("{file}:{line}: {}: `{setting}`: {reason}\n", class.label())
-    };
-    let mut listed =
-        Vec::from_iter(notes.iter().filter(|note| lists_all || note.class != Class::NotNeeded));
-    listed.sort_by_key(|note| note.rank());
-    let mut out: String = listed.into_iter().map(line).collect();
+    let mut distinct: Vec<(&Note, HashSet<_>)> = Vec::new();
+    let mut positions = HashMap::new();
+    for note in notes {
+        let key = (note.class, &note.setting, &note.reason);
+        let position = *positions.entry(key).or_insert(distinct.len());
+        if position == distinct.len() {
+            distinct.push((note, HashSet::new()));
+        }
+        distinct[position].1.insert((&note.file, note.line));
+    }
+    distinct.sort_by_key(|(note, _)| note.rank());
+    let mut out = String::new();
+    for (Note { file, line, class, setting, reason, .. }, places) in &distinct {
+        if lists_all || *class != Class::NotNeeded {
+            let others = if places.len() > 1 {
+                format!(" ({} places)", places.len())
+            } else {
+                String::new()
+            };
+            out += &format!("{file}:{line}: {}: `{setting}`{others}: {reason}\n", class.label());
+        }
+    }
+    let count = |class| distinct.iter().filter(|(note, _)| note.class == class).count();
     let counts =
         Class::ALL.map(|class| format!("{} {}", class.label().to_lowercase(), count(class)));
     out += &format!("notes: {}", counts.join(", "));

@@ -1,23 +1,16 @@
-//! Decodes files in the common text encodings, and makes their text safe to print.
+//! Decodes files in the common text encodings, and splits and shortens their text.
+
+use encoding_rs::{UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
 
 /// Decodes UTF-8, UTF-16 or Latin-1. Normalizes line endings to `\n`, and Unicode spaces to ASCII spaces.
 pub fn decode(bytes: &[u8]) -> String {
-    let utf16 = |unit: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        String::from_utf16_lossy(&units)
+    let unless_marked = match bytes {
+        [_, 0, ..] => UTF_16LE,
+        [0, ..] => UTF_16BE,
+        _ if str::from_utf8(bytes).is_ok() => UTF_8,
+        _ => WINDOWS_1252,
     };
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => utf16(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => utf16(u16::from_be_bytes),
-        _ => {
-            let mut text = String::new();
-            for chunk in bytes.utf8_chunks() {
-                text.push_str(chunk.valid());
-                text.extend(chunk.invalid().iter().map(|byte| char::from(*byte)));
-            }
-            text
-        }
-    };
+    let (text, _, _) = unless_marked.decode(bytes);
     // A lone carriage return ends a line only in a file without line feeds, so that line numbers match an editor's.
     let carriage_return = if text.contains('\n') { None } else { Some('\n') };
     let normalized = |c: char| match c {
@@ -28,18 +21,6 @@ pub fn decode(bytes: &[u8]) -> String {
         c => Some(c),
     };
     text.chars().filter_map(normalized).collect()
-}
-
-/// Escapes the characters that could control a terminal, reorder text or end a line.
-pub fn printable(text: &str) -> String {
-    let mut out = String::new();
-    for c in text.chars() {
-        match c {
-            '"' | '\'' | '\\' => out.push(c),
-            c => out.extend(c.escape_debug()),
-        }
-    }
-    out
 }
 
 /// Joins words with spaces, and shortens the result to the length that a note quotes.

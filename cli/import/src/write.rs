@@ -5,7 +5,7 @@
 use std::net::IpAddr;
 
 use holdfast_schema::config::keys::Presence;
-use holdfast_schema::config::{ClusterSpec, HealthSpec, ListenerSpec, Settings};
+use holdfast_schema::config::{ClusterSpec, HealthSpec, ListenerSpec, RuleSpec, Settings};
 use holdfast_schema::prefix::Prefix;
 
 use super::Program;
@@ -54,8 +54,13 @@ fn table<T: Settings>(settings: &T, defaults: &T, comment: &str) -> String {
     format!("\n{}\n{lines}", T::section().title)
 }
 
+fn rule_table(rule: &RuleSpec) -> String {
+    let is_review = rule.name.as_ref().is_some_and(|name| name.starts_with(REVIEW_PREFIX));
+    table(rule, &Default::default(), if is_review { REVIEW_COMMENT } else { "" })
+}
+
 pub fn cluster_file(program: Program, built: &Built) -> String {
-    let Built { spec, placeholders, open_lists } = built;
+    let Built { spec, placeholders, open_lists, .. } = built;
     let comment = |address: IpAddr| {
         placeholders
             .get(&address)
@@ -83,9 +88,14 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
             text.insert_str(at + 1, &closure_comment(open));
         }
         out += &text;
-        for rule in &listener.options.http.rules {
-            let is_review = rule.name.as_ref().is_some_and(|name| name.starts_with(REVIEW_PREFIX));
-            out += &table(rule, &Default::default(), if is_review { REVIEW_COMMENT } else { "" });
+        out.extend(listener.options.http.rules.iter().map(rule_table));
+    }
+    for site in &spec.sites {
+        let placeholder =
+            site.fronts().map(|front| comment(front.ip())).find(|text| !text.is_empty());
+        out += &table(site, &Default::default(), &placeholder.unwrap_or_default());
+        for rule in &site.http.rules {
+            out += &rule_table(rule).replacen("[[listener.", "[[site.", 1);
         }
     }
     for group in &spec.groups {

@@ -107,7 +107,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     }
     let no_change_message = || format!("nothing to change (revision {})", document.revision);
     if changes.is_empty() {
-        super::history::require_confirmed(context, &document).await?;
+        super::history::require_confirmed(context).await?;
         return output.result(&report, no_change_message);
     }
     if stale {
@@ -115,12 +115,11 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     }
     let mut options = args.note.options();
     options.confirm_within_ms = args.confirm_within;
-    let preview = match args.dry_run || needs_confirmation {
-        true => {
-            edit::validate_on_cluster(client, &document, checked.spec.clone(), options.clone())
-                .await?
-        }
-        false => None,
+    let preview = if args.dry_run || needs_confirmation {
+        let spec = checked.spec.clone();
+        Some(edit::validate_on_cluster(client, &document, spec, options.clone()).await?)
+    } else {
+        None
     };
     show_forecast(
         *output,
@@ -128,23 +127,15 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
         &mut report,
     );
     if args.dry_run {
-        let validated = preview.is_some();
-        report["judged"] = validated.into();
-        if !validated && !output.is_json() {
-            output.note(
-                "note: this director runs an older holdfastd, which cannot check whether the cluster would accept the \
-                 change; only the difference was checked",
-            );
-        }
+        report["judged"] = true.into();
         return output.result(&report, || {
-            let verdict = if validated { "the cluster would accept this; " } else { "" };
-            format!("{verdict}nothing was changed (revision {})", document.revision)
+            let revision = document.revision;
+            format!("the cluster would accept this; nothing was changed (revision {revision})")
         });
     }
     if needs_confirmation {
         confirm()?;
     }
-    output.notes(options.unrecorded(&document).as_slice());
     let has_new_addresses = adds_addresses(&document.spec, &checked.spec);
     let response = edit::put(client, &document, checked.spec, options).await;
     let response = response.map_err(|failure| match failure.code() {
@@ -153,6 +144,9 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
         ),
         _ => failure,
     })?;
+    let limits =
+        edit::notes_of(&response).into_iter().filter(|note| note.contains("max-connections"));
+    output.notes(&Vec::from_iter(limits));
     let revision = response.value.revision;
     report["revision"] = revision.into();
     report["done"] = response.json;
@@ -198,9 +192,12 @@ pub async fn compare(context: &Context, path: &Path) -> Result<bool, Failure> {
     drift::keep_drains(&document, &mut spec);
     let changes = drift::changes(&context.client, &document.spec, spec).await?;
     let report = json!({ "revision": document.revision, "changes": changes });
-    context.output.result(&report, || match changes.is_empty() {
-        true => format!("no difference (revision {})", document.revision),
-        false => diff::print(&changes),
+    context.output.result(&report, || {
+        if changes.is_empty() {
+            format!("no difference (revision {})", document.revision)
+        } else {
+            diff::print(&changes)
+        }
     })?;
     Ok(!changes.is_empty())
 }
@@ -222,15 +219,16 @@ fn show(context: &Context, changes: &[Change]) -> Result<(), Failure> {
 fn outdated(checked: &CheckedCluster, document: &ConfigDocument, changes: &[Change]) -> Failure {
     let (file_revision, current_revision) =
         (checked.revision.unwrap_or_default(), document.revision);
-    let message = match file_revision < current_revision {
-        true => format!(
+    let message = if file_revision < current_revision {
+        format!(
             "the file was made from revision {file_revision}, and the configuration is at revision {current_revision}: applying it would \
-             undo the later changes"
-        ),
-        false => format!(
+         undo the later changes"
+        )
+    } else {
+        format!(
             "the file was made from revision {file_revision}, and the configuration is only at revision {current_revision}: is it the \
-             file of another cluster?"
-        ),
+         file of another cluster?"
+        )
     };
     Failure::outdated(
         message,

@@ -280,9 +280,10 @@ async fn require_if_discovered(context: &Context, id: &BackendId) -> Result<(), 
     let status = context.client.get::<Status>("/v1/status").await?.value;
     let backends = status.cluster.ok_or_else(|| node::no_cluster(&status.director))?.backends;
     let all: Vec<String> = backends.iter().map(|b| format!("{}/{}", b.group, b.name)).collect();
-    match all.contains(&id.to_string()) {
-        true => Ok(()),
-        false => Err(unknown_name("backend", &id.to_string(), all.iter().map(String::as_str))),
+    if all.contains(&id.to_string()) {
+        Ok(())
+    } else {
+        Err(unknown_name("backend", &id.to_string(), all.iter().map(String::as_str)))
     }
 }
 

@@ -138,7 +138,7 @@ async fn watch(
         let names = |select: &dyn Fn(&NodeStatus) -> bool| -> Vec<String> {
             cluster.nodes.iter().filter(|n| select(n)).map(|n| n.name.clone()).collect()
         };
-        let mut behind = names(&|node| node.up && !has_applied(&cluster, node, revision));
+        let mut behind = names(&|node| node.up && node.revision < Some(revision));
         let proxies = cluster.proxies.iter().filter(|proxy| may_use_backend(proxy, revision));
         behind.extend(proxies.map(|proxy| format!("proxy {}", proxy.name)));
         let step = if cluster.leader.is_none() {
@@ -165,16 +165,6 @@ fn may_use_backend(proxy: &ProxyStatus, revision: u64) -> bool {
     use ProxyCondition::{Drained, Enrolling, Starting, Unhealthy};
     let is_idle = matches!(proxy.state, Enrolling | Starting | Drained | Unhealthy);
     proxy.revision < Some(revision) && (!is_idle || proxy.connections > Some(0))
-}
-
-/// Whether a director's forwarding tables were built from `revision` or a later revision.
-fn has_applied(cluster: &ClusterStatus, node: &NodeStatus, revision: u64) -> bool {
-    if cluster.nodes.iter().any(|node| node.revision.is_some()) {
-        return node.revision >= Some(revision);
-    }
-    // Earlier releases report a director's revision only as a reason why the cluster has not settled.
-    let outdated = format!("{} still uses configuration revision", node.name);
-    cluster.revision >= revision && !cluster.unsettled.iter().any(|r| r.starts_with(&outdated))
 }
 
 fn require_draining(cluster: &ClusterStatus, id: &BackendId) -> Result<(), Failure> {

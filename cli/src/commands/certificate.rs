@@ -12,26 +12,21 @@ use holdfast_admin::{
     Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
     CertificateSource, MAX_CERTIFICATE_FILE_BYTES, Secret, StoredCertificate,
 };
-use holdfast_schema::cluster::{AccountBinding, DNS_KEY_LEVEL, DnsSettings};
+use holdfast_schema::cluster::{AccountBinding, DnsSettings};
 use hyper::Method;
 
 use super::Context;
 use super::editing::Force;
-use crate::client::Client;
 use crate::failure::Failure;
 use crate::operations::certificate_files::{
     DEFAULT_DIRECTORY, Unreadable, revocation_list_to_pem, to_pem,
 };
-use crate::operations::edit;
 use crate::passphrase;
 use crate::table::Table;
 use crate::values;
 
 /// The number of names that the table shows for one certificate.
 const SHOWN_NAMES: usize = 3;
-
-/// The lowest key level that supports `--crl`, `--client` and `--profile`.
-const MUTUAL_TLS_KEY_LEVEL: u16 = 8;
 
 /// Commands for certificates.
 #[derive(Subcommand, Debug)]
@@ -76,16 +71,8 @@ pub struct CertificateArgs {
 }
 
 impl CertificateArgs {
-    async fn read(self, api: &Client) -> Result<CertificateSource, Failure> {
-        if self.client || !self.crl.is_empty() {
-            edit::require_level(
-                api,
-                MUTUAL_TLS_KEY_LEVEL,
-                if self.client { "--client" } else { "--crl" },
-            )
-            .await?;
-        }
-        let mut source = source(api, self.source, self.ca).await?;
+    async fn read(self) -> Result<CertificateSource, Failure> {
+        let mut source = source(self.source, self.ca).await?;
         match &mut source {
             CertificateSource::Uploaded { client, .. } => *client = self.client,
             CertificateSource::Ca { revocation_lists, .. } => {
@@ -115,6 +102,13 @@ pub const KEY_OPTIONS: [&str; 12] = [
     "dns_server",
     "dns_wait",
 ];
+
+impl SourceArgs {
+    /// Whether the options describe a new certificate.
+    pub fn is_given(&self) -> bool {
+        !self.chain.is_empty() || !self.acme.is_empty()
+    }
+}
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("dns").args(["dns_key", "dns_program"]).conflicts_with("chain")))]
@@ -188,13 +182,13 @@ pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), F
         }
         CertificateCommand::Add(args) => {
             let request =
-                CertificateAddRequest { name: args.name.clone(), source: args.read(client).await? };
+                CertificateAddRequest { name: args.name.clone(), source: args.read().await? };
             client.send::<CertificateChanged>(Method::POST, "/v1/certificates", &request).await?
         }
         CertificateCommand::Replace { args, force } => {
             let path = format!("/v1/certificates/{}", args.name);
             let request =
-                CertificateReplaceRequest { source: args.read(client).await?, force: force.force };
+                CertificateReplaceRequest { source: args.read().await?, force: force.force };
             client.send(Method::PUT, &path, &request).await?
         }
         CertificateCommand::Remove { name } => {
@@ -205,20 +199,7 @@ pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), F
 }
 
 /// Reads the files that the options name.
-pub async fn source(
-    client: &Client,
-    args: SourceArgs,
-    ca: Option<PathBuf>,
-) -> Result<CertificateSource, Failure> {
-    if args.uses_dns() {
-        edit::require_level(client, DNS_KEY_LEVEL, "DNS-01").await?;
-    }
-    if args.eab_id.is_some() {
-        edit::require_level(client, edit::FORECAST_KEY_LEVEL, "--eab-id").await?;
-    }
-    if args.profile.is_some() {
-        edit::require_level(client, MUTUAL_TLS_KEY_LEVEL, "--profile").await?;
-    }
+pub async fn source(args: SourceArgs, ca: Option<PathBuf>) -> Result<CertificateSource, Failure> {
     let optional = |path: Option<PathBuf>| path.as_deref().map(read).transpose();
     let dns = args.uses_dns().then_some(DnsSettings {
         server: args.dns_server,

@@ -3,8 +3,6 @@
 use std::io::{IsTerminal, Read};
 use std::path::Path;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use clap::Subcommand;
 use holdfast_admin::Identity;
 use holdfast_config::DEFAULT_ADMIN_SOCKET;
@@ -109,11 +107,10 @@ async fn add(name: &str, addresses: Vec<String>) -> Result<String, Failure> {
     if is_first {
         contexts.select(Some(name))?;
     }
-    let usage = match contexts.selected().as_deref() == Some(name) {
-        true => "commands use it by default".to_owned(),
-        false => format!(
-            "use it with `--context {name}`, or select it with `holdfast context use {name}`"
-        ),
+    let usage = if contexts.selected().as_deref() == Some(name) {
+        "commands use it by default".to_owned()
+    } else {
+        format!("use it with `--context {name}`, or select it with `holdfast context use {name}`")
     };
     Ok(format!("{verb} context {name}, with the role {}; {usage}", identity.role))
 }
@@ -137,9 +134,12 @@ fn list(context: &Context) -> Result<(), Failure> {
             }
         }
     }
-    context.output.result(&json!({ "contexts": rows }), || match rows.is_empty() {
-        true => "there are no contexts; `holdfast context add NAME` saves a token".to_owned(),
-        false => table.print(),
+    context.output.result(&json!({ "contexts": rows }), || {
+        if rows.is_empty() {
+            "there are no contexts; `holdfast context add NAME` saves a token".to_owned()
+        } else {
+            table.print()
+        }
     })
 }
 
@@ -163,7 +163,6 @@ async fn show(context: &Context) -> Result<(), Failure> {
 
 async fn show_authority(context: &Context) -> Result<(), Failure> {
     let der = context.client.authority().await?;
-    let lines: String = der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
-    let pem = format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n");
+    let pem = holdfast_common::pem::encode("CERTIFICATE", &der);
     context.output.result(&json!({ "ca": pem }), || pem.clone())
 }

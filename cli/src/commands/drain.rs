@@ -8,10 +8,10 @@ use holdfast_schema::config::format_millis;
 use hyper::Method;
 
 use super::Context;
-use super::progress::{Progress, get_with_retry, signals};
+use super::progress::{Patience, Progress, get_with_retry, signals};
 use crate::client::Response;
+use crate::describe::progress as describe;
 use crate::failure::Failure;
-use crate::operations::problems;
 
 /// The interval at which the drain's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug)]
 pub struct Wait {
     /// The time after which the command stops waiting, in milliseconds.
-    pub timeout_ms: u32,
+    pub timeout_ms: Option<u32>,
     /// Whether the command exits as soon as the drain has started.
     pub no_wait: bool,
 }
@@ -37,24 +37,25 @@ pub async fn run(
     // and the user must be told so.
     let (mut interrupt, mut terminate) = signals()?;
     let mut has_begun = false;
+    let patience = Patience::new(wait.timeout_ms);
     let watching = async {
         let response = context.client.send(Method::POST, &path, &request).await?;
         has_begun = true;
         if wait.no_wait {
             return Ok(response);
         }
-        watch(context, name, &path, response).await
+        watch(context, name, &path, response, &patience).await
     };
-    let deadline = Duration::from_millis(u64::from(wait.timeout_ms));
     let outcome = tokio::select! {
-        outcome = tokio::time::timeout(deadline, watching) => outcome,
+        watched = watching => Ok(watched),
+        limit_ms = patience.end() => Err(limit_ms),
         _ = interrupt.recv() => return Err(interrupted(name)),
         _ = terminate.recv() => return Err(interrupted(name)),
     };
     let response: Response<DrainStatus> = match outcome {
         Ok(watched) => watched?,
-        Err(_) => {
-            let after = format_millis(wait.timeout_ms);
+        Err(limit_ms) => {
+            let after = format_millis(limit_ms);
             let state = if has_begun {
                 "the drain continues"
             } else {
@@ -74,8 +75,9 @@ pub async fn run(
         if drained { switch_off_advice(context, name).await } else { String::new() };
     context.output.result(&response.json, || {
         if drained {
+            let notes: String = response.value.notes.iter().map(|note| format!("; {note}")).collect();
             format!(
-                "{name} is drained ({seconds:.1} s); other directors now forward its connections{switch_off_advice}"
+                "{name} is drained ({seconds:.1} s); other directors now forward its connections{notes}{switch_off_advice}"
             )
         } else {
             format!("{name} is draining; `holdfast node drain {name}` watches it")
@@ -96,7 +98,9 @@ pub async fn wait_for_replicas(
         return Ok(first.value.state == MemberState::Drained);
     }
     let timeout = Duration::from_millis(timeout_ms.into());
-    let watched = tokio::time::timeout(timeout, watch(context, name, &path, first)).await;
+    let patience = Patience::new(Some(timeout_ms));
+    let watched =
+        tokio::time::timeout(timeout, watch(context, name, &path, first, &patience)).await;
     let late = |_| {
         let after = format_millis(timeout_ms);
         Failure::deadline(
@@ -116,7 +120,7 @@ async fn switch_off_advice(context: &Context, name: &str) -> String {
     let status = context.client.get::<Status>("/v1/status").await;
     let cluster = status.ok().and_then(|response| response.value.cluster);
     cluster.map_or_else(String::new, |cluster| {
-        format!("\n{}", problems::switch_off_advice(&cluster, name))
+        format!("\n{}", describe::switch_off_advice(&cluster, name))
     })
 }
 
@@ -135,13 +139,19 @@ async fn watch(
     name: &str,
     path: &str,
     first: Response<DrainStatus>,
+    patience: &Patience,
 ) -> Result<Response<DrainStatus>, Failure> {
     let mut progress = Progress::new(context.output);
     let mut response = first;
+    let started = Instant::now();
     loop {
         let status = &response.value;
-        // The notes about proxies contain counts, which would print a line at each poll.
-        let notes = if status.step == "proxy" { String::new() } else { status.notes.concat() };
+        let mut notes = status.notes.concat();
+        if status.step == "proxy" && notes.contains(" connections") {
+            patience.extend();
+            // The counts would print a line at each poll.
+            notes = (started.elapsed().as_secs() / 10).to_string();
+        }
         progress.show(&line(status), format!("{}{notes}", status.step));
         match response.value.state {
             MemberState::Drained => {
@@ -173,7 +183,7 @@ async fn watch(
 
 /// Formats the current step and the remaining work as one line.
 fn line(status: &DrainStatus) -> String {
-    let activity = problems::drain_activity(&status.step);
+    let activity = describe::drain_activity(&status.step);
     let DrainStatus { name, unreplicated, owned, votes, .. } = status;
     let mut line = match status.state {
         // Omit the counts of sessions and votes for a drained director. The director's remaining sessions are idle and

@@ -1,5 +1,7 @@
 //! Implements `holdfast group`, which lists, adds, changes and removes groups of backends.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use clap::Subcommand;
 use holdfast_schema::config::{ClusterSpec, GroupSpec, Settings};
 use serde_json::json;
@@ -126,9 +128,12 @@ async fn list(context: &Context) -> Result<(), Failure> {
     context.output.result(&json, || {
         let spec = &response.value.spec;
         let mut table = Table::new(&["GROUP", ">BACKENDS", "HEALTH CHECK", "LISTENERS"]);
+        let mut users: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for (group, listener) in spec.group_uses() {
+            users.entry(group).or_default().insert(&listener.name);
+        }
         for group in &spec.groups {
-            let users = spec.listeners.iter().filter(|l| l.groups().contains(&group.name.as_str()));
-            let users: Vec<&str> = users.map(|l| l.name.as_str()).collect();
+            let users = Vec::from_iter(users.remove(group.name.as_str()).unwrap_or_default());
             table.row([
                 group.name.clone(),
                 group.backends.len().to_string()

@@ -7,7 +7,7 @@ use clap::Args;
 use holdfast_admin::{
     ChangeResponse, ConfigDocument, ConfirmRequest, EditResponse, RevisionList, RollbackRequest,
 };
-use holdfast_import::printable;
+use holdfast_common::text::printable;
 use holdfast_schema::cluster::Cause;
 use hyper::Method;
 use serde_json::json;
@@ -16,12 +16,12 @@ use super::editing::{Note, show_forecast};
 use super::{Context, apply};
 use crate::client::Response;
 use crate::describe::history::{message_text, notes_text, time_text, user_text};
+use crate::describe::progress::pending_text;
 use crate::diff;
 use crate::failure::Failure;
 use crate::operations::coverage;
 use crate::operations::drift;
 use crate::operations::edit;
-use crate::operations::problems::pending_text;
 use crate::table::Table;
 
 #[derive(Args, Debug)]
@@ -96,9 +96,12 @@ async fn print_difference(context: &Context, args: DiffArgs) -> Result<bool, Fai
     };
     let changes = diff::printable(&old.spec, &new.spec);
     let report = json!({ "from": from, "revision": new.revision, "changes": changes });
-    context.output.result(&report, || match changes.is_empty() {
-        true => format!("no difference between revisions {from} and {}", new.revision),
-        false => diff::print(&changes),
+    context.output.result(&report, || {
+        if changes.is_empty() {
+            format!("no difference between revisions {from} and {}", new.revision)
+        } else {
+            diff::print(&changes)
+        }
     })?;
     Ok(!changes.is_empty())
 }
@@ -138,10 +141,7 @@ pub fn text(list: &RevisionList) -> String {
 }
 
 /// Fails if the current revision awaits confirmation. A file that equals such a revision is not yet in effect for good.
-pub async fn require_confirmed(context: &Context, current: &ConfigDocument) -> Result<(), Failure> {
-    if !current.keeps_history {
-        return Ok(());
-    }
+pub async fn require_confirmed(context: &Context) -> Result<(), Failure> {
     let list: RevisionList = context.client.get_parsed("/v1/config/history").await?;
     match &list.pending {
         None => Ok(()),

@@ -100,14 +100,15 @@ pub fn run(context: &Context, args: ImportArgs) -> Result<(), Failure> {
     let options = Options { from, lip_pool, vips, loopback, marks, ports, machines, services };
     let (result, notes) = import::import(&name, &bytes, &options, &Disk);
     let output = context.output;
-    if !output.is_json() && !notes.is_empty() {
-        output.note(&import::report(&notes, all_notes));
+    let mut report = result.as_ref().map(|imported| imported.sites.clone()).unwrap_or_default();
+    report.extend((!notes.is_empty()).then(|| import::report(&notes, all_notes)));
+    if !output.is_json() && !report.is_empty() {
+        output.note(&report.join("\n"));
     }
     let notes: Value = notes.iter().filter(|_| output.is_json()).map(note_json).collect();
     match result {
         Ok(imported) => {
-            let json =
-                json!({ "from": imported.program.name(), "file": imported.text, "notes": notes });
+            let json = json!({ "from": imported.program.name(), "file": imported.text, "sites": imported.sites, "notes": notes });
             output.result(&json, || imported.text)
         }
         Err(error) => Err(Failure::import(error.message, error.hint, notes)),

@@ -87,7 +87,11 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
                         flags.apply(listener)
                     })?;
                     if guards_rules {
-                        require_rules_kept(&rules, listener)?;
+                        require_rules_kept(
+                            &rules,
+                            &listener.options.http.rules,
+                            &format!("listener {name}"),
+                        )?;
                     }
                     Ok(())
                 })
@@ -106,9 +110,9 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
     }
 }
 
-/// Fails if one of the `old` rules has no successor in the listener, which is a rule with its name or its conditions.
+/// Fails if one of the `old` rules has no successor in `new`, which is a rule with its name or its conditions.
 /// `--rule` is easily mistaken for adding a rule, and a lost rule may have protected a path or served another site.
-fn require_rules_kept(old: &[RuleSpec], listener: &ListenerSpec) -> Result<(), Failure> {
+pub fn require_rules_kept(old: &[RuleSpec], new: &[RuleSpec], item: &str) -> Result<(), Failure> {
     const CONDITIONS: [&str; 10] = [
         "host",
         "path",
@@ -122,7 +126,7 @@ fn require_rules_kept(old: &[RuleSpec], listener: &ListenerSpec) -> Result<(), F
         "client",
     ];
     let has_successor = |old: &RuleSpec| {
-        listener.options.http.rules.iter().any(|new| {
+        new.iter().any(|new| {
             old.name.is_some() && old.name == new.name
                 || CONDITIONS.iter().all(|key| old.same(new, key))
         })
@@ -134,7 +138,7 @@ fn require_rules_kept(old: &[RuleSpec], listener: &ListenerSpec) -> Result<(), F
     }
     let lost = name_list(lost.iter().map(String::as_str));
     Err(Failure::precondition(
-        format!("--rule replaces all rules, so listener {} would lose rule {lost}", listener.name),
+        format!("--rule replaces all rules, so {item} would lose rule {lost}"),
         "nothing was changed; also pass the rules to keep, use `holdfast apply`, or repeat with --force REASON",
     ))
 }
@@ -152,18 +156,15 @@ fn find<'s>(spec: &'s mut ClusterSpec, name: &str) -> Result<&'s mut ListenerSpe
 }
 
 /// Describes where a listener sends its traffic, such as `web + 2 rules`.
-fn targets(listener: &ListenerSpec) -> String {
+fn targets(listener: &ListenerSpec, sites: usize) -> String {
     let http = &listener.options.http;
     let unmatched = match http.redirect {
         Some(_) => Some("(redirect)"),
         None => listener.default_group(),
     };
-    let rules = match http.rules.len() {
-        0 => None,
-        1 => Some("1 rule".to_owned()),
-        count => Some(format!("{count} rules")),
-    };
-    unmatched.map(str::to_owned).into_iter().chain(rules).collect::<Vec<_>>().join(" + ")
+    let counts = [(http.rules.len(), "rule"), (sites, "site")].into_iter().filter(|(n, _)| *n > 0);
+    let counts = counts.map(|(n, noun)| format!("{n} {noun}{}", if n == 1 { "" } else { "s" }));
+    unmatched.map(str::to_owned).into_iter().chain(counts).collect::<Vec<_>>().join(" + ")
 }
 
 async fn list(context: &Context) -> Result<(), Failure> {
@@ -184,6 +185,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
             "SCHEDULER",
             "PERSISTENCE",
         ]);
+        let sites = response.value.spec.site_listeners();
         for l in &response.value.spec.listeners {
             let unknown = match l.transport() {
                 Protocol::Tcp => l.unknown_session.word().to_owned(),
@@ -193,7 +195,7 @@ async fn list(context: &Context) -> Result<(), Failure> {
                 l.name.clone(),
                 l.protocol.to_string(),
                 l.front(),
-                targets(l),
+                targets(l, sites.of(&l.name).len()),
                 if l.protocol.is_proxied() { "proxy" } else { l.mode.word() }.to_owned(),
                 match l.replicate_after {
                     ReplicateAfter::Millis(millis) => format_millis(millis),

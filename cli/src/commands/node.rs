@@ -6,7 +6,6 @@ use holdfast_admin::{
     StolenMachine,
 };
 use holdfast_schema::config::format_millis;
-use holdfast_schema::format::Format;
 use hyper::Method;
 use serde_json::json;
 
@@ -17,9 +16,6 @@ use crate::diff::variant_name;
 use crate::failure::Failure;
 use crate::table::Table;
 use crate::values;
-
-/// The default time for which `node drain` waits, in addition to `--proxy-deadline`.
-const DRAIN_TIMEOUT_MS: u32 = 120_000;
 
 /// Directors.
 #[derive(Subcommand, Debug)]
@@ -38,18 +34,19 @@ pub enum NodeCommand {
         #[arg(long)]
         tie_breaker: bool,
     },
-    /// Move a director's traffic to the other directors; takes seconds and does not interrupt connections
+    /// Move a director's traffic to the other directors
     ///
-    /// Also drains the proxies on the director's machine. Shows progress and exits when all of them are drained and the
+    /// Forwarded connections continue. The proxies on the director's machine finish their transfers, and close their
+    /// WebSockets and other endless streams within a minute. Shows progress and exits when all of them are drained and the
     /// director's replicas have moved. Interrupting the command does not stop the drain.
     Drain {
         /// The director
         #[arg(value_parser = values::name)]
         name: String,
-        /// How long to wait; the drain continues after a timeout [default: 2m, plus --proxy-deadline]
+        /// How long to wait; the drain continues after a timeout [default: 2m after the last transfer of a proxy]
         #[arg(long, value_name = "DURATION", value_parser = values::time)]
         timeout: Option<u32>,
-        /// When a proxy on the machine closes the connections that remain, such as WebSockets [default: 1m]
+        /// When a proxy on the machine closes all connections that remain [default: it waits for transfers]
         #[arg(long, value_name = "DURATION", value_parser = values::time)]
         proxy_deadline: Option<u32>,
         /// Start the drain and exit without waiting
@@ -91,8 +88,7 @@ pub async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure>
         }
         NodeCommand::Add { name, expires, .. } => add(context, name, expires).await,
         NodeCommand::Drain { name, timeout, proxy_deadline, no_wait, force } => {
-            let default_ms = DRAIN_TIMEOUT_MS.saturating_add(proxy_deadline.unwrap_or(0));
-            let wait = drain::Wait { timeout_ms: timeout.unwrap_or(default_ms), no_wait };
+            let wait = drain::Wait { timeout_ms: timeout, no_wait };
             let request = DrainRequest { force: force.force, deadline_ms: proxy_deadline };
             drain::run(context, &name, wait, request).await
         }
@@ -172,6 +168,7 @@ pub fn table(cluster: &ClusterStatus, local_name: &str) -> String {
         ">VOTES",
         ">GROUPS",
         "DOMAIN",
+        "VERSION",
         "LIPS",
     ]);
     for node in cluster.nodes.iter().chain(&cluster.tie_breaker) {
@@ -192,11 +189,13 @@ pub fn table(cluster: &ClusterStatus, local_name: &str) -> String {
             node.votes.to_string(),
             placed.map(|p| p.groups.to_string()).unwrap_or_default(),
             placed.and_then(|p| p.failure_domain.clone()).unwrap_or_default(),
+            node.version.clone().unwrap_or_default(),
             node.lips.join(" "),
         ]);
     }
     table.omit_if_empty("GROUPS");
     table.omit_if_empty("DOMAIN");
+    table.omit_if_empty("VERSION");
     table.print()
 }
 
@@ -207,14 +206,10 @@ async fn add_tie_breaker(
 ) -> Result<(), Failure> {
     let status = context.client.get::<Status>("/v1/status").await?.value;
     let cluster = status.cluster.ok_or_else(|| no_cluster(&status.director))?;
-    // A release without format 10 would admit the tie-breaker as an ordinary director.
-    let is_supported = cluster
-        .format
-        .is_some_and(|format| format.in_use >= Format::TENTH || format.newest > Format::TENTH);
-    if !is_supported || cluster.nodes.len() != 2 || cluster.tie_breaker.is_some() {
+    if cluster.nodes.len() != 2 || cluster.tie_breaker.is_some() {
         return Err(Failure::unhealthy(
-            "a tie-breaker needs a cluster at format 10 with exactly two directors and no other tie-breaker",
-            "`holdfast status` shows the members and the format",
+            "a tie-breaker needs a cluster with exactly two directors and no other tie-breaker",
+            "`holdfast status` shows the members",
         ));
     }
     let request = NodeAddRequest { name, expires_in_s, tie_breaker: true };

@@ -1,6 +1,7 @@
 //! Provides the parts that the commands for draining a director and a backend share: polling, signals and the display
 //! of progress.
 
+use std::cell::Cell;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,41 @@ use crate::output::Output;
 const MAX_UNAVAILABLE: Duration = Duration::from_secs(10);
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The time for which a drain may last while no proxy has a connection to wait for.
+const PATIENCE_MS: u32 = 120_000;
+
+/// Decides when a command stops waiting for a drain.
+pub struct Patience {
+    /// The value of `--timeout`.
+    timeout_ms: Option<u32>,
+    since: Cell<Instant>,
+}
+
+impl Patience {
+    pub fn new(timeout_ms: Option<u32>) -> Patience {
+        Patience { timeout_ms, since: Cell::new(Instant::now()) }
+    }
+
+    /// Records that a proxy still has connections. They end by themselves or by `idle-timeout`, so only `--timeout`
+    /// limits the wait for them.
+    pub fn extend(&self) {
+        if self.timeout_ms.is_none() {
+            self.since.set(Instant::now());
+        }
+    }
+
+    /// Waits until the time is up, and returns its length.
+    pub async fn end(&self) -> u32 {
+        let limit_ms = self.timeout_ms.unwrap_or(PATIENCE_MS);
+        while let Some(left) =
+            Duration::from_millis(limit_ms.into()).checked_sub(self.since.get().elapsed())
+        {
+            tokio::time::sleep(left).await;
+        }
+        limit_ms
+    }
+}
 
 /// Installs handlers for SIGINT and SIGTERM.
 pub fn signals() -> Result<(Signal, Signal), Failure> {

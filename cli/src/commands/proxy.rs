@@ -10,9 +10,10 @@ use holdfast_schema::config::format_millis;
 use hyper::Method;
 
 use super::Context;
+use super::drain::Wait;
 use super::editing::Force;
 use super::node::send_and_print;
-use super::progress::{Progress, get_with_retry, signals};
+use super::progress::{Patience, Progress, get_with_retry, signals};
 use crate::client::Response;
 use crate::failure::Failure;
 use crate::table::Table;
@@ -20,8 +21,6 @@ use crate::values;
 
 /// The interval at which a drain's progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// The time by which a command's default timeout exceeds the deadline of the drain.
-const WAIT_MARGIN_MS: u32 = 60_000;
 
 /// Proxies.
 #[derive(Subcommand, Debug)]
@@ -47,10 +46,11 @@ pub enum ProxyCommand {
         /// The proxy
         #[arg(value_parser = values::name)]
         name: String,
-        /// When the proxy closes the connections that remain, such as WebSockets [default: 1m]
+        /// When the proxy closes all connections that remain [default: it waits for transfers, and closes endless
+        /// streams within a minute]
         #[arg(long, value_name = "DURATION", value_parser = values::time)]
         deadline: Option<u32>,
-        /// How long to wait; the drain continues after a timeout [default: a minute longer than the deadline]
+        /// How long to wait; the drain continues after a timeout [default: 2m after the last transfer]
         #[arg(long, value_name = "DURATION", value_parser = values::time)]
         timeout: Option<u32>,
         /// Start the drain and exit without waiting
@@ -83,10 +83,8 @@ pub async fn run(context: &Context, command: ProxyCommand) -> Result<(), Failure
         }
         ProxyCommand::Add { name, expires } => add(context, name, expires).await,
         ProxyCommand::Drain { name, deadline, timeout, no_wait, force } => {
-            let default = deadline.unwrap_or(holdfast_admin::DEFAULT_DRAIN_DEADLINE_MS);
-            let timeout_ms = timeout.unwrap_or(default.saturating_add(WAIT_MARGIN_MS));
             let request = DrainRequest { force: force.force, deadline_ms: deadline };
-            drain(context, &name, &request, (timeout_ms, no_wait)).await
+            drain(context, &name, &request, Wait { timeout_ms: timeout, no_wait }).await
         }
         ProxyCommand::Undrain { name } => {
             let path = format!("/v1/proxies/{name}/undrain");
@@ -104,9 +102,11 @@ fn list_text(proxies: &[ProxyStatus]) -> String {
     if proxies.is_empty() {
         return "the cluster has no proxies; `holdfast proxy add NAME` adds one".to_owned();
     }
-    let warnings = crate::operations::problems::proxy_warnings(proxies)
-        .map(|warning| format!("warning: {warning}\n"));
-    table(proxies) + &warnings.collect::<String>()
+    let mut out = table(proxies);
+    for proxy in proxies {
+        out.extend(proxy.problems.iter().map(|p| format!("warning: proxy {}: {p}\n", proxy.name)));
+    }
+    out
 }
 
 /// Formats the proxies as a table.
@@ -154,18 +154,20 @@ async fn drain(
     context: &Context,
     name: &str,
     request: &DrainRequest,
-    (timeout_ms, no_wait): (u32, bool),
+    Wait { timeout_ms, no_wait }: Wait,
 ) -> Result<(), Failure> {
     let started = Instant::now();
     // Install the signal handlers first. The drain continues if this command is interrupted, which it must report.
     let (mut interrupt, mut terminate) = signals()?;
+    let patience = Patience::new(timeout_ms);
     let watching = async {
         let path = format!("/v1/proxies/{name}/drain");
         let response = context.client.send(Method::POST, &path, request).await?;
-        if no_wait { Ok(response) } else { watch(context, name, response).await }
+        if no_wait { Ok(response) } else { watch(context, name, response, &patience).await }
     };
     let outcome = tokio::select! {
-        outcome = tokio::time::timeout(Duration::from_millis(timeout_ms.into()), watching) => Some(outcome),
+        watched = watching => Some(Ok(watched)),
+        limit_ms = patience.end() => Some(Err(limit_ms)),
         _ = interrupt.recv() => None,
         _ = terminate.recv() => None,
     };
@@ -174,8 +176,8 @@ async fn drain(
     );
     let response: Response<ProxyStatus> = match outcome {
         Some(Ok(watched)) => watched?,
-        Some(Err(_)) => {
-            let after = format_millis(timeout_ms);
+        Some(Err(limit_ms)) => {
+            let after = format_millis(limit_ms);
             let message = format!("proxy {name} is not drained after {after}; the drain continues");
             return Err(Failure::deadline(message, hint));
         }
@@ -186,8 +188,9 @@ async fn drain(
     };
     context.output.result(&response.json, || match response.value.state {
         ProxyCondition::Drained => format!(
-            "proxy {name} is drained ({:.1} s) and may be stopped",
-            started.elapsed().as_secs_f64()
+            "proxy {name} is drained ({:.1} s) and may be stopped; it closed {} streams or transfers",
+            started.elapsed().as_secs_f64(),
+            response.value.closed_by_drain
         ),
         _ => format!("proxy {name} is draining; `holdfast proxy drain {name}` watches it"),
     })
@@ -198,15 +201,15 @@ async fn watch(
     context: &Context,
     name: &str,
     mut response: Response<ProxyStatus>,
+    patience: &Patience,
 ) -> Result<Response<ProxyStatus>, Failure> {
     let mut progress = Progress::new(context.output);
+    let started = Instant::now();
     loop {
-        let (step, count) = match (response.value.state, response.value.connections) {
+        match (response.value.state, response.value.connections) {
             (ProxyCondition::Drained, _) => return Ok(response),
-            (ProxyCondition::Draining, Some(open)) => {
-                ("waiting for connections to end", format!(" ({open} open)"))
-            }
-            (ProxyCondition::Draining, None) => ("waiting for the proxy to report", String::new()),
+            (ProxyCondition::Draining, Some(_)) => patience.extend(),
+            (ProxyCondition::Draining, None) => {}
             _ => {
                 return Err(Failure::precondition(
                     format!(
@@ -215,8 +218,10 @@ async fn watch(
                     "find out why it was undrained, or drain it again",
                 ));
             }
-        };
-        progress.show(&format!("{name}: {step}{count}"), step.to_owned());
+        }
+        // Without a terminal, one line is printed every ten seconds.
+        progress
+            .show(&response.value.drain_progress(), (started.elapsed().as_secs() / 10).to_string());
         tokio::time::sleep(POLL_INTERVAL).await;
         response = get_with_retry(context, &format!("/v1/proxies/{name}")).await?;
     }

@@ -142,7 +142,7 @@ pub async fn restore(
         if !others.is_empty() {
             text += &format!("\nno longer members: {}", others.join(", "));
             text += "\nTo add the other directors again, empty their data directories and let them join:";
-            others.iter().for_each(|name| text += &format!("\n  holdfast node add {name}"));
+            for name in others.iter() { text += &format!("\n  holdfast node add {name}"); }
         }
         text + "\nProxies and a tie-breaker must join again, and tokens must be created again."
     })

@@ -122,9 +122,12 @@ fn table(sessions: &[SessionEntry]) -> String {
         "REPLICATED",
         ">AGE",
         ">IDLE",
+        "LIP",
     ]);
     for session in sessions {
         let record = &session.record;
+        let has_lip = record.mode == ForwardingMode::FullNat;
+        let lip = has_lip.then(|| record.reply.destination().to_string());
         table.row([
             record.key.source().to_string(),
             record.key.destination().to_string(),
@@ -136,8 +139,10 @@ fn table(sessions: &[SessionEntry]) -> String {
             yes_no(Some(session.replicated)),
             compact_duration(record.created_age_ms),
             compact_duration(record.idle_ms()),
+            lip.unwrap_or_default(),
         ]);
     }
+    table.omit_if_empty("LIP");
     table.print()
 }
 
@@ -205,7 +210,9 @@ async fn count(context: &Context, query: &SessionQuery) -> Result<(), Failure> {
         for (title, counts) in [("DIRECTOR", &count.by_director), ("STATE", &count.by_state)] {
             if !counts.is_empty() {
                 let mut table = Table::new(&[title, ">SESSIONS"]);
-                counts.iter().for_each(|(name, n)| table.row([name.clone(), n.to_string()]));
+                for (name, n) in counts.iter() {
+                    table.row([name.clone(), n.to_string()]);
+                }
                 let _ = write!(out, "\n{}", table.print());
             }
         }

@@ -3,117 +3,172 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::io::IsTerminal;
+use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use holdfast_admin::{
-    BackendStatus, CertificateStatus, ClusterStatus, FastLaneStatus, FormatStatus, LanStatus,
-    LeadingDrop, Outage, PlacementStatus, RaftGroupStatus, Status,
+    BackendStatus, CertificateStatus, ClusterStatus, FastLaneStatus, Finding, FormatStatus,
+    LanStatus, LeadingDrop, Outage, PlacementStatus, RaftGroupStatus, Served, Status,
 };
 use holdfast_schema::cluster::{MemberState, name_list, source_of};
-use holdfast_schema::config::endpoint_text;
+use holdfast_schema::config::{endpoint_text, format_millis};
 
+use super::progress::Progress;
 use super::{Context, node, proxy};
-use crate::describe::router_cells;
-use crate::describe::{protection, syn_floods};
+use crate::client::Response;
+use crate::describe::progress::{pending_text, switch_off_advice};
+use crate::describe::{protection, router_cells, served_text, syn_floods};
 use crate::diff::variant_name;
 use crate::failure::Failure;
 use crate::operations::problems;
 use crate::table::Table;
+use crate::values;
+
+/// The pause between two checks of `--wait`.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+const HINT: &str = "`holdfast status` shows details";
 
 #[derive(Args, Debug)]
+#[command(group(ArgGroup::new("checks").multiple(true)))]
 pub struct StatusArgs {
     /// Exit with 5 unless this director is ready and the cluster has settled
-    #[arg(long)]
+    #[arg(long, group = "checks")]
     pub check: bool,
-    /// Exit with 5 if a listener has no healthy backend, no director announces the VIPs, or there is an outage
-    #[arg(long)]
+    /// Exit with 5 if a listener or site is degraded or down, a listener has no healthy backend, or there is an outage
+    #[arg(long, group = "checks")]
     pub check_services: bool,
+    /// Wait until the daemon responds and the checks pass; a drained director need not be ready
+    #[arg(long, requires = "checks")]
+    pub wait: bool,
+    /// How long to wait; exit with 7 afterwards
+    #[arg(long, default_value = "5m", value_name = "DURATION", value_parser = values::time, requires = "wait")]
+    pub timeout: u32,
     /// Show every Raft group
     #[arg(long)]
     pub groups: bool,
 }
 
 pub async fn run(context: &Context, args: &StatusArgs) -> Result<(), Failure> {
-    let response = context.client.get::<Status>("/v1/status").await?;
-    let status = response.value;
-    context
-        .output
-        .result(&response.json, || text(&status, args.groups, std::io::stdout().is_terminal()))?;
-    let mut problems = Vec::new();
-    if args.check {
-        problems.extend(problems::director_problems(&status));
-    }
-    if args.check_services {
-        problems.extend(services(&status)?);
-    }
-    match problems.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::unhealthy(problems.join("; "), "`holdfast status` shows details")),
-    }
+    let response = if args.wait { wait(context, args).await? } else { fetch(context).await? };
+    context.output.result(&response.json, || text(&response.value, args.groups))?;
+    check(&response.value, args)
 }
 
-/// Lists the problems for `--check-services`.
-fn services(status: &Status) -> Result<Vec<String>, Failure> {
-    let Some(cluster) = &status.cluster else {
-        return Err(node::no_cluster(&status.director));
+async fn fetch(context: &Context) -> Result<Response<Status>, Failure> {
+    let response = context.client.get::<Status>("/v1/status").await?;
+    Ok(Response { value: problems::complete(response.value), ..response })
+}
+
+/// Returns the first status that passes the checks.
+async fn wait(context: &Context, args: &StatusArgs) -> Result<Response<Status>, Failure> {
+    let mut progress = Progress::new(context.output);
+    let mut cause = "the director does not respond".to_owned();
+    let polls = async {
+        loop {
+            match fetch(context).await.and_then(|r| check(&r.value, args).map(|()| r)) {
+                Err(failure)
+                    if matches!(failure.code(), "unhealthy" | "unreachable" | "unavailable") =>
+                {
+                    failure.message().clone_into(&mut cause)
+                }
+                result => return result,
+            }
+            progress.show(&format!("waiting: {cause}"), cause.clone());
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     };
-    // Older releases of Holdfast stop updating backend health while the cluster has no leader. They can be recognised
-    // by the missing `outages` field. In newer releases, each director falls back to its own health checks.
-    if cluster.leader.is_none() && cluster.outages.is_none() {
-        return Ok(vec![problems::STALE_HEALTH_MESSAGE.to_owned()]);
-    }
-    let outages = cluster.outages.iter().flatten().map(Outage::to_string);
-    let all =
-        problems::service_problems(cluster).map(|listeners| outages.chain(listeners).collect());
-    all.ok_or_else(|| {
-        let Status { director, version, .. } = status;
-        Failure::error(
-            format!("{director} runs holdfastd {version}, which does not report whether listeners have healthy \
-                 backends"),
-            "run the check on an upgraded director",
-        )
+    let result = tokio::time::timeout(Duration::from_millis(args.timeout.into()), polls).await;
+    result.unwrap_or_else(|_| {
+        let after = format_millis(args.timeout);
+        Err(Failure::deadline(format!("the check still fails after {after}: {cause}"), HINT))
     })
 }
 
-/// Says whether the listeners are served, and whether their connections are protected.
-fn headline(cluster: &ClusterStatus) -> String {
-    let listeners = cluster.listeners.as_deref().unwrap_or_default();
-    let failing = listeners
-        .iter()
-        .filter(|l| l.problem.is_some() || problems::http_errors(cluster, &l.name).is_some());
-    let failing = name_list(failing.map(|listener| listener.name.as_str()));
-    let has_outage = cluster.outages.iter().flatten().next().is_some();
-    let state = match problems::service_problems(cluster) {
-        None => "not reported".to_owned(),
-        Some(_) if listeners.is_empty() => {
-            "none yet: `holdfast site add` or `holdfast apply`".to_owned()
+/// Fails unless the status passes the requested checks.
+fn check(status: &Status, args: &StatusArgs) -> Result<(), Failure> {
+    if !args.check && !args.check_services {
+        return Ok(());
+    }
+    let unready = format!("{} is not ready: {}", status.director, status.not_ready.join("; "));
+    // A drained director becomes ready only when it is undrained, so waiting for that would never end.
+    let is_ready = status.not_ready.is_empty() || args.wait && problems::is_drained(status);
+    let mut causes = Vec::new();
+    match &status.cluster {
+        _ if args.check && !is_ready => causes.push(unready),
+        None => return Err(node::no_cluster(&status.director)),
+        Some(cluster) if args.check && !cluster.settled => {
+            causes.push(cluster.unsettled.join("; "))
         }
-        Some(_) if !failing.is_empty() => format!("NOT SERVED: {failing}"),
-        Some(found) if !found.is_empty() => "NOT SERVED: all".to_owned(),
-        Some(_) if has_outage => "OUTAGE".to_owned(),
-        Some(_) => format!(
-            "served: {}",
-            name_list(listeners.iter().map(|listener| listener.name.as_str()))
-        ),
-    };
-    let sessions = protection::summary(cluster).map(|summary| format!("sessions  {summary}\n"));
-    format!("listeners {state}\n{}", sessions.unwrap_or_default())
+        Some(_) => {}
+    }
+    if let Some(cluster) = status.cluster.as_ref().filter(|_| args.check_services) {
+        causes.extend(cluster.outages.iter().flatten().map(Outage::to_string));
+        let failing = cluster.verdicts.iter().filter(|verdict| verdict.state != Served::Served);
+        causes.extend(failing.map(problems::verdict_text));
+        // One of a listener's groups may lack backends before any client has asked for it.
+        for listener in cluster.listeners.iter().flatten() {
+            let problem =
+                listener.problem.as_ref().filter(|p| !causes.iter().any(|c| c.contains(*p)));
+            causes.extend(problem.map(|problem| format!("listener {}: {problem}", listener.name)));
+        }
+    }
+    if causes.is_empty() { Ok(()) } else { Err(Failure::unhealthy(causes.join("; "), HINT)) }
 }
 
-/// Formats the status. For a terminal, the text begins with the headline and the problems, and ends with the details.
-fn text(status: &Status, all_groups: bool, is_terminal: bool) -> String {
-    let (mut out, mut tables, mut findings) = (String::new(), String::new(), String::new());
-    let ready = if status.not_ready.is_empty() { "ready" } else { "not ready" };
-    let Status { director, version, xdp_mode, .. } = status;
-    // Fall back to `xdp_mode` for releases up to 0.4.0, which do not report `hooks`.
-    let mode = if status.hooks.is_empty() && xdp_mode != "none" {
-        format!("{xdp_mode} XDP, ")
-    } else {
-        String::new()
+/// States the verdicts with the failing ones first, and whether connections are protected.
+fn headline(cluster: &ClusterStatus) -> String {
+    let parts = |is_site: bool| {
+        let mut parts = Vec::new();
+        for &state in Served::ALL.iter() {
+            let alike =
+                cluster.verdicts.iter().filter(|v| v.is_site == is_site && v.state == state);
+            let names = name_list(alike.map(|verdict| verdict.name.as_str()));
+            if !names.is_empty() {
+                parts.push(format!("{}: {names}", served_text(state)));
+            }
+        }
+        parts
     };
+    let mut listeners = parts(false);
+    let judged = problems::listener_verdicts(cluster);
+    let names = cluster.listeners.iter().flatten().map(|listener| listener.name.as_str());
+    let unknown = name_list(names.filter(|name| !judged.contains_key(name)));
+    if !unknown.is_empty() {
+        listeners.push(format!("without a verdict: {unknown}"));
+    } else if listeners.is_empty() {
+        listeners.push("none yet: `holdfast site add` or `holdfast apply`".to_owned());
+    }
+    let mut out = format!("listeners {}\n", listeners.join("; "));
+    let sites = parts(true);
+    if !sites.is_empty() {
+        let _ = writeln!(out, "sites     {}", sites.join("; "));
+    }
+    if let Some(summary) = protection::summary(cluster) {
+        let _ = writeln!(out, "sessions  {summary}");
+    }
+    out
+}
+
+/// Lists the findings, and the steps that are in progress.
+fn findings(status: &Status) -> String {
+    let mut out = String::new();
+    for Finding { severity, message, remedy, .. } in &status.findings {
+        let _ = writeln!(out, "{:>7}: {message}\n remedy: {remedy}", severity.label());
+    }
+    for step in status.cluster.as_ref().map_or(&status.not_ready, |cluster| &cluster.in_progress) {
+        let _ = writeln!(out, "   note: {step}");
+    }
+    out
+}
+
+/// Formats the status. The text begins with the verdicts and the findings, and ends with the details.
+fn text(status: &Status, all_groups: bool) -> String {
+    let mut out = String::new();
+    let ready = if status.not_ready.is_empty() { "ready" } else { "not ready" };
+    let Status { director, version, .. } = status;
     // Writing to a String cannot fail.
-    let _ = writeln!(out, "director  {director}, holdfastd {version}, {mode}{ready}");
+    let _ = writeln!(out, "director  {director}, holdfastd {version}, {ready}");
     for alike in status.hooks.chunk_by(|a, b| a.describe() == b.describe()) {
         let names = crate::machine::list(alike.iter().map(|hook| &hook.interface));
         let _ = writeln!(out, "hook      {names}: {}", alike[0].describe());
@@ -127,59 +182,22 @@ fn text(status: &Status, all_groups: bool, is_terminal: bool) -> String {
             "drops     mostly {reason}: {packets} of {of_packets} packets in the last {seconds} s"
         );
     }
-    let outages = status.cluster.as_ref().and_then(|c| c.outages.as_deref()).unwrap_or_default();
-    let with_remedy = |outage: &Outage| format!("{}\n remedy: {}", outage.message, outage.remedy);
-    let mut problems: Vec<String> = outages.iter().map(with_remedy).collect();
-    problems.extend(problems::director_problems(status).into_iter().map(|text| {
-        match status.cluster.as_ref().and_then(|c| problems::protection_remedy(c, &text)) {
-            Some(remedy) => format!("{text}\n remedy: {remedy}"),
-            None => text,
-        }
-    }));
-    let stated =
-        status.cluster.iter().flat_map(|c| &c.unprotected).filter(|entry| !entry.is_failure);
-    let mut notes =
-        Vec::from_iter(stated.map(|entry| format!("{entry}\n remedy: {}", entry.remedy)));
-    // Programs may parse the piped output, in which a planned change has always been a problem.
-    notes.extend(
-        problems.extract_if(.., |text| is_terminal && text.starts_with("a planned change of ")),
-    );
-    let mut warnings = status.warnings.clone();
-    warnings.retain(|warning| outages.iter().all(|outage| outage.to_string() != *warning));
+    let mut head = String::new();
+    let mut tables = String::new();
     match &status.cluster {
         None => out += "cluster   none yet\n",
         Some(cluster) => {
-            cluster_text(&mut out, cluster, !is_terminal);
+            head = headline(cluster);
+            cluster_text(&mut out, cluster);
             cluster_tables(&mut tables, cluster, director, all_groups);
             if let Some(lan) = status.lan.as_ref().filter(|lan| !lan.addresses.is_empty()) {
                 let _ = write!(tables, "\n{}", addresses(lan));
             }
-            problems.extend(problems::service_problems(cluster).unwrap_or_default());
-            problems.extend(problems::http_problems(cluster));
-            let remedy = problems::DOMAIN_REMEDY;
-            problems.extend(
-                problems::domain_problems(cluster).map(|text| format!("{text}\n remedy: {remedy}")),
-            );
-            warnings.extend(problems::proxy_warnings(&cluster.proxies));
-            notes.extend(problems::sole_proxy(cluster));
-            warnings.extend(problems::backup_warnings(cluster));
-            warnings.extend(problems::backend_warnings(cluster));
-            // In LAN mode, a director without a leader follows its own health checks.
-            warnings.retain(|text| status.lan.is_none() || text != problems::STALE_HEALTH_MESSAGE);
         }
     }
-    if !problems.is_empty() || !warnings.is_empty() || !notes.is_empty() {
-        findings.push('\n');
-    }
-    for (sign, lines) in [("problem:", problems), ("warning:", warnings), ("   note:", notes)] {
-        for line in lines {
-            let _ = writeln!(findings, "{sign} {line}");
-        }
-    }
-    match status.cluster.as_ref().filter(|_| is_terminal) {
-        Some(cluster) => format!("{}{findings}{tables}\n{out}", headline(cluster)),
-        None => out + &tables + &findings,
-    }
+    let mut parts = vec![head, findings(status), tables, out];
+    parts.retain(|part| !part.is_empty());
+    parts.join("\n")
 }
 
 /// Describes the fast lane. The text gives either the fast lane's share of the traffic or the reason why the fast lane
@@ -194,7 +212,7 @@ fn fast_lane_text(fast_lane: &FastLaneStatus) -> String {
     }
 }
 
-fn cluster_text(out: &mut String, cluster: &ClusterStatus, with_protection: bool) {
+fn cluster_text(out: &mut String, cluster: &ClusterStatus) {
     let leader = cluster.leader.as_deref().unwrap_or("none");
     let ClusterStatus { id, revision, membership_epoch, .. } = cluster;
     let _ = writeln!(
@@ -207,24 +225,15 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, with_protection: bool
     if !cluster.certificates.is_empty() {
         let _ = writeln!(out, "certs     {}", certificates_text(&cluster.certificates));
     }
-    let state = match (cluster.outages.as_ref().map_or(0, Vec::len), cluster.settled) {
-        (0, true) => "settled",
-        (0, false) => "not settled",
-        (_, true) => "OUTAGE",
-        (_, false) => "OUTAGE, not settled",
-    };
-    let _ = writeln!(out, "state     {state}");
-    if let Some(summary) = protection::summary(cluster).filter(|_| with_protection) {
-        let _ = writeln!(out, "sessions  {summary}");
-    }
+    let _ = writeln!(out, "state     {}", if cluster.settled { "settled" } else { "not settled" });
     if let Some(pending) = &cluster.pending {
-        let _ = writeln!(out, "pending   {}", crate::operations::problems::pending_text(pending));
+        let _ = writeln!(out, "pending   {}", pending_text(pending));
     }
     for planned in &cluster.planned {
         let _ = writeln!(out, "planned   {} of {}", variant_name(&planned.kind), planned.director);
     }
     for node in cluster.nodes.iter().filter(|n| n.up && n.state == MemberState::Drained) {
-        let _ = writeln!(out, "drained   {}", problems::switch_off_advice(cluster, &node.name));
+        let _ = writeln!(out, "drained   {}", switch_off_advice(cluster, &node.name));
     }
     let _ = writeln!(out, "groups    {}", groups_summary(&cluster.groups));
     if let Some(PlacementStatus { copies, moving, lacking_copies, .. }) = &cluster.placement {
@@ -238,9 +247,9 @@ fn cluster_text(out: &mut String, cluster: &ClusterStatus, with_protection: bool
 }
 
 fn cluster_tables(out: &mut String, cluster: &ClusterStatus, director: &str, all_groups: bool) {
-    let _ = write!(out, "\n{}", node::table(cluster, director));
-    // Show the router table only if a director has several routers. With a single router, the list of outages already
-    // gives the same information.
+    *out += &node::table(cluster, director);
+    // Show the router table only if a director has several routers. With a single router, the findings already
+    // give the same information.
     if cluster.routers.windows(2).any(|pair| pair[0].director == pair[1].director) {
         let mut table =
             Table::new(&["ROUTER", "OF", "INTERFACE", "BGP", "BFD", "DELIVERY", "SENT"]);

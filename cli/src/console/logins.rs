@@ -50,12 +50,9 @@ fn new_secret() -> String {
     BASE64_URL_SAFE_NO_PAD.encode(rand::random::<[u8; 24]>())
 }
 
-/// Queries a client's rights. Returns `None` for a director of release 0.3.0 or earlier, which has no roles.
-pub async fn identify(client: &Client) -> Result<Option<Identity>, Failure> {
-    match client.get_parsed("/v1/identity").await {
-        Err(failure) if matches!(failure.code(), "not-found" | "unsupported") => Ok(None),
-        other => other.map(Some),
-    }
+/// Queries a client's rights.
+pub async fn identify(client: &Client) -> Result<Identity, Failure> {
+    client.get_parsed("/v1/identity").await
 }
 
 /// One browser's login and rights. Each login verifies its own token. The requests of `monitor` cannot do that, because
@@ -252,7 +249,9 @@ mod tests {
             );
             ann.monitor.view().await;
             let monitor = Rc::downgrade(&ann.monitor);
-            [ann, bob].into_iter().for_each(|login| logins.remove(&login));
+            for login in [ann, bob] {
+                logins.remove(&login);
+            }
             while monitor.strong_count() > 0 {
                 sleep(Duration::from_millis(10)).await;
             }

@@ -5,13 +5,14 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_admin::{ConfigDocument, Identity};
+use holdfast_admin::ConfigDocument;
+use holdfast_schema::config::REDACTED;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, StatusCode};
-use maud::{Markup, Render};
+use maud::{Html, ToHtml};
 
 use super::html::layout;
 use super::logins::identify;
@@ -145,7 +146,7 @@ async fn dispatch(
         match read(body, MAX_FORM_BYTES).await {
             Ok(form) => parameters.extend(&form),
             Err(problem) => {
-                return markup(console, StatusCode::PAYLOAD_TOO_LARGE, problem.render());
+                return markup(console, StatusCode::PAYLOAD_TOO_LARGE, problem.to_html());
             }
         }
     }
@@ -157,18 +158,12 @@ async fn dispatch(
     let result = match (verified, is_post) {
         (Err(problem), _) => Err(problem),
         (_, false) if path == "/cluster.toml" => {
-            match visit.get::<ConfigDocument>("/v1/config").await {
-                Ok(config) => {
-                    return content(
-                        StatusCode::OK,
-                        "application/toml",
-                        config.spec.to_toml_at(config.revision),
-                    );
-                }
+            return match cluster_file(&visit).await {
+                Ok(file) => content(StatusCode::OK, "application/toml", file),
                 Err(problem) => {
-                    return markup(console, StatusCode::UNPROCESSABLE_ENTITY, problem.render());
+                    markup(console, StatusCode::UNPROCESSABLE_ENTITY, problem.to_html())
                 }
-            }
+            };
         }
         (_, true) => changes::post(&visit).await,
         (_, false) => pages::get(&visit).await,
@@ -180,7 +175,7 @@ async fn dispatch(
             login_page(console, Some(&problem))
         }
         Err(problem) if is_post => {
-            markup(console, StatusCode::UNPROCESSABLE_ENTITY, problem.render())
+            markup(console, StatusCode::UNPROCESSABLE_ENTITY, problem.to_html())
         }
         Err(problem) => markup(console, StatusCode::OK, pages::failed(&visit, &problem)),
     }
@@ -193,16 +188,11 @@ async fn log_in(console: &Console, peer: IpAddr, body: Incoming) -> Result<[Stri
     form.extend(&read(body, MAX_LOGIN_BYTES).await?);
     if console.site.is_team() {
         let client = console.client.with_token(form.text("token"), Some(peer))?;
-        // Require the director to identify the token. A release without roles ignores tokens, so any token would get
-        // the rights of the admin socket.
-        let identity = identify(&client).await?.filter(|identity| identity.token.is_some());
-        let identity = identity.ok_or_else(|| {
-            Problem::new(
-                "unsupported",
-                "the director does not support tokens",
-                "upgrade all directors",
-            )
-        })?;
+        let identity = identify(&client).await?;
+        // A request whose token is ignored has the rights of the admin socket.
+        if identity.token.is_none() {
+            return Err(Problem::new("invalid", "the director did not identify the token", ""));
+        }
         return Ok(console.logins.add(client, identity));
     }
     if !console.logins.redeem(form.text("code")) {
@@ -215,7 +205,7 @@ async fn log_in(console: &Console, peer: IpAddr, body: Incoming) -> Result<[Stri
     console.note("A browser has used the link. For another browser, open this one:");
     // Ignore a failure to print, so that the login succeeds even if standard output has been closed.
     let _ = console.print_link();
-    let identity = identify(&console.client).await?.unwrap_or_else(Identity::local);
+    let identity = identify(&console.client).await?;
     Ok(console.logins.add(console.client.clone(), identity))
 }
 
@@ -236,9 +226,12 @@ fn text_of<'h>(head: &'h Parts, name: &str) -> Option<&'h str> {
 
 fn login_page(console: &Console, problem: Option<&Problem>) -> Response {
     // Omit the director's hint for a refused token, because the hint is written for API clients.
-    let problem = problem.map(|problem| match problem.ends_login() {
-        true => Problem::new(problem.code, &problem.message, ""),
-        false => problem.clone(),
+    let problem = problem.map(|problem| {
+        if problem.ends_login() {
+            Problem::new(problem.code, &problem.message, "")
+        } else {
+            problem.clone()
+        }
     });
     markup(
         console,
@@ -247,7 +240,7 @@ fn login_page(console: &Console, problem: Option<&Problem>) -> Response {
     )
 }
 
-fn markup(console: &Console, status: StatusCode, markup: Markup) -> Response {
+fn markup(console: &Console, status: StatusCode, markup: Html) -> Response {
     content(status, "text/html", console.site.with_prefix(markup.into_string()))
 }
 
@@ -263,4 +256,23 @@ fn with_cookie(mut response: Response, cookie: &str) -> Response {
     let cookie = HeaderValue::from_str(cookie).ok();
     response.headers_mut().extend(cookie.map(|cookie| (header::SET_COOKIE, cookie)));
     response
+}
+
+/// The configuration as a file. A director without a leader redacts the secrets for every role.
+async fn cluster_file(visit: &Visit) -> Result<String, Problem> {
+    let config: ConfigDocument = visit.get("/v1/config").await?;
+    let file = config.spec.to_toml_at(config.revision);
+    let role = visit.login.identity.role;
+    if !file.contains(REDACTED) {
+        Ok(file)
+    } else if role.reads_secrets() {
+        Err(Problem::new(
+            "unavailable",
+            "the configuration lacks its secrets, because no director has contact with a leader",
+            "run `holdfast config show` on a director",
+        ))
+    } else {
+        let role = role.name();
+        Ok(format!("# This file is incomplete: the role {role} cannot read secrets.\n{file}"))
+    }
 }

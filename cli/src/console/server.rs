@@ -126,6 +126,7 @@ mod tests {
     use std::net::SocketAddr;
 
     use holdfast_admin::Identity;
+    use holdfast_test_support::certificates::Certified;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpSocket;
     use tokio::task::LocalSet;
@@ -259,9 +260,9 @@ mod tests {
 
     #[tokio::test]
     async fn missing_header_or_handshake_times_out() {
-        let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        let made = Certified::self_signed("127.0.0.1");
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+        std::fs::write(file.path(), format!("\u{feff}{}", made.pem_with_key())).unwrap();
         for tls in [None, Some(Tls::load(file.path(), None).unwrap())] {
             run(Limits { header_timeout: SHORT, ..FEW }, tls, async |console: Rc<Console>| {
                 closed(connect(&console, 1).await).await;

@@ -4,13 +4,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
+use holdfast_config::decode_lossy;
 use hyper::http::uri::Authority;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::client::verify_server_name;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::server::ParsedCertificate;
-use tokio_rustls::rustls::{ServerConfig, crypto};
 use x509_parser::extensions::GeneralName;
 
 use crate::failure::Failure;
@@ -28,18 +29,22 @@ impl Tls {
             let hint = "give a PEM certificate with --certificate, and its key without a passphrase with --key";
             Failure::error(format!("cannot use {}: {cause}", file.display()), hint)
         };
-        let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_file_iter(chain_file)
-            .and_then(Iterator::collect)
+        let read = |file: &Path| {
+            let bytes = std::fs::read(file).map_err(|error| unusable(file, error.to_string()))?;
+            decode_lossy(&bytes).map_err(|_| unusable(file, "it is not UTF-8 text".to_owned()))
+        };
+        let chain = CertificateDer::pem_slice_iter(read(chain_file)?.as_bytes())
+            .collect::<Result<Vec<_>, _>>()
             .map_err(|error| unusable(chain_file, error.to_string()))?;
         let Some(certificate) = chain.first().filter(|first| !names(first).is_empty()).cloned()
         else {
             let cause = "it has no certificate with a subject alternative name";
             return Err(unusable(chain_file, cause.to_owned()));
         };
-        let key = PrivateKeyDer::from_pem_file(key_file)
+        let key = PrivateKeyDer::from_pem_slice(read(key_file)?.as_bytes())
             .map_err(|error| unusable(key_file, format!("no private key was read: {error}")))?;
         let config =
-            ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+            ServerConfig::builder_with_provider(Arc::new(holdfast_common::tls::provider()))
                 .with_safe_default_protocol_versions()
                 .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
                 .map_err(|error| {

@@ -7,7 +7,8 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use holdfast_admin::{
-    ClusterStatus, DirectorReports, DrainStatus, EventList, NodeStatus, Status, Traffic,
+    ClusterStatus, DirectorReports, DrainStatus, EventList, Finding, HttpCounts, NodeStatus,
+    Served, Severity, Status, Traffic, Verdict,
 };
 use holdfast_schema::cluster::MemberState;
 
@@ -26,13 +27,14 @@ pub const FAILED: usize = 2;
 pub const BITS_IN: usize = 3;
 pub const BITS_OUT: usize = 4;
 
+// The indexes of the values that `rates::http` returns.
+pub const REQUESTS: usize = 0;
+pub const ERRORS: usize = 1;
+pub const MEAN_MS: usize = 2;
+
 /// The limit for keeping a history of rates for every listener with traffic. Above it, only recently viewed listeners
 /// have a history.
 const MAX_GRAPHED_LISTENERS: usize = 64;
-
-/// The duration of a handover after a director stops serving. During this time, any increase in another director's
-/// sessions is shown as sessions taken over.
-const HANDOVER_TIME: Duration = Duration::from_secs(10);
 
 /// The rates at one time.
 pub struct Point {
@@ -41,6 +43,22 @@ pub struct Point {
     pub listeners: HashMap<String, Numbers>,
     /// The values to use for any listener that is missing from `listeners`.
     pub other_listeners: Numbers,
+    /// The result of [`site_requests`].
+    pub sites: SiteRequests,
+}
+
+/// The recent requests by `LISTENER/SITE`.
+pub type SiteRequests = HashMap<String, HttpCounts>;
+
+/// Adds up the requests of each site's rules. The rules of listeners also get an entry each.
+pub fn site_requests(cluster: &ClusterStatus) -> SiteRequests {
+    let mut sites = SiteRequests::new();
+    for (name, counts) in cluster.http.iter().flat_map(|http| &http.rules) {
+        let end = name.match_indices('/').nth(1).map_or(name.len(), |(at, _)| at);
+        let sum = sites.entry(name[..end].to_owned()).or_default();
+        *sum = sum.combine(*counts, u64::saturating_add);
+    }
+    sites
 }
 
 impl Point {
@@ -51,21 +69,10 @@ impl Point {
 
 pub fn total(directors: &BTreeMap<String, Numbers>) -> Numbers {
     let mut sum = Numbers::default();
-    directors.values().for_each(|numbers| add(&mut sum, *numbers));
+    for numbers in directors.values() {
+        add(&mut sum, *numbers);
+    }
     sum
-}
-
-/// The movement of sessions since a director has failed or begun to drain.
-#[derive(Clone)]
-pub struct Handover {
-    /// The time at which updates of `gains` stop.
-    until: Instant,
-    /// The last rates that were recorded before the director stopped serving.
-    before: Rc<Point>,
-    /// The director's number of sessions before it stopped serving.
-    pub had: u64,
-    /// The increase of each other director's sessions.
-    pub gains: Vec<(String, u64)>,
 }
 
 #[derive(Clone, Default)]
@@ -83,31 +90,18 @@ pub struct View {
     /// The listeners whose pages were viewed most recently.
     displayed: Rc<RefCell<VecDeque<String>>>,
     pub drains: BTreeMap<String, DrainStatus>,
-    pub handovers: BTreeMap<String, Handover>,
     pub events: Option<Rc<EventList>>,
     /// The time and the reason of each backend's last failed check, by `GROUP/NAME`.
     pub last_failures: Rc<HashMap<String, (Instant, String)>>,
 }
 
-/// A director's state in one or two words.
-pub fn director_state(node: &NodeStatus) -> (Tone, &'static str) {
-    match (node.up, node.state, node.ready) {
-        (false, ..) => (Tone::Bad, "down"),
-        (_, MemberState::Active, Some(true)) => (Tone::Good, "active"),
-        (_, MemberState::Active, Some(false)) => (Tone::Bad, "not ready"),
-        (_, MemberState::Active, None) => (Tone::Warn, "starting"),
-        (_, MemberState::Joining, _) => (Tone::Warn, "joining"),
-        (_, MemberState::Draining, _) => (Tone::Warn, "draining"),
-        (_, MemberState::Drained, _) => (Tone::Idle, "drained"),
+/// A verdict as a badge. An older daemon has no verdict on a listener that can serve.
+pub fn verdict_state(verdict: Option<&Verdict>) -> (Tone, &'static str) {
+    match verdict.map(|verdict| verdict.state) {
+        None => (Tone::Idle, "no verdict"),
+        Some(Served::Served) => (Tone::Good, "served"),
+        Some(state) => (Tone::Bad, state.label()),
     }
-}
-
-fn serves(node: &NodeStatus) -> bool {
-    node.up && node.state == MemberState::Active
-}
-
-fn sessions(point: &Point, director: &str) -> Option<u64> {
-    Some(point.directors.get(director)?[SESSIONS]? as u64)
 }
 
 impl View {
@@ -123,31 +117,33 @@ impl View {
         self.status.as_ref()?.cluster.as_ref()
     }
 
-    /// The problems and the warnings, in that order.
-    pub fn problems(&self) -> Vec<(Tone, String)> {
-        let is_planned = |text: &str| {
-            text.starts_with("a planned change ")
-                || text.starts_with("replicas ")
-                || text.ends_with(" is draining")
-                || text.ends_with(" is joining")
+    pub fn findings(&self) -> &[Finding] {
+        self.status.as_ref().map_or(&[], |status| &status.findings)
+    }
+
+    /// A director's state in a few words. An active director with a problem is described by the problem's kind.
+    pub fn director_state(&self, node: &NodeStatus) -> (Tone, String) {
+        let mut findings = self.findings().iter();
+        let problem =
+            findings.find(|f| f.severity == Severity::Problem && problems::concerns(f, &node.name));
+        let (tone, text) = match (node.up, node.state, problem) {
+            (false, MemberState::Drained, _) => (Tone::Idle, "drained, off"),
+            (false, ..) => (Tone::Bad, "down"),
+            (_, MemberState::Active, Some(problem)) => (Tone::Bad, problem.kind.label()),
+            (_, MemberState::Active, None) if node.ready == Some(true) => (Tone::Good, "active"),
+            (_, MemberState::Active, None) => (Tone::Warn, "not ready"),
+            (_, MemberState::Joining, _) => (Tone::Warn, "joining"),
+            (_, MemberState::Draining, _) => (Tone::Warn, "draining"),
+            (_, MemberState::Drained, _) => (Tone::Idle, "drained"),
         };
-        let [found, warnings] = self.status.as_deref().map(problems::all).unwrap_or_default();
-        let found = found
-            .into_iter()
-            .map(|text| (if is_planned(&text) { Tone::Warn } else { Tone::Bad }, text));
-        let mut problems: Vec<_> =
-            found.chain(warnings.into_iter().map(|text| (Tone::Warn, text))).collect();
-        problems.sort_by_key(|(tone, _)| *tone);
-        problems
+        (tone, text.replace('_', " "))
     }
 
     pub fn record_status(&mut self, status: Status, now: Instant) {
-        let (status, previous) = (Rc::new(status), self.status.take());
+        let status = Rc::new(problems::complete(status));
         (self.status, self.updated, self.failure) = (Some(status.clone()), Some(now), None);
-        let Some(cluster) = &status.cluster else { return };
-        self.record_failures(cluster, now);
-        if let Some(before) = previous.as_ref().and_then(|previous| previous.cluster.as_ref()) {
-            self.track_handovers(before, cluster, now);
+        if let Some(cluster) = &status.cluster {
+            self.record_failures(cluster, now);
         }
     }
 
@@ -166,34 +162,6 @@ impl View {
         }
     }
 
-    fn track_handovers(&mut self, before: &ClusterStatus, cluster: &ClusterStatus, now: Instant) {
-        for node in &cluster.nodes {
-            let old = before.nodes.iter().find(|old| old.id == node.id);
-            let last = self
-                .history
-                .iter()
-                .rev()
-                .find_map(|point| Some((point, sessions(point, &node.name)?)));
-            if let Some((point, had)) = last.filter(|_| old.is_some_and(serves) && !serves(node)) {
-                let handover = Handover {
-                    until: now + HANDOVER_TIME,
-                    before: point.clone(),
-                    had,
-                    gains: Vec::new(),
-                };
-                self.handovers.insert(node.name.clone(), handover);
-            }
-            if let Some(handover) = self.handovers.get_mut(&node.name)
-                && node.up
-                && node.state == MemberState::Draining
-            {
-                handover.until = now + HANDOVER_TIME / 2;
-            }
-        }
-        self.handovers
-            .retain(|name, _| cluster.nodes.iter().any(|node| node.name == *name && !serves(node)));
-    }
-
     pub fn record_traffic(
         &mut self,
         reports: Result<DirectorReports<Traffic>, String>,
@@ -205,30 +173,24 @@ impl View {
                 missing: [(String::new(), reason)].into(),
             });
         let rates = Rates::between(&self.counters, &directors);
-        let (listeners, other_listeners) = match rates.listeners.by_name.len()
-            <= MAX_GRAPHED_LISTENERS
+        let (listeners, other_listeners) = if rates.listeners.by_name.len() <= MAX_GRAPHED_LISTENERS
         {
-            true => (rates.listeners.by_name.clone(), rates.listeners.idle),
-            false => {
-                let names = self.displayed.borrow();
-                (
-                    names.iter().map(|name| (name.clone(), rates.listeners.get(name))).collect(),
-                    Numbers::default(),
-                )
-            }
+            (rates.listeners.by_name.clone(), rates.listeners.idle)
+        } else {
+            let names = self.displayed.borrow();
+            (
+                names.iter().map(|name| (name.clone(), rates.listeners.get(name))).collect(),
+                Numbers::default(),
+            )
         };
-        let point =
-            Point { at: now, directors: rates.directors.clone(), listeners, other_listeners };
-        for (name, handover) in
-            self.handovers.iter_mut().filter(|(_, handover)| now < handover.until)
-        {
-            let gain = |other: &String| {
-                let gain =
-                    sessions(&point, other)?.checked_sub(sessions(&handover.before, other)?)?;
-                (gain > 0 && other != name).then(|| (other.clone(), gain))
-            };
-            handover.gains = point.directors.keys().filter_map(gain).collect();
-        }
+        let sites = self.cluster().map(site_requests).unwrap_or_default();
+        let point = Point {
+            at: now,
+            directors: rates.directors.clone(),
+            listeners,
+            other_listeners,
+            sites,
+        };
         self.history.retain(|point| now - point.at <= WINDOW);
         self.history.push_back(Rc::new(point));
         (self.counters, self.rates, self.uncounted) = (Rc::new(directors), Rc::new(rates), missing);

@@ -111,6 +111,14 @@ impl Visit {
         url(&self.path, &Vec::from_iter(fields))
     }
 
+    /// The page to which a form for a group's servers returns: the site from which it was opened, or else the group.
+    pub fn page_of_group(&self) -> String {
+        match self.text("site") {
+            "" => child("/groups", self.text("group")),
+            site => child("/sites", site),
+        }
+    }
+
     /// The last known state of the cluster.
     pub fn cluster(&self) -> Result<&ClusterStatus, Problem> {
         let Some(status) = &self.view.status else {

@@ -3,12 +3,22 @@
 pub mod explain;
 pub mod forecast;
 pub mod history;
+pub mod progress;
 pub mod protection;
 pub mod rule;
 pub mod syn_floods;
 
-use holdfast_admin::{RouterStatus, SessionEntry};
+use holdfast_admin::{RouterStatus, Served, SessionEntry};
 use holdfast_schema::session::SessionFlags;
+
+/// A verdict as a word for a terminal, in which capitals mark a failure.
+pub fn served_text(state: Served) -> &'static str {
+    match state {
+        Served::Down => "DOWN",
+        Served::Degraded => "DEGRADED",
+        Served::Served => "served",
+    }
+}
 
 /// The cells of a router's row.
 pub fn router_cells(router: &RouterStatus) -> [String; 7] {
@@ -43,9 +53,10 @@ pub fn number_text(number: Option<f64>) -> String {
 /// established yet.
 pub fn state_text(session: &SessionEntry) -> String {
     let flags = session.record.flags;
-    match flags.has(SessionFlags::SYN_COOKIE) && !flags.established() && !flags.closing() {
-        true => format!("{},cookie", session.state),
-        false => session.state.clone(),
+    if flags.has(SessionFlags::SYN_COOKIE) && !flags.established() && !flags.closing() {
+        format!("{},cookie", session.state)
+    } else {
+        session.state.clone()
     }
 }
 

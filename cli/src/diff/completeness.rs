@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use holdfast_schema::config::keys::{Key, Kind};
 use holdfast_schema::config::{
-    ClusterSpec, GroupSpec, ListenerSpec, RuleSpec, SessionCopies, Settings, Value,
+    ClusterSpec, GroupSpec, ListenerSpec, RuleSpec, SessionCopies, Settings, SiteSpec, Value,
 };
 use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{changes, print};
 
@@ -107,9 +107,18 @@ fn change_rule(rng: &mut StdRng, rule: &mut RuleSpec) -> String {
 }
 
 fn change_listener(rng: &mut StdRng, listener: &mut ListenerSpec) -> String {
-    match rng.random() {
-        true => change_list(rng, &mut listener.options.http.rules, change_rule),
-        false => change_key(rng, listener),
+    if rng.random() {
+        change_list(rng, &mut listener.options.http.rules, change_rule)
+    } else {
+        change_key(rng, listener)
+    }
+}
+
+fn change_site(rng: &mut StdRng, site: &mut SiteSpec) -> String {
+    if rng.random() {
+        change_list(rng, &mut site.http.rules, change_rule)
+    } else {
+        change_key(rng, site)
     }
 }
 
@@ -123,20 +132,29 @@ fn change_group(rng: &mut StdRng, group: &mut GroupSpec) -> String {
 }
 
 fn change(rng: &mut StdRng, spec: &mut ClusterSpec) -> String {
-    let ClusterSpec { lip_pool, lips_per_director, session_copies, listeners, groups, owners } =
-        spec;
+    let ClusterSpec {
+        lip_pool,
+        lips_per_director,
+        session_copies,
+        listeners,
+        groups,
+        owners,
+        sites,
+    } = spec;
     let mut change = "the cluster's keys".to_owned();
     match rng.random_range(0..32) {
         0 => *lip_pool = prefixes(rng, true).iter().map(|text| text.parse().unwrap()).collect(),
         1 => *lips_per_director = rng.random_range(1..4),
         2 => *session_copies = pick(rng, [SessionCopies::Three, SessionCopies::default()]),
         3..6 => change = change_list(rng, owners, change_key),
-        6..19 => change = change_list(rng, listeners, change_listener),
+        6..9 => change = change_list(rng, sites, change_site),
+        9..19 => change = change_list(rng, listeners, change_listener),
         _ => change = change_list(rng, groups, change_group),
     }
     // Sort these lists, because their order has no effect and a diff deliberately ignores it.
     listeners.sort_by(|a, b| a.name.cmp(&b.name));
     groups.sort_by(|a, b| a.name.cmp(&b.name));
+    sites.sort_by(|a, b| a.name.cmp(&b.name));
     owners.sort_by(|a, b| a.name.cmp(&b.name));
     change
 }
@@ -175,6 +193,7 @@ fn check_keys<T: Settings>(item: fn(&mut ClusterSpec) -> &mut T) {
     base.groups[0].backends.push(Default::default());
     base.groups[0].discovery.push(Default::default());
     base.owners.push(Default::default());
+    base.sites.push(Default::default());
     for key in T::section().keys().filter(|key| !key.is_nested()) {
         let specs = [(); 8].map(|()| {
             let mut spec = base.clone();
@@ -205,4 +224,5 @@ fn every_value_of_every_key_is_distinguished() {
     check_keys(|spec| &mut spec.groups[0].backends[0]);
     check_keys(|spec| &mut spec.groups[0].discovery[0]);
     check_keys(|spec| &mut spec.owners[0]);
+    check_keys(|spec| &mut spec.sites[0]);
 }

@@ -1,5 +1,5 @@
 //! Describes the differences between two cluster configurations. The description covers every change except the order
-//! of listeners, groups and owners, which has no effect.
+//! of sites, listeners, groups and owners, which has no effect.
 
 #[cfg(test)]
 mod completeness;
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use holdfast_schema::config::keys::{HEALTH, Key, RULE};
 use holdfast_schema::config::{
     BackendSpec, CheckType, ClusterSpec, DiscoverySpec, GroupSpec, HealthSpec, Keys, ListenerSpec,
-    OwnerSpec, RuleSpec, Settings, endpoint_text, format_millis,
+    OwnerSpec, RuleSpec, Settings, SiteSpec, endpoint_text, format_millis,
 };
 pub use secrets::{check_printable, printable};
 use serde::Serialize;
@@ -61,6 +61,12 @@ pub fn changes(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
     if !copies.is_empty() {
         found.push(changed("session-copies", "", copies));
     }
+    let [old_items, new_items] = [old, new].map(|spec| by_name(&spec.sites, |site| &site.name));
+    compare(&mut found, "site", &old_items, &new_items, site, differences);
+    for (name, new) in &new_items {
+        let old_rules = old_items.get(name).map_or(&[][..], |old| &old.http.rules);
+        compare_rules(&mut found, ("site rule", name), old_rules, &new.http.rules);
+    }
     let (old_items, new_items) =
         (by_name(&old.groups, |g| &g.name), by_name(&new.groups, |g| &g.name));
     compare(&mut found, "group", &old_items, &new_items, group, |old, new| {
@@ -80,11 +86,15 @@ pub fn changes(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
     compare(&mut found, "listener", &old_items, &new_items, listener, differences);
     for (name, new) in &new_items {
         let old_rules = old_items.get(name).map_or(&[][..], |old| &old.options.http.rules);
-        compare_rules(&mut found, name, old_rules, &new.options.http.rules);
+        compare_rules(&mut found, ("rule", name), old_rules, &new.options.http.rules);
     }
     let [old_items, new_items] = [old, new].map(|spec| by_name(&spec.owners, |o| &o.name));
     compare(&mut found, "owner", &old_items, &new_items, owner, differences);
     found
+}
+
+fn site(site: &SiteSpec) -> String {
+    format!("{}{}", site.protocol(), other_keys(site, |key| key.name == "name"))
 }
 
 fn owner(owner: &OwnerSpec) -> String {
@@ -95,8 +105,13 @@ fn owner(owner: &OwnerSpec) -> String {
     )
 }
 
-/// Lists the changes of a listener's rules. A rule is identified by its name, or else by its content.
-fn compare_rules(found: &mut Vec<Change>, listener: &str, old: &[RuleSpec], new: &[RuleSpec]) {
+/// Lists the changes of the rules of a listener or site. A rule is identified by its name, or else by its content.
+fn compare_rules(
+    found: &mut Vec<Change>,
+    (what, parent): (&'static str, &str),
+    old: &[RuleSpec],
+    new: &[RuleSpec],
+) {
     let mut unmatched: Vec<usize> = (0..old.len()).collect();
     let mut take = |rule: &RuleSpec| {
         let is_same =
@@ -105,8 +120,8 @@ fn compare_rules(found: &mut Vec<Change>, listener: &str, old: &[RuleSpec], new:
     };
     let previous: Vec<Option<usize>> = new.iter().map(&mut take).collect();
     let mut add = |change, rule: &RuleSpec, index, details| {
-        let name = format!("{listener}/{}", rule.label(index));
-        found.push(Change { change, what: "rule", name, details });
+        let name = format!("{parent}/{}", rule.label(index));
+        found.push(Change { change, what, name, details });
     };
     for index in unmatched {
         add(ChangeKind::Removed, &old[index], index, vec![old[index].to_inline()]);
@@ -192,9 +207,12 @@ fn compare_members<'s, T: Settings + 's>(
             new.insert(name, Member { is_moved, ..member });
         }
     }
-    let whole = |member: Member<&T>| match member.is_moved {
-        true => format!("{}, position {}", describe(member.item), member.position),
-        false => describe(member.item),
+    let whole = |member: Member<&T>| {
+        if member.is_moved {
+            format!("{}, position {}", describe(member.item), member.position)
+        } else {
+            describe(member.item)
+        }
     };
     compare(found, kind, &old, &new, whole, |old, new| {
         let mut details = differences(old.item, new.item);

@@ -12,8 +12,6 @@ use crate::machine::{ARP_INSPECTION, Facts, Link, Route, list};
 const OLDEST_KERNEL: (u32, u32) = (5, 9);
 /// The first kernel whose arm64 JIT compiles the fast lane's barriers.
 const OLDEST_ARM64_FAST_LANE: (u32, u32) = (5, 18);
-/// The first kernel whose AF_XDP sockets receive frames of several buffers.
-const MULTI_BUFFER_KERNEL: (u32, u32) = (6, 6);
 const MAX_MTU: u32 = 9_216;
 /// The lowest source port of BFD packets (RFC 5881).
 const FIRST_BFD_PORT: u16 = 49_152;
@@ -32,9 +30,8 @@ pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
             report.problem(Check::Interface, format!("interface {name} does not exist"), remedy);
             continue;
         };
-        // Skip a failed uplink if another uplink has taken over, because the daemon already warns about the failure.
-        let replaced = format!("interface {name} has no link; another uplink");
-        if !link.has_carrier && subject.warnings.iter().any(|warning| warning.contains(&replaced)) {
+        // The daemon knows whether another uplink has taken over, so its finding has the right severity.
+        if !link.has_carrier && subject.has_interface_finding {
             continue;
         }
         if interface(facts, link, subject, report) {
@@ -142,11 +139,7 @@ fn interface(facts: &Facts, link: &Link, subject: &Subject, report: &mut Report)
         None
     };
     if let Some((fault, remedy)) = fault {
-        let replaced = format!("interface {name} has no link; another uplink");
-        match subject.warnings.iter().any(|warning| warning.contains(&replaced)) {
-            true => report.warning(Check::Interface, format!("{name} {fault}"), remedy),
-            false => report.problem(Check::Interface, format!("{name} {fault}"), remedy),
-        }
+        report.problem(Check::Interface, format!("{name} {fault}"), remedy);
         return false;
     }
     report.ok(Check::Interface, format!("{} is up", link.summary()));
@@ -224,9 +217,13 @@ fn mtu(facts: &Facts, link: &Link, report: &mut Report) {
     report.ok(Check::Mtu, &has);
     if mtu > MAX_MTU {
         report.problem(Check::Mtu, format!("{has}, and the maximum is {MAX_MTU}"), set(MAX_MTU));
-    } else if mtu > SINGLE_BUFFER_MTU && kernel_version(facts) < MULTI_BUFFER_KERNEL {
+    } else if mtu > SINGLE_BUFFER_MTU && facts.lacks_jumbo_frames {
         let remedy = format!("upgrade the kernel, or {}", set(SINGLE_BUFFER_MTU));
-        report.problem(Check::Mtu, format!("{has}, which requires Linux 6.6"), remedy);
+        report.problem(
+            Check::Mtu,
+            format!("{has}, which requires Linux 6.6 or a backport of its AF_XDP"),
+            remedy,
+        );
     } else if mtu < 1_500 {
         let message = format!("{has}; large transfers hang if its neighbours have a larger MTU");
         report.warning(
@@ -336,7 +333,7 @@ fn routes(facts: &Facts, subject: &Subject, report: &mut Report) {
 }
 
 fn bird(facts: &Facts, subject: &Subject, report: &mut Report) {
-    // Detect a `bird.conf` from release 0.4.0 or earlier, which wrote this line.
+    // An upgrade leaves `bird.conf` as it is, so the file may have lines that `setup` no longer writes.
     let prepends_once = facts.bird_config.contains("if krt_metric >= 200 then bgp_path.prepend(");
     if prepends_once && subject.mode == Some(AnnounceMode::Bgp) {
         report.warning(
@@ -345,7 +342,6 @@ fn bird(facts: &Facts, subject: &Subject, report: &mut Report) {
             "run `holdfast setup` on all directors",
         );
     }
-    // Release 0.5.0 wrote this line.
     let lacks_isolation = facts.bird_config.contains("if krt_metric >= 200 then lengthen();");
     if lacks_isolation && subject.mode == Some(AnnounceMode::Bgp) {
         report.warning(
@@ -411,7 +407,7 @@ mod tests {
         assert_eq!(on("aarch64", "5.17.0"), [(Check::Kernel, Warning)]);
         assert_eq!(on("riscv64", "6.12.0"), [(Check::Kernel, Warning)]);
         assert_eq!(faults(|f, _| f.links[0].mtu = 9_000), [(Check::Mtu, Problem)]);
-        assert_eq!(faults(|f, _| (f.links[0].mtu, f.kernel) = (9_000, "6.12".into())), []);
+        assert_eq!(faults(|f, _| (f.links[0].mtu, f.lacks_jumbo_frames) = (9_000, false)), []);
         assert_eq!(faults(|f, _| f.links[0].queues = 128), []);
         assert_eq!(faults(|f, _| f.clock_synchronised = Some(false)), [(Check::Clocks, Warning)]);
         let alb = Some("balance-alb".to_owned());
@@ -467,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn short_as_paths_of_older_releases_cause_a_warning() {
+    fn short_as_paths_cause_a_warning() {
         let with = |text: &str| faults(|facts, _| facts.bird_config = text.into());
         let old = "  if krt_metric >= 200 then bgp_path.prepend(65100);";
         assert_eq!(with(old), [(Check::Bgp, Warning)]);

@@ -9,16 +9,17 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use holdfast_admin::{MachineList, Status};
+use holdfast_admin::{FindingKind, MachineList, Status};
 use holdfast_config::{DEFAULT_ADMIN_SOCKET, NodeSpec, parse_node};
 use holdfast_schema::config::AnnounceMode;
 use holdfast_schema::join_token::TokenFields;
-pub use report::{Check, Report, Severity, printable};
+pub use report::{Check, Report, Severity};
 use serde_json::json;
 
 use crate::client::Client;
 use crate::failure::Failure;
 use crate::machine::{Facts, NODE_FILE, interface_name, list, read, token};
+use crate::operations::problems;
 use crate::output::Context;
 
 #[derive(Args, Debug, Default)]
@@ -65,8 +66,8 @@ pub struct Subject {
     pub awaits_routes: bool,
     /// The lines that BIRD's configuration must contain to implement the policies in the node file.
     pub policy_rules: Option<String>,
-    /// The daemon's warnings.
-    pub warnings: Vec<String>,
+    /// Whether the daemon reports a fault of one of this machine's data interfaces.
+    pub has_interface_finding: bool,
 }
 
 /// The directors in a token, for [`Subject::peers`].
@@ -155,10 +156,6 @@ async fn examine_with(client: &Client, options: &Options, token: Option<&TokenFi
     }
     if let Some(status) = &status {
         cluster::check(status, subject.mode, &mut report);
-        if status.cluster.is_some() {
-            cluster::clocks(machines.as_ref(), &mut report);
-            cluster::distances(machines.as_ref(), &mut report);
-        }
     }
     report.finish()
 }
@@ -175,9 +172,8 @@ async fn examine_remotely(client: &Client) -> Report {
         Ok(status) => {
             let machines = client.get_parsed::<MachineList>("/v1/machines").await.ok();
             let own = machines.as_ref().and_then(|list| list.machines.first());
-            cluster::check(&status, own.and_then(|entry| entry.machine.announce), &mut report);
-            cluster::clocks(machines.as_ref(), &mut report);
-            cluster::distances(machines.as_ref(), &mut report);
+            let mode = own.and_then(|entry| entry.machine.announce);
+            cluster::check(&problems::complete(status), mode, &mut report);
         }
         Err(failure) => report.problem(Check::Daemon, failure.message(), failure.hint()),
     }
@@ -201,7 +197,7 @@ fn node_file(given: Option<&Path>, report: &mut Report) -> Option<NodeSpec> {
 
 async fn daemon_status(client: &Client, is_set_up: bool, report: &mut Report) -> Option<Status> {
     let failure = match client.get_parsed::<Status>("/v1/status").await {
-        Ok(status) => return Some(status),
+        Ok(status) => return Some(problems::complete(status)),
         Err(failure) => failure,
     };
     let (message, hint) = (failure.message(), failure.hint());
@@ -227,7 +223,12 @@ fn subject(
     machines: Option<&MachineList>,
 ) -> Subject {
     let mut subject = Subject { daemon_runs: status.is_some(), ..Subject::default() };
-    subject.warnings.extend(status.iter().flat_map(|status| status.warnings.clone()));
+    subject.has_interface_finding = status.is_some_and(|status| {
+        let mut findings = status.findings.iter();
+        findings.any(|found| {
+            found.kind == FindingKind::Interface && problems::concerns(found, &status.director)
+        })
+    });
     if let Some(node) = node {
         subject.interfaces = node.interfaces().map(str::to_owned).collect();
         subject.mode = node.announce.as_ref().map(|announce| announce.mode);
@@ -242,9 +243,10 @@ fn subject(
         subject.hooks.clone_from(hooks);
         subject.xdp_mode = Some(xdp_mode.clone()).filter(|mode| mode != "none");
         for node in &cluster.nodes {
-            match node.name == *director {
-                true => subject.peer_address = Some(node.address),
-                false => subject.peers.push((node.name.clone(), node.address)),
+            if node.name == *director {
+                subject.peer_address = Some(node.address)
+            } else {
+                subject.peers.push((node.name.clone(), node.address))
             }
         }
         let backends = cluster.backends.iter();

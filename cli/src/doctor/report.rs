@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use holdfast_common::text::printable;
 use serde::Serialize;
 
 /// The subject of a finding. Reports list the checks in this order.
@@ -54,11 +55,6 @@ pub struct Finding {
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
     pub findings: Vec<Finding>,
-}
-
-/// Replaces control characters, which would be commands to a terminal.
-pub fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }
 
 impl Report {

@@ -1,6 +1,7 @@
 //! Fills the templates of BIRD's configuration, and reads the BGP sessions from a director's configuration.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use holdfast_config::{PeerSpec, PolicySpec, is_reserved_as};
@@ -9,8 +10,11 @@ use sha2::{Digest, Sha256};
 use super::list;
 use crate::failure::Failure;
 
-/// The interval of BFD packets on directors and routers.
+/// The default interval of BFD packets on directors and routers.
 pub const BFD_INTERVAL_MS: u32 = 100;
+
+/// The permitted intervals. Below that range, scheduling delays would end BGP sessions.
+const BFD_INTERVALS_MS: RangeInclusive<u32> = 20..=10_000;
 
 /// The address from which BIRD connects to FRR on the same machine.
 pub const LOCAL_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
@@ -79,10 +83,10 @@ pub fn without_comments(configuration: &str) -> String {
 
 /// Removes a template's opening comment, which explains the placeholders, and replaces each `@NAME@`. The values must
 /// be addresses, numbers or validated names.
-pub fn fill(template: &str, values: &[(&str, String)]) -> String {
+pub fn fill(template: &str, values: &[(&str, String)], bfd_interval_ms: u32) -> String {
     let body = template.lines().skip_while(|line| line.starts_with('#'));
     let mut text: String = body.flat_map(|line| [line, "\n"]).collect();
-    let common = [("LOG", "syslog".to_owned()), ("BFD_INTERVAL", format!("{BFD_INTERVAL_MS} ms"))];
+    let common = [("LOG", "syslog".to_owned()), ("BFD_INTERVAL", format!("{bfd_interval_ms} ms"))];
     for (name, value) in values.iter().chain(&common) {
         text = text.replace(&format!("@{name}@"), value);
     }
@@ -100,6 +104,22 @@ pub fn router_id(address: IpAddr) -> Ipv4Addr {
     }
 }
 
+/// Parses an interval of BFD packets.
+pub fn bfd_interval(text: &str) -> Result<u32, String> {
+    let ms = Some(crate::values::time(text)?).filter(|ms| BFD_INTERVALS_MS.contains(ms));
+    ms.ok_or_else(|| "it must be from 20ms to 10s".to_owned())
+}
+
+/// The interval of BFD packets in a configuration of BIRD, or the default.
+pub fn configured_bfd_interval(configuration: &str) -> u32 {
+    let text = without_comments(configuration);
+    let interval =
+        || text.split_once("protocol bfd")?.1.split_once("{ interval ")?.1.split_once(';');
+    interval()
+        .and_then(|(value, _)| bfd_interval(&value.replace(' ', "")).ok())
+        .unwrap_or(BFD_INTERVAL_MS)
+}
+
 /// Parses an AS number.
 pub fn as_number(text: &str) -> Result<u32, String> {
     let hint = "it must be an AS number that is not reserved; 64512 to 65534 are for private use";
@@ -111,15 +131,17 @@ pub const PASSWORD: &str = "  password ";
 
 /// Extracts a password from the text of its file. Rejects characters that have a special meaning for BIRD or FRR.
 pub fn password(path: &Path, text: &str) -> Result<String, Failure> {
-    let text = text.trim_start_matches('\u{feff}').trim();
-    match (1..=80).contains(&text.len())
+    let text = crate::files::text(text.into(), &path.display().to_string())?;
+    let text = text.trim();
+    if (1..=80).contains(&text.len())
         && text.chars().all(|c| c.is_ascii_graphic() && !"\"?\\".contains(c))
     {
-        true => Ok(text.to_owned()),
-        false => Err(Failure::error(
+        Ok(text.to_owned())
+    } else {
+        Err(Failure::error(
             format!("{} does not contain a usable password", path.display()),
             "write 1 to 80 ASCII characters into it, without spaces, `\"`, `?` or `\\`",
-        )),
+        ))
     }
 }
 
@@ -162,8 +184,8 @@ pub fn policy_rules(policy: &PolicySpec, peer: &PeerSpec) -> String {
 }
 
 /// Adds the timers for multihop sessions to `protocol bfd`.
-pub fn with_multihop_bfd(text: &str) -> String {
-    let timers = format!("  multihop {{ interval {BFD_INTERVAL_MS} ms; multiplier 3; }};\n");
+pub fn with_multihop_bfd(text: &str, bfd_interval_ms: u32) -> String {
+    let timers = format!("  multihop {{ interval {bfd_interval_ms} ms; multiplier 3; }};\n");
     text.replace("protocol bfd {\n", &format!("protocol bfd {{\n{timers}"))
 }
 
@@ -177,6 +199,15 @@ pub fn default_path() -> PathBuf {
 mod tests {
     use super::super::example::ip;
     use super::*;
+
+    #[test]
+    fn bfd_interval_is_read_back() {
+        let text = fill(include_str!("../../../deploy/bird/director.conf"), &[], 50);
+        assert_eq!(configured_bfd_interval(&text), 50);
+        assert_eq!(configured_bfd_interval(&with_multihop_bfd(&text, 50)), 50);
+        assert_eq!(configured_bfd_interval(""), BFD_INTERVAL_MS);
+        assert!(["50", "5ms", "1m", "-50ms"].iter().all(|text| bfd_interval(text).is_err()));
+    }
 
     #[test]
     fn sessions_are_read_from_templates_and_not_from_comments() {

@@ -49,6 +49,7 @@ pub fn facts() -> Facts {
         architecture: "x86_64".to_owned(),
         cpus: 4,
         has_af_xdp: true,
+        lacks_jumbo_frames: true,
         has_tun: true,
         has_bird: true,
         bird_config: String::new(),

@@ -20,6 +20,9 @@ pub const NODE_FILE: &str = "/etc/holdfast/node.toml";
 /// The warning about dynamic ARP inspection.
 pub const ARP_INSPECTION: &str = "ARP inspection blocks the VIPs and can disable the port, unless it has `ip arp inspection trust`";
 
+/// The largest number of workers that `setup` chooses.
+const MAX_DEFAULT_WORKERS: u32 = 8;
+
 /// The properties of a machine that matter to a director.
 #[derive(Clone, Debug, Default)]
 pub struct Facts {
@@ -39,6 +42,8 @@ pub struct Facts {
     pub host_name: String,
     /// Whether the kernel has AF_XDP sockets.
     pub has_af_xdp: bool,
+    /// Whether those sockets have refused frames of several buffers. The test needs privileges.
+    pub lacks_jumbo_frames: bool,
     /// Whether `/dev/net/tun` exists.
     pub has_tun: bool,
     /// Whether BIRD is installed.
@@ -193,9 +198,9 @@ impl Link {
         self.offloads.get(name).copied().unwrap_or_default()
     }
 
-    /// The number of workers that suits this interface.
+    /// The number of workers that suits this interface. Each costs memory, and only new connections need a worker.
     pub fn recommended_workers(&self, cpus: u32) -> u32 {
-        self.queues.min(cpus).clamp(1, *limits::WORKERS.end())
+        self.queues.min(cpus).clamp(1, MAX_DEFAULT_WORKERS)
     }
 
     /// The interface's name and first address, for a list of candidates.
@@ -213,12 +218,13 @@ impl Link {
 pub fn interface_name(text: &str) -> Result<String, String> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let starts_well = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-    match starts_well && text.chars().all(is_plain) && text.len() <= limits::INTERFACE_CHARS {
-        true => Ok(text.to_owned()),
-        false => Err(format!(
+    if starts_well && text.chars().all(is_plain) && text.len() <= limits::INTERFACE_CHARS {
+        Ok(text.to_owned())
+    } else {
+        Err(format!(
             "an interface name must have 1 to {} letters, digits, `.`, `_` or `-`, and begin with a letter or digit",
             limits::INTERFACE_CHARS
-        )),
+        ))
     }
 }
 
@@ -226,9 +232,10 @@ pub fn interface_name(text: &str) -> Result<String, String> {
 pub fn unicast_address(text: &str) -> Result<IpAddr, String> {
     let ip = holdfast_schema::config::parse_address(text).map_err(|e| e.hint)?;
     let is_link_local = matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    match ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() || is_link_local {
-        true => Err("it must be a unicast address, and neither loopback nor link-local".to_owned()),
-        false => Ok(ip),
+    if ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() || is_link_local {
+        Err("it must be a unicast address, and neither loopback nor link-local".to_owned())
+    } else {
+        Ok(ip)
     }
 }
 

@@ -93,7 +93,9 @@ pub async fn any_gateway_answers(link: &Link, gateways: &[IpAddr]) -> bool {
         }
         if !std::mem::replace(&mut requested, true) {
             // A failure shows as a gateway that stays unresolved.
-            gateways.iter().for_each(|gateway| drop(request_resolution(link, *gateway)));
+            for gateway in gateways.iter() {
+                drop(request_resolution(link, *gateway));
+            }
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

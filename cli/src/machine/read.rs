@@ -8,6 +8,10 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::process::Command;
 
+use rustix::io::Errno;
+use rustix::net;
+use rustix::net::xdp::{SocketAddrXdp, SocketAddrXdpFlags};
+
 use super::{Facts, FirewallManager, Link, parse};
 use crate::failure::Failure;
 
@@ -96,9 +100,10 @@ pub async fn facts() -> Result<Facts, Failure> {
         parse::routes(&ip(&["-4", "route", "show"]).await.map_err(failed)?, "0.0.0.0/0");
     // The kernel may lack IPv6.
     routes.extend(parse::routes(&ip(&["-6", "route", "show"]).await.unwrap_or_default(), "::/0"));
-    let synchronised = match runs_systemd() {
-        true => query("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await,
-        false => None,
+    let synchronised = if runs_systemd() {
+        query("timedatectl", &["show", "--property=NTPSynchronized", "--value"]).await
+    } else {
+        None
     };
     let ports = file("/proc/sys/net/ipv4/ip_local_port_range");
     let mut has_firewall = query("nft", &["--json", "list", "ruleset"])
@@ -128,6 +133,7 @@ pub async fn facts() -> Result<Facts, Failure> {
         architecture: std::env::consts::ARCH.to_owned(),
         cpus: std::thread::available_parallelism().map_or(1, |cpus| cpus.get() as u32),
         has_af_xdp: file("/proc/net/protocols").lines().any(|line| line.starts_with("XDP ")),
+        lacks_jumbo_frames: refuses_multi_buffer(),
         has_tun: Path::new("/dev/net/tun").exists(),
         has_bird: find_program("bird").is_some(),
         bird_config: std::fs::read_to_string(super::bird::default_path()).unwrap_or_default(),
@@ -166,6 +172,14 @@ async fn inspect(link: &mut Link) {
     // The kernel applies the larger of the two values.
     let filter = |of: &str| file(&format!("/proc/sys/net/ipv4/conf/{of}/rp_filter"));
     link.has_strict_rp_filter = filter("all").max(filter(&name)) == "1";
+}
+
+/// Whether AF_XDP lacks frames of several buffers. The kernel checks a binding's flags before its interface, so a
+/// binding to no interface fails with `ENODEV` if the flag is known.
+fn refuses_multi_buffer() -> bool {
+    let address = SocketAddrXdp::new(SocketAddrXdpFlags::XDP_USE_SG, 0, 0);
+    net::socket(net::AddressFamily::XDP, net::SocketType::RAW, None)
+        .is_ok_and(|socket| net::bind(socket, &address) == Err(Errno::INVAL))
 }
 
 /// The names in a directory below `/sys/class/net`.

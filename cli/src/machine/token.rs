@@ -29,7 +29,8 @@ pub fn from_argument(argument: &str) -> Result<TokenFields, Failure> {
 
 /// Parses a token. Ignores a byte order mark, and the white space that terminals and editors insert.
 pub fn parse(text: &str) -> Result<TokenFields, Failure> {
-    let text: String = text.trim_start_matches('\u{feff}').split_whitespace().collect();
+    let text = crate::files::text(text.into(), "the join token")?;
+    let text: String = text.split_whitespace().collect();
     let hint = "`holdfast setup --invite` on a director prints the command and a new token";
     let token = text.parse::<TokenFields>().map_err(|e| Failure::usage(e.to_string(), hint))?;
     match holdfast_schema::config::check_name(&token.name) {

@@ -1,10 +1,10 @@
 //! Converts DER, PKCS#12 and encrypted keys into plain PEM, so that a passphrase never leaves this machine. Anything else
 //! is passed on unchanged, because the director validates the result.
 
-use base64::prelude::{BASE64_STANDARD, Engine};
 use cbc::cipher::block_padding::Pkcs7;
 use cbc::cipher::{BlockCipherDecrypt, BlockModeDecrypt, KeyInit, KeyIvInit};
 use holdfast_admin::Blob;
+use holdfast_common::pem::{self, Pem};
 use md5::{Digest, Md5};
 use p12_keystore::Pkcs12Archive;
 use p12_keystore::error::Error as Pkcs12Error;
@@ -33,18 +33,13 @@ pub enum Unreadable {
     Pkcs12(String),
 }
 
-fn block(label: &str, der: &[u8]) -> String {
-    let lines: String = der.chunks(48).map(|chunk| BASE64_STANDARD.encode(chunk) + "\n").collect();
-    format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
-}
-
 fn key_block(der: &[u8]) -> Option<String> {
     let label = match PrivateKeyDer::try_from(der).ok()? {
         PrivateKeyDer::Pkcs1(_) => "RSA PRIVATE KEY",
         PrivateKeyDer::Sec1(_) => "EC PRIVATE KEY",
         _ => "PRIVATE KEY",
     };
-    Some(block(label, der))
+    Some(pem::encode(label, der))
 }
 
 pub fn to_pem(bytes: &[u8], passphrase: &str) -> Result<Blob, Unreadable> {
@@ -56,14 +51,14 @@ pub fn to_pem(bytes: &[u8], passphrase: &str) -> Result<Blob, Unreadable> {
         _ if EncryptedPrivateKeyInfoRef::try_from(bytes).is_ok() => {
             Some(decrypt(bytes, passphrase)?)
         }
-        _ => key_block(bytes).or(unlock(&String::from_utf8_lossy(bytes), passphrase)?),
+        _ => key_block(bytes).or(unlock(bytes, passphrase)?),
     };
     Ok(Blob(converted.map_or_else(|| bytes.to_vec(), String::into_bytes)))
 }
 
 pub fn revocation_list_to_pem(file: Blob) -> Blob {
     match x509_parser::parse_x509_crl(&file.0) {
-        Ok(_) => Blob(block("X509 CRL", &file.0).into_bytes()),
+        Ok(_) => Blob(pem::encode("X509 CRL", &file.0).into_bytes()),
         Err(_) => file,
     }
 }
@@ -73,7 +68,7 @@ fn certificates(mut der: &[u8]) -> String {
         let rest = x509_parser::parse_x509_certificate(der).map_or(0, |(rest, _)| rest.len());
         der.split_off(..der.len() - rest)
             .filter(|one| !one.trim_ascii().is_empty())
-            .map(|one| block("CERTIFICATE", one))
+            .map(|one| pem::encode("CERTIFICATE", one))
     };
     std::iter::from_fn(next).collect()
 }
@@ -83,11 +78,11 @@ fn pkcs12(bytes: &[u8], passphrase: &str) -> Result<String, Unreadable> {
         Pkcs12Error::MacError(_) => Unreadable::Passphrase,
         other => Unreadable::Pkcs12(other.to_string()),
     })?;
-    let keys = archive.keys.iter().map(|bag| block("PRIVATE KEY", bag.key.as_der()));
+    let keys = archive.keys.iter().map(|bag| pem::encode("PRIVATE KEY", bag.key.as_der()));
     Ok(archive
         .certs
         .iter()
-        .map(|bag| block("CERTIFICATE", bag.cert.as_der()))
+        .map(|bag| pem::encode("CERTIFICATE", bag.cert.as_der()))
         .chain(keys)
         .collect())
 }
@@ -104,27 +99,18 @@ fn decrypt(der: &[u8], passphrase: &str) -> Result<String, Unreadable> {
     }
 }
 
-/// Decrypts the first private key of a PEM text, if that key is encrypted.
-fn unlock(text: &str, passphrase: &str) -> Result<Option<String>, Unreadable> {
-    let [before, body, after] = text.splitn(3, "PRIVATE KEY-----").collect::<Vec<_>>()[..] else {
-        return Ok(None);
+/// Decrypts the first encrypted key of a PEM file. Returns `None` if there is none.
+fn unlock(bytes: &[u8], passphrase: &str) -> Result<Option<String>, Unreadable> {
+    let blocks = pem::parse(bytes).unwrap_or_default();
+    let Some(at) = blocks.iter().position(pem::is_encrypted) else { return Ok(None) };
+    let data = blocks[at].contents();
+    let encode = |block: &Pem| pem::encode(block.tag(), block.contents());
+    let mut texts: Vec<String> = blocks.iter().map(encode).collect();
+    texts[at] = match blocks[at].headers().get("DEK-Info") {
+        Some(scheme) => decrypt_traditional(scheme, data.to_vec(), passphrase)?,
+        None => decrypt(data, passphrase)?,
     };
-    let (before, kind) = before.rsplit_once("-----BEGIN ").unwrap_or_default();
-    let body = body.split("-----END").next().unwrap_or_default();
-    let decode = |text: &str| {
-        BASE64_STANDARD
-            .decode(text.split_whitespace().collect::<String>())
-            .map_err(|_| Unreadable::Encryption)
-    };
-    let key = match body
-        .split_once("DEK-Info: ")
-        .and_then(|(_, rest)| rest.split_once(char::is_whitespace))
-    {
-        Some((scheme, rest)) => decrypt_traditional(scheme, decode(rest)?, passphrase)?,
-        None if kind == "ENCRYPTED " => decrypt(&decode(body)?, passphrase)?,
-        None => return Ok(None),
-    };
-    Ok(Some(format!("{before}{key}{after}")))
+    Ok(Some(texts.concat()))
 }
 
 /// Decrypts the format that OpenSSL wrote before version 3, whose key is derived with `EVP_BytesToKey`.

@@ -1,10 +1,10 @@
 //! Warns when a configuration change leaves host names without a certificate.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use holdfast_admin::CertificateList;
 use holdfast_schema::cluster::Coverage;
-use holdfast_schema::config::{ClusterSpec, ListenerSpec};
+use holdfast_schema::config::{ClusterSpec, ListenerSpec, SiteSpec};
 
 use crate::client::Client;
 
@@ -21,7 +21,11 @@ pub async fn notes(
     let https = new.listeners.iter().filter(|l| !l.options.http.certificates.is_empty());
     let is_changed = |l: &ListenerSpec| previous.get(l.name.as_str()) != Some(&l);
     let listeners: Vec<_> = https.filter(|l| unchanged || is_changed(l)).collect();
-    if listeners.is_empty() {
+    let known: HashMap<&str, &SiteSpec> = old.sites.iter().map(|s| (s.name.as_str(), s)).collect();
+    let secure = new.sites.iter().filter(|site| !site.http.certificates.is_empty());
+    let sites = secure.filter(|site| unchanged || known.get(site.name.as_str()) != Some(site));
+    let sites: HashSet<&str> = sites.map(|site| site.name.as_str()).collect();
+    if listeners.is_empty() && sites.is_empty() {
         return Vec::new();
     }
     let Ok(list) = client.get_parsed::<CertificateList>("/v1/certificates").await else {
@@ -29,6 +33,15 @@ pub async fn notes(
     };
     let names: HashMap<&str, &[String]> =
         list.certificates.iter().map(|c| (c.name.as_str(), &c.names[..])).collect();
-    let coverage = |listener| Coverage::of(listener, |name| names.get(name).copied());
-    listeners.into_iter().filter_map(|listener| coverage(listener).warning(listener)).collect()
+    let coverage =
+        |listener: &ListenerSpec| Coverage::of(listener, |name| names.get(name).copied());
+    let lowered = new.site_listeners();
+    let lowered = lowered.iter().filter(|site| sites.contains(site.site.as_str()));
+    let of_sites: BTreeSet<_> =
+        lowered.filter_map(|site| coverage(&site.spec).site_warning(site)).collect();
+    listeners
+        .into_iter()
+        .filter_map(|listener| coverage(listener).warning(listener))
+        .chain(of_sites)
+        .collect()
 }

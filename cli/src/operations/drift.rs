@@ -20,7 +20,7 @@ pub fn keep_drains(current: &ConfigDocument, file: &mut ClusterSpec) -> DrainNam
 pub fn kept_note(kept: &DrainNames) -> Option<String> {
     let names = name_list(kept.iter().map(String::as_str));
     let note = format!("note: the drain of {names} is kept; `holdfast backend undrain` ends it");
-    Some(note).filter(|_| !kept.is_empty())
+    (!kept.is_empty()).then_some(note)
 }
 
 /// Returns the changes that applying `file` would make. If the secrets in `current` are redacted, asks the director to
@@ -40,11 +40,6 @@ pub async fn changes(
         serde_json::from_value(visible).map_err(|e| Failure::error(e.to_string(), ""))?;
     let changes = diff::printable(current, &visible.spec);
     match client.send::<Comparison>(Method::POST, "/v1/config/compare", &request).await {
-        // A director of an earlier release cannot compare secrets. Compare the file with the redacted configuration
-        // instead, in which case every secret counts as changed.
-        Err(failure) if matches!(failure.code(), "not-found" | "unsupported") => {
-            Ok(diff::printable(current, &request.spec))
-        }
         Ok(response) if changes.is_empty() && !response.value.equal => {
             let details = vec!["a value that your role cannot read differs".to_owned()];
             Ok(vec![Change {

@@ -90,7 +90,9 @@ impl Sums {
         items: fn(&Traffic) -> &BTreeMap<String, TrafficCounters>,
     ) -> Sums {
         let mut idle = Numbers::default();
-        samples.iter().for_each(|sample| add(&mut idle, sample.numbers(|_| None)));
+        for sample in samples.iter() {
+            add(&mut idle, sample.numbers(|_| None));
+        }
         let mut by_name = HashMap::new();
         for sample in samples {
             for name in items(sample.now).keys() {

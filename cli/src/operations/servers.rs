@@ -1,24 +1,12 @@
 //! Parses pasted lists of servers: spreadsheet rows, URLs, host names or comma-separated values.
 
-use std::collections::HashSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
+use csv::{ReaderBuilder, StringRecord, Trim};
 use holdfast_schema::config::keys::BACKEND;
-use holdfast_schema::config::{
-    BackendSpec, DiscoverySpec, DiscoveryType, GroupSpec, check_name, limits, parse_endpoint,
-};
+use holdfast_schema::config::{GroupSpec, Server, parse_endpoint, parse_port};
 
 const MAX_SERVERS: usize = 1_000;
-
-#[derive(Default)]
-struct Server {
-    name: Option<String>,
-    host: String,
-    port: Option<u16>,
-    weight: Option<u16>,
-    /// Whether a URL has the scheme `https`.
-    uses_tls: Option<bool>,
-}
 
 #[derive(Clone, Copy, PartialEq)]
 enum Column {
@@ -29,99 +17,124 @@ enum Column {
     Other,
 }
 
-fn cells(line: &str) -> Vec<&str> {
-    let item =
-        line.trim_start().strip_prefix(['-', '*', '•']).and_then(|rest| rest.strip_prefix(' '));
-    let line = item.unwrap_or(line).trim_end().trim_end_matches(';');
-    let cells: Vec<&str> =
-        match ['\t', ';', ','].into_iter().find(|separator| line.contains(*separator)) {
-            Some(separator) => line.split(separator).collect(),
-            None => line.split_whitespace().collect(),
-        };
-    cells
-        .into_iter()
-        .map(|cell| cell.trim().trim_matches(['"', '\'', '\u{feff}', '\u{200b}']))
-        .collect()
+/// The delimiter of a row. Spreadsheets copy rows with tabs, and save them with semicolons or commas.
+fn delimiter(line: &str) -> u8 {
+    b"\t;,".iter().copied().find(|byte| line.as_bytes().contains(byte)).unwrap_or(b' ')
 }
 
-/// Parses a header row, and returns the meaning of each column.
-fn headings(cells: &[&str]) -> Option<Vec<Column>> {
-    let column = |cell: &&str| match cell.to_lowercase().replace([' ', '-', '_'], "").as_str() {
-        "name" | "server" | "servername" | "backend" | "host" | "hostname" => Column::Name,
-        "address" | "ip" | "ipaddress" | "ipv4" | "ipv6" | "url" | "fqdn" => Column::Address,
+fn cells(line: &str, delimiter: u8) -> StringRecord {
+    let mut reader = ReaderBuilder::new()
+        .has_headers(false)
+        .delimiter(delimiter)
+        .trim(Trim::All)
+        .from_reader(line.as_bytes());
+    // Reading one record of a string cannot fail.
+    let record = reader.records().flatten().next().unwrap_or_default();
+    record.iter().filter(|cell| delimiter != b' ' || !cell.is_empty()).collect()
+}
+
+/// The words that may precede a known heading, as in `Private IP`.
+const QUALIFIERS: &str = "private internal public external primary local lan server backend service host instance vm node https http tcp udp";
+
+/// The meaning of a heading that has only lower-case letters and digits.
+fn column(heading: &str) -> Column {
+    match heading {
+        "name" | "server" | "backend" | "host" => Column::Name,
+        "ip" | "ipv4" | "ipv6" | "url" | "fqdn" => Column::Address,
+        "address" | "addr" | "ipaddress" | "ipaddr" | "ipv4address" | "ipv6address" => {
+            Column::Address
+        }
         "port" => Column::Port,
         "weight" => Column::Weight,
-        _ => Column::Other,
-    };
-    let mut columns: Vec<Column> = cells.iter().map(column).collect();
-    if !columns.contains(&Column::Address) {
-        *columns.iter_mut().rfind(|column| **column == Column::Name)? = Column::Address;
+        _ => {
+            let rest = QUALIFIERS.split(' ').find_map(|word| heading.strip_prefix(word));
+            rest.map_or(Column::Other, column)
+        }
     }
-    (!cells.iter().any(|cell| cell.contains(['.', ':']))).then_some(columns)
+}
+
+/// A header row.
+struct Headings {
+    delimiter: u8,
+    texts: StringRecord,
+    columns: Vec<Column>,
+    /// Whether a column of names serves as the addresses, because no heading announces addresses.
+    uses_names: bool,
+}
+
+impl Headings {
+    fn parse(line: &str) -> Option<Headings> {
+        let delimiter = delimiter(line);
+        let cells = cells(line, delimiter);
+        if cells.iter().any(|cell| cell.contains(['.', ':'])) {
+            return None;
+        }
+        let plain = |cell: &str| cell.to_lowercase().replace(|c: char| !c.is_alphanumeric(), "");
+        let mut columns: Vec<Column> = cells.iter().map(|cell| column(&plain(cell))).collect();
+        let uses_names = !columns.contains(&Column::Address);
+        if uses_names {
+            *columns.iter_mut().rfind(|column| **column == Column::Name)? = Column::Address;
+        }
+        Some(Headings { delimiter, texts: cells, columns, uses_names })
+    }
+
+    /// Parses a row. It is refused if a cell that would be ignored may be the server's address.
+    fn row(&self, line: &str) -> Result<Server, String> {
+        let record = cells(line, self.delimiter);
+        let cells = Vec::from_iter(&record);
+        if let Some(cell) = cells.iter().skip(self.columns.len()).find(|cell| !cell.is_empty()) {
+            return Err(format!("{cell:?} has no heading"));
+        }
+        for ((cell, column), heading) in cells.iter().zip(&self.columns).zip(&self.texts) {
+            let is_address = |word: &str| {
+                word.contains(['.', ':'])
+                    && Server::at(word).is_ok()
+                    && (self.uses_names || !is_host(word))
+            };
+            if *column == Column::Other && cell.split([' ', ',', '/']).any(is_address) {
+                return Err(format!(
+                    "the column {heading:?} holds the address {cell}; name it \"address\", or remove it"
+                ));
+            }
+        }
+        row_with_headings(&cells, &self.columns)
+    }
 }
 
 fn is_number(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-fn port(text: &str) -> Result<u16, String> {
-    text.parse().ok().filter(|port| *port > 0).ok_or_else(|| format!("{text:?} is not a port"))
-}
-
-impl Server {
-    fn at(text: &str) -> Result<Server, String> {
-        let lower = text.to_ascii_lowercase();
-        let (uses_tls, rest) = match lower.split_once("://") {
-            Some((scheme @ ("http" | "https"), rest)) => {
-                (Some(scheme == "https"), rest.trim_end_matches('/'))
-            }
-            _ => (None, lower.as_str()),
-        };
-        if rest.contains(['/', '?', '@']) {
-            return Err(format!("{text:?} has more than a host and a port"));
+fn set(server: &mut Server, column: Column, text: &str) -> Result<(), String> {
+    match (column, BACKEND.key("weight")) {
+        (Column::Name, _)
+            if matches!(text, "backup" | "down" | "disabled") || text.contains('=') =>
+        {
+            return Err(format!(
+                "{text:?} looks like an option; remove it, and edit the backend afterwards"
+            ));
         }
-        let (host, port) = match (parse_endpoint(rest), rest.split_once(':')) {
-            (Ok(address), _) => {
-                (address.ip().to_string(), Some(address.port()).filter(|port| *port > 0))
-            }
-            (_, Some((host, number))) => (host.to_owned(), Some(port(number)?)),
-            (_, None) => (rest.to_owned(), None),
-        };
-        let last_label = host.trim_end_matches('.').rsplit('.').next().unwrap_or_default();
-        let is_name = last_label.starts_with(char::is_alphabetic)
-            && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
-        match is_name || host.parse::<IpAddr>().is_ok() {
-            true => Ok(Server { host, port, uses_tls, ..Server::default() }),
-            false => Err(format!("{text:?} is neither an address nor a host name")),
+        (Column::Name, _) if server.name.is_none() && text.contains(char::is_alphanumeric) => {
+            server.name = Some(text.to_owned())
+        }
+        (Column::Port, _) if server.port.is_none_or(|own| parse_port(text) == Ok(own)) => {
+            server.port = Some(parse_port(text)?)
+        }
+        (Column::Weight, Some(key)) if server.weight.is_none() => {
+            server.weight =
+                Some(key.number(text).map_err(|cause| format!("the weight: {cause}"))? as u16)
+        }
+        (Column::Address, _) => {
+            return Err(format!("{text:?} is a second address; remove one of the two columns"));
+        }
+        (Column::Other, _) => {}
+        _ => {
+            return Err(format!(
+                "{text:?} has no meaning; remove it, or add a first row with headings such as name, address, port"
+            ));
         }
     }
-
-    fn set(&mut self, column: Column, text: &str) -> Result<(), String> {
-        match (column, BACKEND.key("weight")) {
-            (Column::Name, _)
-                if matches!(text, "backup" | "down" | "disabled") || text.contains('=') =>
-            {
-                return Err(format!(
-                    "{text:?} looks like an option; remove it, and edit the backend afterwards"
-                ));
-            }
-            (Column::Name, _) if self.name.is_none() => self.name = Some(text.to_owned()),
-            (Column::Port, _) if self.port.is_none_or(|own| port(text) == Ok(own)) => {
-                self.port = Some(port(text)?)
-            }
-            (Column::Weight, Some(key)) if self.weight.is_none() => {
-                self.weight =
-                    Some(key.number(text).map_err(|cause| format!("the weight: {cause}"))? as u16)
-            }
-            (Column::Other, _) => {}
-            _ => {
-                return Err(format!(
-                    "{text:?} has no meaning; remove it, or add a first row with headings such as name, address, port"
-                ));
-            }
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Whether the text is a host name, with or without a port.
@@ -138,13 +151,17 @@ fn row_with_headings(cells: &[&str], columns: &[Column]) -> Result<Server, Strin
         .position(|(column, _)| **column == Column::Address)
         .ok_or("the address is missing")?;
     let mut server = Server::at(given.remove(at).1)?;
-    given.into_iter().try_for_each(|(column, cell)| server.set(*column, cell))?;
+    given.into_iter().try_for_each(|(column, cell)| set(&mut server, *column, cell))?;
     Ok(server)
 }
 
 /// Parses a row that holds either a list of servers or one named server. The first number after a server is its port,
 /// and the second is its weight.
-fn row(cells: &[&str], is_list: bool) -> Result<Vec<Server>, String> {
+fn row(line: &str) -> Result<Vec<Server>, String> {
+    let record = cells(line, delimiter(line));
+    let cells = &Vec::from_iter(&record)[..];
+    let is_list =
+        line.contains([',', ';']) && !cells.iter().any(|cell| !cell.is_empty() && is_number(cell));
     // Parse the cells by position (name, address, port, weight) if the name is a number, or if a weight follows an
     // empty port. The code below would misread the number in both cases.
     if let [name, address, rest @ ..] = cells
@@ -168,10 +185,12 @@ fn row(cells: &[&str], is_list: bool) -> Result<Vec<Server>, String> {
     let mut servers = Vec::from_iter(address.copied().map(Server::at).transpose()?);
     for word in words.iter().filter(|word| Some(*word) != address) {
         match servers.last_mut() {
-            Some(server) if is_number(word) => server
-                .set(if server.port.is_none() { Column::Port } else { Column::Weight }, word)?,
+            Some(server) if is_number(word) => {
+                let column = if server.port.is_none() { Column::Port } else { Column::Weight };
+                set(server, column, word)?
+            }
             Some(server) if address.is_some() && !word.contains(':') => {
-                server.set(Column::Name, word)?
+                set(server, Column::Name, word)?
             }
             _ => servers.push(Server::at(word)?),
         }
@@ -179,22 +198,31 @@ fn row(cells: &[&str], is_list: bool) -> Result<Vec<Server>, String> {
     Ok(servers)
 }
 
+/// The lines that have content, without their comments, and with their numbers.
+fn lines(text: &str) -> impl Iterator<Item = (&str, usize)> {
+    let lines = text.lines().filter_map(|line| line.split('#').next());
+    lines.map(str::trim_end).zip(1..).filter(|(line, _)| line.contains(char::is_alphanumeric))
+}
+
+fn headings(text: &str) -> Option<Headings> {
+    Headings::parse(lines(text).next()?.0)
+}
+
+/// The headings of the columns that [`add`] ignores.
+pub fn ignored_columns(text: &str) -> Vec<String> {
+    let Some(headings) = headings(text) else { return Vec::new() };
+    let columns = headings.texts.iter().zip(headings.columns);
+    let ignored = columns.filter(|(text, column)| *column == Column::Other && !text.is_empty());
+    ignored.map(|(text, _)| text.to_owned()).collect()
+}
+
 fn parse(text: &str) -> Result<Vec<Server>, String> {
-    let (mut servers, mut columns) = (Vec::new(), None);
-    for (line, number) in text.lines().filter_map(|line| line.split('#').next()).zip(1..) {
-        let cells = cells(line);
-        let read = match (&columns, headings(&cells)) {
-            _ if cells.iter().all(|cell| cell.is_empty()) => continue,
-            (None, found @ Some(_)) if servers.is_empty() => {
-                columns = found;
-                continue;
-            }
-            (Some(columns), _) => row_with_headings(&cells, columns).map(|server| vec![server]),
-            (None, _) => row(
-                &cells,
-                line.contains([',', ';'])
-                    && !cells.iter().any(|cell| !cell.is_empty() && is_number(cell)),
-            ),
+    let mut servers = Vec::new();
+    let headings = headings(text);
+    for (line, number) in lines(text).skip(usize::from(headings.is_some())) {
+        let read = match &headings {
+            Some(headings) => headings.row(line).map(|server| vec![server]),
+            None => row(line),
         };
         servers.extend(read.map_err(|cause| format!("line {number}: {cause}"))?);
         if servers.len() > MAX_SERVERS {
@@ -206,62 +234,13 @@ fn parse(text: &str) -> Result<Vec<Server>, String> {
         .ok_or_else(|| "enter at least one server".to_owned())
 }
 
-/// Adds servers to a group. A host name becomes a DNS source. If the group is empty and all new servers have `https`
-/// URLs, the group is set to use TLS.
+/// Adds a list of servers to a group. `default_port` also applies to URLs, except that port 80 leaves `https` its own.
 pub fn add(group: &mut GroupSpec, text: &str, default_port: Option<u16>) -> Result<(), String> {
-    let servers = parse(text)?;
-    let mut names: HashSet<String> = group
-        .backends
-        .iter()
-        .map(|b| b.name.clone())
-        .chain(group.discovery.iter().map(|s| s.name.clone()))
-        .collect();
-    group.backend_tls |=
-        names.is_empty() && servers.iter().all(|server| server.uses_tls == Some(true));
-    for Server { name, host, port, weight, uses_tls } in servers {
-        if uses_tls.is_some_and(|uses_tls| uses_tls != group.backend_tls) {
-            return Err(format!(
-                "{host}: the servers of a group must all use https, or none of them"
-            ));
-        }
-        let port =
-            port.or(uses_tls.map(|uses_tls| if uses_tls { 443 } else { 80 })).or(default_port);
-        let base = name
-            .as_ref()
-            .unwrap_or(&host)
-            .replace(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c), "-");
-        let base: String =
-            base.trim_matches(['-', '.', '_']).chars().take(limits::NAME_CHARS - 6).collect();
-        let with_port = format!("{base}-{}", port.unwrap_or(0));
-        let name = [base, with_port]
-            .into_iter()
-            .find(|name| names.insert(name.clone()))
-            .ok_or_else(|| format!("the name of {host} is in use"))?;
-        check_name(&name).map_err(|fault| format!("the name of {host} {fault}"))?;
-        let weight = weight.unwrap_or(BackendSpec::default().weight);
-        match host.parse().map(|ip| SocketAddr::new(ip, port.unwrap_or(0))) {
-            Ok(address) if group.backends.iter().all(|other| other.address != address) => {
-                group.backends.push(BackendSpec { weight, ..BackendSpec::new(&name, address) })
-            }
-            Err(_)
-                if group
-                    .discovery
-                    .iter()
-                    .all(|other| (other.host.as_ref(), other.port) != (Some(&host), port)) =>
-            {
-                group.discovery.push(DiscoverySpec {
-                    name,
-                    kind: DiscoveryType::Dns,
-                    host: Some(host),
-                    port,
-                    weight,
-                    ..Default::default()
-                })
-            }
-            _ => return Err(format!("{host} would be in the group twice")),
-        }
+    let mut servers = parse(text)?;
+    for server in &mut servers {
+        server.port = server.port.or(default_port.filter(|port| *port != 80));
     }
-    Ok(())
+    group.add_servers(servers, default_port)
 }
 
 #[cfg(test)]
@@ -294,7 +273,12 @@ mod tests {
                 "https://[2001:db8::1]/ HTTPS://app.test:8443",
                 "2001-db8--1 [2001:db8::1]:443 100, dns app.test:8443",
             ),
-            ("a, b;\n- \"c:81\"", "dns a:80, dns b:80, dns c:81"),
+            ("a, b\n\"c:81\";", "dns a:80, dns b:80, dns c:81"),
+            ("Name,IP,Rack\r\n\"w\",10.0.0.1,\"left; top, 2\"\r\n,,\r\n", "w 10.0.0.1:80 100"),
+            (
+                "- 10.0.0.1",
+                "line 1: \"-\" has no meaning; remove it, or add a first row with headings such as name, address, port",
+            ),
             ("w\t10.0.0.1\t\t50\n2\t10.0.0.2\t81", "w 10.0.0.1:80 50, 2 10.0.0.2:81 100"),
             (
                 "10.0.0.1 backup",
@@ -311,5 +295,33 @@ mod tests {
         ] {
             assert_eq!(read(text), expected);
         }
+    }
+
+    #[test]
+    fn column_is_read_refused_or_reported() {
+        for heading in ["Private IP", "PrivateIpAddress", "IPv4 address", "internal_ip"] {
+            let text = format!("Name,{heading},Service port\nweb1,10.0.0.1,8081");
+            assert_eq!(read(&text), "web1 10.0.0.1:8081 100");
+            assert!(ignored_columns(&text).is_empty());
+        }
+        for (text, expected) in [
+            ("Name,eth0\nweb1,10.0.0.1/24", "the column \"eth0\" holds the address"),
+            ("Name,Target\nweb1,web1.test", "the column \"Target\" holds the address"),
+            ("IP,Gateway\n10.0.0.1,10.0.0.254", "the column \"Gateway\" holds the address"),
+            ("Private IP,Public IP\n10.0.0.1,192.0.2.1", "is a second address"),
+            ("Name,IP\nweb1,10.0.0.1,8081", "\"8081\" has no heading"),
+        ] {
+            assert!(read(text).contains(expected), "{}", read(text));
+        }
+        let text = "\nIP,Type,SSH port\n10.0.0.1,t3.micro,22";
+        assert_eq!(read(text), "10.0.0.1 10.0.0.1:80 100");
+        assert_eq!(ignored_columns(text), ["Type", "SSH port"]);
+    }
+
+    #[test]
+    fn url_without_a_port_gets_the_given_port() {
+        let mut group = GroupSpec::new("g");
+        add(&mut group, "http://10.0.0.1, http://10.0.0.2:80", Some(8081)).unwrap();
+        assert_eq!(Vec::from_iter(group.backends.iter().map(|b| b.address.port())), [8081, 80]);
     }
 }

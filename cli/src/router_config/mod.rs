@@ -51,7 +51,7 @@ pub struct RouterConfigArgs {
     /// the first two: all interfaces]
     #[arg(long = "interface", value_name = "NAME", value_parser = interface_name)]
     interfaces: Vec<String>,
-    /// This director's BIRD configuration [default: /etc/bird/bird.conf, or /etc/bird.conf if only that exists]
+    /// This director's BIRD configuration, which also gives the interval of BFD [default: /etc/bird/bird.conf, or /etc/bird.conf if only that exists]
     #[arg(long, value_name = "FILE")]
     bird_config: Option<PathBuf>,
 }
@@ -76,7 +76,6 @@ pub async fn run(context: &Context, args: RouterConfigArgs) -> Result<(), Failur
     }
     let spec = edit::current(&context.client).await?.value.spec;
     let accepted = accepted(&spec, &args.accept);
-    // An older daemon lacks this request.
     let machines = context.client.get_parsed::<MachineList>("/v1/machines").await.ok();
     let mut notes = Vec::new();
     let text = match args.target {
@@ -104,7 +103,9 @@ pub async fn run(context: &Context, args: RouterConfigArgs) -> Result<(), Failur
         }
     };
     if !context.output.is_json() {
-        notes.iter().for_each(|note| context.output.note(&format!("note: {note}")));
+        for note in notes.iter() {
+            context.output.note(&format!("note: {note}"));
+        }
     }
     context.output.result(&json!({ "configuration": text, "notes": notes }), || text.clone())
 }

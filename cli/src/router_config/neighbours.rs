@@ -186,6 +186,8 @@ pub(super) fn cluster(
     }
     let password =
         peer.password_file.as_ref().map(|path| bird::password(path, &crate::files::read(path)?));
+    let bird_config =
+        std::fs::read_to_string(args.bird_config.clone().unwrap_or_else(bird::default_path));
     Ok(Cluster {
         directors,
         interfaces: args.interfaces.clone(),
@@ -195,6 +197,7 @@ pub(super) fn cluster(
         originates: args.originate,
         router: PeerSpec { address: router, ..peer },
         director_as,
+        bfd_interval_ms: bird::configured_bfd_interval(&bird_config.unwrap_or_default()),
     })
 }
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use holdfast_config::PeerSpec;
 use holdfast_schema::prefix::Prefix;
 
-use crate::machine::bird::{self, BFD_INTERVAL_MS};
+use crate::machine::bird;
 use crate::machine::list;
 
 const BIRD_TEMPLATE: &str = include_str!("../../../deploy/bird/router.conf");
@@ -30,6 +30,7 @@ pub struct Cluster {
     /// Whether the router sends default routes even if it has learned none from BGP.
     pub originates: bool,
     pub director_as: u32,
+    pub bfd_interval_ms: u32,
 }
 
 /// Sorts the prefixes, and drops those that a shorter prefix contains.
@@ -97,7 +98,7 @@ impl Cluster {
             // Writing to a String cannot fail.
             let _ = writeln!(policy, "  if net.type = {family} then {{ {test}reject; }}");
         }
-        let mut body = bird::fill(BIRD_TEMPLATE, &values)
+        let mut body = bird::fill(BIRD_TEMPLATE, &values, self.bfd_interval_ms)
             .replace("filter from_directors {\n", &policy)
             .replace(&format!("limit {PATHS};"), &format!("limit {};", self.paths()));
         let mut options =
@@ -109,8 +110,8 @@ impl Cluster {
             options += "  rr client;\n";
         }
         if let (Some(_), Some(address)) = (self.router.multihop, self.router.address) {
-            body =
-                bird::with_multihop_bfd(&body).replace("local as", &format!("local {address} as"));
+            body = bird::with_multihop_bfd(&body, self.bfd_interval_ms)
+                .replace("local as", &format!("local {address} as"));
             // Import the kernel's routes and the connected routes, because a multihop session needs them to resolve the
             // directors' addresses.
             body = body
@@ -155,11 +156,12 @@ impl Cluster {
         let (router_as, director_as) = (self.router.as_number, self.director_as);
         let installation =
             "Set bgpd=yes and bfdd=yes in /etc/frr/daemons. Run `vtysh -f FILE` and `vtysh -w`.";
-        let mut out = match self.router.is_local() {
- true => "! Written by `holdfast router-config` for FRR on this director. Run `vtysh -f FILE` and `vtysh -w`.\n\
-                     ! Repeat this when a VIP or a prefix of the LIP pool is added.\n".to_owned(),
- false => self.introduction('!', installation),
-};
+        let mut out = if self.router.is_local() {
+            "! Written by `holdfast router-config` for FRR on this director. Run `vtysh -f FILE` and `vtysh -w`.\n\
+        ! Repeat this when a VIP or a prefix of the LIP pool is added.\n".to_owned()
+        } else {
+            self.introduction('!', installation)
+        };
         // Set the lifetime in router advertisements to 0, so that a director learns its default route only from BGP.
         out.extend(
             self.interfaces
@@ -168,8 +170,9 @@ impl Cluster {
         );
         // Accept any TTL for multihop BFD, because BIRD sends those packets with the system's default TTL.
         let ttl = if self.router.multihop.is_some() { "  minimum-ttl 1\n" } else { "" };
+        let interval = self.bfd_interval_ms;
         let profile = format!(
-            "bfd\n profile holdfast\n  receive-interval {BFD_INTERVAL_MS}\n  transmit-interval {BFD_INTERVAL_MS}\n  \
+            "bfd\n profile holdfast\n  receive-interval {interval}\n  transmit-interval {interval}\n  \
              detect-multiplier 3\n{ttl} exit\nexit\n!\n"
         );
         out.extend((!self.router.is_local()).then_some(profile));
@@ -289,12 +292,13 @@ pub fn linux(interfaces: &[String], ipv6: bool, is_unnumbered: bool) -> String {
          {}\
          # A redirect would pin a client or backend to one director.\n\
          net.ipv4.conf.all.send_redirects = 0\n{}",
-        match is_unnumbered {
-            true => format!(
+        if is_unnumbered {
+            format!(
                 "# Without an IPv4 address, even a loose filter is strict.\nnet.ipv4.conf.all.rp_filter = 0\n{}",
                 each("rp_filter = 0")
-            ),
-            false => each("rp_filter = 2"),
+            )
+        } else {
+            each("rp_filter = 2")
         },
         each("send_redirects = 0"),
     );

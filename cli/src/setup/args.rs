@@ -13,7 +13,7 @@ use crate::values;
 #[derive(Args, Clone, Debug, Default)]
 pub struct SetupArgs {
     /// Answer ARP and neighbour solicitations on a plain LAN, without BGP
-    #[arg(long, conflicts_with_all = ["routers", "peers", "router_as", "local_as", "bird_config"])]
+    #[arg(long, conflicts_with_all = ["routers", "peers", "router_as", "local_as", "bfd_interval", "bird_config"])]
     pub lan: bool,
     /// Announce routes to this router with BGP; repeat the option for each router
     #[arg(long = "router", value_name = "ADDRESS", value_parser = unicast_address)]
@@ -33,6 +33,10 @@ pub struct SetupArgs {
     /// The directors' AS number; the same on all directors
     #[arg(long, value_name = "N", value_parser = bird::as_number)]
     pub local_as: Option<u32>,
+    /// The interval of BFD packets; a router detects a failed machine after three. With 50ms, connections lose only one
+    /// retransmission, but a pause of the machine for 0.15 s ends its BGP sessions [default: the current one, or 100ms]
+    #[arg(long, value_name = "TIME", value_parser = bird::bfd_interval)]
+    pub bfd_interval: Option<u32>,
     /// Join a cluster instead of creating one; `-` reads the token from standard input
     #[arg(long, value_name = "TOKEN")]
     pub join: Option<String>,
@@ -72,7 +76,7 @@ pub struct SetupArgs {
     /// The UDP port at which other directors reach this machine [default: the port in the token, else 7400]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
-    /// The number of workers [default: one for each receive queue, at most one for each processor]
+    /// The number of workers [default: one for each receive queue, at most one for each processor, and at most 8]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub workers: Option<u16>,
     /// The size of the session table [default: 100000 with --lan, otherwise 1000000; less with little memory]

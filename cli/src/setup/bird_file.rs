@@ -51,8 +51,8 @@ pub fn generate(
         ("INTERFACE", Vec::from_iter(settings.interfaces()).join("\", \"")),
         ("AS", peering.local_as.to_string()),
     ];
-    let filled =
-        bird::fill(TEMPLATE, &values).replace(&table_statement(None), &table_statement(announce));
+    let filled = bird::fill(TEMPLATE, &values, settings.bfd_interval_ms)
+        .replace(&table_statement(None), &table_statement(announce));
     let (common, template) = filled.split_once("protocol bgp router1").unwrap_or((&filled, ""));
     let mut text = common.to_owned();
     if is_local {
@@ -60,13 +60,13 @@ pub fn generate(
         // FRR manages the machine's own routes.
         text = text.replace(block(&text, "# BIRD sends BFD"), "");
     } else if peering.is_declared && !manages_routes {
-        text = bird::with_multihop_bfd(&text);
+        text = bird::with_multihop_bfd(&text, settings.bfd_interval_ms);
     } else if peering.is_declared {
         text = text.replace(
             "filter announce {\n",
             "filter announce {\n  if proto ~ \"loopback?\" then accept;\n",
         );
-        text = bird::with_multihop_bfd(&text)
+        text = bird::with_multihop_bfd(&text, settings.bfd_interval_ms)
             + &routes(4, &settings.loopbacks)
             + &routes(6, &settings.loopbacks);
     }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use holdfast_admin::{ErrorCode, ProxyStatus, Status};
+use holdfast_common::text::printable;
 use holdfast_config::{GENERATED_NODE_FILE, parse_node};
 use nix::sys::signal::Signal;
 
@@ -15,7 +16,6 @@ use super::host::{Host, PROXY, PROXY_IDENTITY, Root, file_failure};
 use super::settings::Settings;
 use super::{SetupArgs, bird_file};
 use crate::client::Client;
-use crate::doctor::printable;
 use crate::failure::Failure;
 use crate::machine::read;
 use crate::output::Context;

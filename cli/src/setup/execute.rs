@@ -7,8 +7,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use holdfast_admin::{
-    ChangeResponse, ForceRequest, InitRequest, NodeAddRequest, NodeAdded, Status,
+    ChangeResponse, ForceRequest, InitRequest, NodeAddRequest, NodeAdded, Obstacle, Status,
 };
+use holdfast_common::text::printable;
 use holdfast_schema::cluster::MemberState;
 use hyper::Method;
 use serde::Serialize;
@@ -18,7 +19,6 @@ use super::files::{self, ENVIRONMENT};
 use super::host::{JOURNAL, PROGRAM_DIR, PROXY, Root, file_failure};
 use super::plan::{Plan, Replaces, Step};
 use crate::client::Client;
-use crate::doctor::printable;
 use crate::failure::Failure;
 use crate::machine::bird::PASSWORD;
 use crate::machine::read;
@@ -148,9 +148,10 @@ impl Executor {
             // systemd would otherwise keep restarting a daemon that cannot join.
             read::query("systemctl", &["stop", "holdfastd"]).await;
         }
-        match Instant::now() >= self.deadline {
-            true => Err(Failure::deadline(printable(&cause), RESUME_HINT)),
-            false => Err(Failure::error(printable(&cause), RESUME_HINT)),
+        if Instant::now() >= self.deadline {
+            Err(Failure::deadline(printable(&cause), RESUME_HINT))
+        } else {
+            Err(Failure::error(printable(&cause), RESUME_HINT))
         }
     }
 
@@ -195,7 +196,7 @@ impl Executor {
 
     async fn create_cluster(&self) -> Result<String, Failure> {
         // Now that the daemon runs, ask it whether this machine is already a member. The plan can be wrong about that,
-        // because a stopped daemon of an earlier release leaves no identity file.
+        // because a data directory may lack the identity file.
         if self.status().await?.phase == "member" {
             return Ok("this machine already belongs to a cluster".to_owned());
         }
@@ -238,12 +239,15 @@ impl Executor {
                 return Ok(status);
             }
             let reasons = status.not_ready.join("; ");
-            if reasons.contains("was removed") {
-                return Err(Failure::precondition(printable(&reasons), ""));
-            }
-            let lacks_routes = learns_routes
-                && status.not_ready.iter().all(|r| r.contains("leads through a gateway"));
-            if is_active && lacks_only_bgp(&status) || lacks_routes {
+            let waits_for_bgp = match status.obstacle {
+                Some(Obstacle::Removed) => {
+                    return Err(Failure::precondition(printable(&reasons), ""));
+                }
+                Some(Obstacle::NoRoute) => learns_routes,
+                Some(Obstacle::NotAnnounced) => is_active,
+                Some(Obstacle::Other) | None => false,
+            };
+            if waits_for_bgp {
                 if waits_for_bgp_since.get_or_insert_with(Instant::now).elapsed() >= BGP_WAIT {
                     return Ok(status);
                 }
@@ -298,12 +302,6 @@ impl Executor {
             }
         }
     }
-}
-
-/// Whether the director has installed its routes, and lacks only a BGP session on which to announce them.
-pub fn lacks_only_bgp(status: &Status) -> bool {
-    status.not_ready.iter().any(|reason| reason.starts_with("BIRD does not announce"))
-        && status.not_ready.iter().all(|reason| reason.contains(" announce"))
 }
 
 /// Copies a file to the first free name of the form `FILE.before-setup[.N]`.

@@ -22,6 +22,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 pub use args::SetupArgs;
 use execute::Executor;
+use holdfast_common::text::printable;
 use holdfast_schema::join_token::{ANY_NAME, TokenFields};
 use host::{Host, Root};
 use plan::Plan;
@@ -186,7 +187,7 @@ async fn check_machine(
 }
 
 fn obtain_consent(args: &SetupArgs, plan: &Plan, is_interactive: bool) -> Result<(), Failure> {
-    let edited = doctor::printable(&list(plan.edited_files().map(|path| path.display())));
+    let edited = printable(&list(plan.edited_files().map(|path| path.display())));
     if !edited.is_empty() && !args.overwrite {
         if !is_interactive {
             return Err(Failure::precondition(
@@ -221,7 +222,7 @@ async fn carry_out(
     if !plan.steps.is_empty() {
         let progress = |line: &str| {
             if !output.is_json() {
-                output.note(&doctor::printable(line));
+                output.note(&printable(line));
             }
         };
         progress("");

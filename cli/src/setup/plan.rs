@@ -99,9 +99,10 @@ pub fn plan(
     settings: &Settings,
     host: &Host,
 ) -> Result<Plan, Failure> {
-    let goal = match host.is_member {
-        true => check_member(args, token, settings, host).map(|()| None)?,
-        false => Some(goal(args, token, host)?),
+    let goal = if host.is_member {
+        check_member(args, token, settings, host).map(|()| None)?
+    } else {
+        Some(goal(args, token, host)?)
     };
     let earlier = host.journal.clone().unwrap_or_default();
     let SetupArgs { proxy: has_proxy, name_from_host, .. } = *args;
@@ -217,14 +218,15 @@ fn check_member(
         return Err(Failure::precondition(message, leave));
     }
     let Some(node) = &host.node else {
-        return match args.name.is_some() || token.is_some() {
-            true => Ok(()),
-            false => Err(Failure::precondition(
+        return if args.name.is_some() || token.is_some() {
+            Ok(())
+        } else {
+            Err(Failure::precondition(
                 format!("this machine belongs to a cluster, but {NODE_FILE} is missing or invalid"),
                 format!(
                     "correct it (`holdfast config check {NODE_FILE}`), or pass the director's --name"
                 ),
-            )),
+            ))
         };
     };
     if node.id != settings.name {

@@ -11,7 +11,7 @@ use holdfast_schema::join_token::{ANY_NAME, TokenFields};
 use super::args::SetupArgs;
 use super::host::Host;
 use crate::failure::Failure;
-use crate::machine::bird::Peering;
+use crate::machine::bird::{self, BFD_INTERVAL_MS, Peering};
 use crate::machine::{Facts, Link, interface_name, list};
 
 const DEFAULT_PORT: u16 = 7_400;
@@ -36,6 +36,7 @@ pub struct Settings {
     pub admin_address: Option<SocketAddr>,
     /// The BGP settings; `None` in LAN mode.
     pub peering: Option<Peering>,
+    pub bfd_interval_ms: u32,
     pub policies: Vec<PolicySpec>,
     /// Whether the machine runs a proxy too.
     pub has_proxy: bool,
@@ -140,6 +141,9 @@ impl Settings {
             has_proxy: args.proxy || host.is_proxy_enrolled,
             link: link.clone(),
             peering,
+            bfd_interval_ms: args.bfd_interval.unwrap_or_else(|| {
+                bird::configured_bfd_interval(host.file(&host.bird_path).unwrap_or_default())
+            }),
             policies: kept.map_or(&args.policies, |announce| &announce.policies).clone(),
         })
     }
@@ -199,6 +203,9 @@ impl Settings {
             }
         };
         options.extend(self.policies.iter().map(|policy| format!(" --policy {}", policy.flag())));
+        if self.peering.is_some() && self.bfd_interval_ms != BFD_INTERVAL_MS {
+            options += &format!(" --bfd-interval {}ms", self.bfd_interval_ms);
+        }
         options.extend(self.has_proxy.then_some(" --proxy"));
         // Add `--interface` if the peer address is not on the data interface. Without this option, the joining machine
         // would use the interface that reaches its peers as its data interface.

@@ -3,7 +3,8 @@
 use std::fmt::Write;
 use std::path::Path;
 
-use holdfast_admin::{NodeAdded, Status};
+use holdfast_admin::{NodeAdded, Obstacle, Status};
+use holdfast_common::text::printable;
 use holdfast_config::PeerSpec;
 use holdfast_schema::join_token::ANY_NAME;
 use serde_json::{Value, json};
@@ -12,7 +13,6 @@ use super::files::{self, DAEMON_DROP_IN, ENVIRONMENT};
 use super::host::{Goal, Host, PROGRAM_DIR};
 use super::plan::{Plan, Replaces, Step};
 use super::settings::Settings;
-use crate::doctor::printable;
 use crate::machine::bird::{PASSWORD, Peering};
 use crate::machine::{ARP_INSPECTION, Facts, FirewallManager, NODE_FILE, list};
 
@@ -124,9 +124,12 @@ pub fn plan_json(plan: &Plan) -> Value {
 
 /// Explains how to start the director on a machine without systemd.
 pub fn manual_start(settings: &Settings, plan: &Plan, host: &Host) -> String {
-    let word = |path: &Path| match files::is_plain_path(path) {
-        true => path.display().to_string(),
-        false => format!("'{}'", printable(&path.to_string_lossy()).replace('\'', "'\\''")),
+    let word = |path: &Path| {
+        if files::is_plain_path(path) {
+            path.display().to_string()
+        } else {
+            format!("'{}'", printable(&path.to_string_lossy()).replace('\'', "'\\''"))
+        }
     };
     let daemon = format!(
         "{} --config {NODE_FILE}",
@@ -185,7 +188,7 @@ pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded
     let name = &settings.name;
     let mut out = match status.not_ready.first() {
         None => format!("{name} is ready\n"),
-        Some(_) if super::execute::lacks_only_bgp(status) => {
+        Some(_) if status.obstacle == Some(Obstacle::NotAnnounced) => {
             format!("{name} is up, and waits for a BGP session with a router\n")
         }
         Some(reason) => format!("{name} is up, but not ready: {}\n", printable(reason)),
@@ -227,6 +230,8 @@ pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded
                 .to_owned(),
         );
     }
-    next.iter().for_each(|step| out += &format!("\n{step}\n"));
+    for step in next.iter() {
+        out += &format!("\n{step}\n");
+    }
     out
 }

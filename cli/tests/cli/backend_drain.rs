@@ -108,19 +108,6 @@ web/web-1: waiting for proxy p1 to apply the drain
 }
 
 #[test]
-fn older_director_reports_revisions_as_unsettled_reasons() {
-    let fake = director(&[
-        |cluster, _| {
-            cluster.nodes.iter_mut().for_each(|node| node.revision = None);
-            cluster.unsettled = vec!["d2 still uses configuration revision 7, not 8".into()];
-        },
-        |cluster, _| cluster.nodes.iter_mut().for_each(|node| node.revision = None),
-    ]);
-    let result = fake.run(&DRAIN);
-    assert_eq!((result.code, &*result.err), (0, "web/web-1: waiting for d2 to apply the drain\n"));
-}
-
-#[test]
 fn result_names_directors_that_are_down() {
     const DOWN: Poll =
         |cluster, _| (cluster.nodes[1].up, cluster.nodes[1].revision) = (false, None);

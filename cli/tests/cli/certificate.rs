@@ -72,10 +72,8 @@ fn bad_options_and_files_send_nothing() {
 }
 
 #[test]
-fn dns_options_need_a_method_and_a_recent_director() {
-    let spec = parse_cluster("kind = 'cluster'", "test").unwrap();
-    let fake =
-        FakeDirector::always(move || ok(&json!({ "revision": 1, "spec": spec, "key_level": 5 })));
+fn dns_options_need_a_method() {
+    let fake = FakeDirector::always(|| done(1, "done"));
     for options in [
         "--acme a --dns-key k",
         "--acme a --dns-server 192.0.2.1",
@@ -87,9 +85,7 @@ fn dns_options_need_a_method_and_a_recent_director() {
     ] {
         run(&fake, &format!("certificate add site {options}")).failed(2);
     }
-    let error = run(&fake, "certificate add site --acme a --dns-program p").failed(6);
-    assert!(error.contains("does not support DNS-01"), "{error}");
-    assert_eq!(fake.request_lines(), ["GET /v1/config"]);
+    assert!(fake.requests().is_empty());
 }
 
 #[test]

@@ -7,14 +7,6 @@ use serde_json::{Value, json};
 use crate::fake;
 use crate::fake::{FakeDirector, done, error, example, ok, run_with_input, with_config};
 
-/// The body of the last request, which must be a configuration PUT.
-fn last_put_body(fake: &FakeDirector) -> Value {
-    let requests = fake.requests();
-    let last = requests.last().unwrap();
-    assert_eq!(last.line(), "PUT /v1/config");
-    last.body.clone()
-}
-
 #[test]
 fn cluster_init_sends_the_shard_count() {
     let fake = FakeDirector::always(|| done(1, "cluster 0123 begun with 8 shards"));
@@ -94,11 +86,11 @@ fn listeners_are_added_changed_and_removed() {
         ])
         .ok();
     assert_eq!(out, "listener dns added (revision 8)\n");
-    let change = last_put_body(&fake);
-    assert_eq!(change["expected_revision"], 7);
+    let change = fake.last_change();
+    assert_eq!(change["expected_version"], "");
     assert_eq!(change.get("force"), None);
     assert_eq!(
-        change["spec"]["listeners"][1],
+        change["spec"],
         json!({
             "name": "dns", "vip": "203.0.113.53", "port": 53, "protocol": "udp", "mode": "full-nat",
             "group": "web", "replicate_after": "never", "idle_timeout_ms": 30_000,
@@ -108,17 +100,17 @@ fn listeners_are_added_changed_and_removed() {
     );
     fake.run(&["listener", "set", "web", "--replicate-after", "0", "--unknown-session", "drop"])
         .ok();
-    let web = last_put_body(&fake)["spec"]["listeners"][0].clone();
+    let web = fake.spec()["listeners"][0].clone();
     assert_eq!((&web["replicate_after"], &web["port"]), (&json!({ "millis": 0 }), &json!(443)));
     assert_eq!(web["unknown_session"], "drop");
     fake.run(&["listener", "set", "web", "--vip", "203.0.113.11", "--port", "444"]).ok();
-    assert_eq!(last_put_body(&fake)["spec"]["listeners"][0]["port"], 444);
+    assert_eq!(fake.spec()["listeners"][0]["port"], 444);
     let same = fake.run(&["listener", "set", "web", "--port", "444"]).ok();
     assert_eq!(same, "nothing to change\n");
     let done = fake.json(&["listener", "remove", "dns", "--force", "no more"]).value();
     assert_eq!(done["revision"], 11);
-    assert_eq!(last_put_body(&fake)["force"], "no more");
-    assert_eq!(last_put_body(&fake)["spec"]["listeners"].as_array().unwrap().len(), 1);
+    assert_eq!(fake.last_change()["force"], "no more");
+    assert_eq!(fake.spec()["listeners"].as_array().unwrap().len(), 1);
 }
 
 #[test]
@@ -138,8 +130,7 @@ fn groups_and_backends_are_added_changed_and_removed() {
         "1",
     ]);
     assert_eq!(result.out, "group api added (revision 8)\n");
-    assert!(result.err.contains("note: group \"api\" has no backends"), "{}", result.err);
-    let health = last_put_body(&fake)["spec"]["groups"][1]["health"].clone();
+    let health = fake.spec()["groups"][1]["health"].clone();
     assert_eq!(
         health["check"],
         json!({ "type": "http", "port": null, "path": "/up", "host": null, "status": null })
@@ -149,7 +140,7 @@ fn groups_and_backends_are_added_changed_and_removed() {
         fake.run(&["backend", "add", "api", "a1", "10.0.1.1:80", "--weight", "5"]).ok(),
         "backend api/a1 added (revision 9)\n"
     );
-    let a1 = || last_put_body(&fake)["spec"]["groups"][1]["backends"][0].clone();
+    let a1 = || fake.spec()["groups"][1]["backends"][0].clone();
     assert_eq!(
         a1(),
         json!({ "name": "a1", "address": "10.0.1.1:80", "weight": 5, "draining": false })
@@ -157,14 +148,14 @@ fn groups_and_backends_are_added_changed_and_removed() {
     fake.run(&["backend", "set", "api", "a1", "--weight", "50"]).ok();
     assert_eq!(a1()["weight"], 50);
     fake.run(&["backend", "drain", "web", "web-2"]).ok();
-    assert_eq!(last_put_body(&fake)["spec"]["groups"][0]["backends"][1]["draining"], true);
+    assert_eq!(fake.spec()["groups"][0]["backends"][1]["draining"], true);
     fake.run(&["backend", "undrain", "web", "web-2"]).ok();
-    assert_eq!(last_put_body(&fake)["spec"]["groups"][0]["backends"][1]["draining"], false);
+    assert_eq!(fake.spec()["groups"][0]["backends"][1]["draining"], false);
     fake.run(&["backend", "remove", "web", "web-2", "--force", "gone"]).ok();
-    assert_eq!(last_put_body(&fake)["force"], "gone");
+    assert_eq!(fake.last_change()["force"], "gone");
     fake.run(&["group", "set", "api", "--health", "tcp", "--health-port", "81", "--fall", "9"])
         .ok();
-    let health = last_put_body(&fake)["spec"]["groups"][1]["health"].clone();
+    let health = fake.spec()["groups"][1]["health"].clone();
     assert_eq!(
         (&health["check"], &health["fall"]),
         (
@@ -173,10 +164,10 @@ fn groups_and_backends_are_added_changed_and_removed() {
         )
     );
     fake.run(&["group", "set", "api", "--health", "none"]).ok();
-    let check = last_put_body(&fake)["spec"]["groups"][1]["health"]["check"].clone();
+    let check = fake.spec()["groups"][1]["health"]["check"].clone();
     assert_eq!((&check["type"], &check["port"]), (&json!("none"), &json!(null)));
     fake.run(&["group", "remove", "api"]).ok();
-    assert_eq!(last_put_body(&fake)["spec"]["groups"].as_array().unwrap().len(), 1);
+    assert_eq!(fake.spec()["groups"].as_array().unwrap().len(), 1);
 }
 
 #[test]
@@ -209,11 +200,11 @@ fn missing_and_duplicate_names_are_reported() {
     }
     let err = fake.run(&["group", "remove", "web"]).failed(6);
     assert!(err.contains("group \"web\" is used by listener web"), "{err}");
-    assert!(fake.requests().iter().all(|request| request.method == "GET"), "nothing was changed");
+    assert_eq!(fake.spec(), json!(example()), "nothing was changed");
 }
 
 #[test]
-fn change_that_makes_configuration_invalid_is_not_sent() {
+fn change_that_makes_configuration_invalid_is_explained() {
     let fake = with_config(example(), 0);
     let add = |vip: &str, port: &str, group: &str| {
         fake.run(&["listener", "add", "two", "--vip", vip, "--port", port, "--group", group])
@@ -228,7 +219,7 @@ fn change_that_makes_configuration_invalid_is_not_sent() {
     let err = fake.json(&["backend", "add", "web", "b", "10.0.0.11:443"]).failed(1);
     let err: Value = serde_json::from_str(&err).unwrap();
     assert_eq!((&err["code"], err["errors"].as_array().unwrap().len()), (&json!("invalid"), 1));
-    assert!(fake.requests().iter().all(|request| request.method == "GET"), "nothing was changed");
+    assert_eq!(fake.spec(), json!(example()), "nothing was changed");
 }
 
 #[test]
@@ -241,20 +232,15 @@ fn existing_configuration_errors_do_not_block_other_changes() {
 
 #[test]
 fn edit_is_retried_after_revision_conflict() {
+    let set = ["listener", "set", "web", "--port", "444"];
+    let attempt = ["GET /v1/listeners/web", "PUT /v1/listeners/web"];
     let fake = with_config(example(), 3);
-    assert_eq!(
-        fake.run(&["backend", "set", "web", "web-1", "--weight", "1"]).ok(),
-        "backend web/web-1 has weight 1 (revision 11)\n"
-    );
-    assert_eq!(fake.request_lines()[1..], ["GET /v1/config", "PUT /v1/config"].repeat(4));
+    assert!(fake.run(&set).ok().ends_with("(revision 11)\n"));
+    assert_eq!(fake.request_lines(), attempt.repeat(4));
     let fake = with_config(example(), 99);
-    let err = fake.run(&["backend", "set", "web", "web-1", "--weight", "1"]).failed(6);
+    let err = fake.run(&set).failed(6);
     assert!(err.contains("the configuration is at revision"), "{err}");
-    assert_eq!(
-        fake.request_lines()[1..].len(),
-        10,
-        "the client gives up after five reads and writes"
-    );
+    assert_eq!(fake.request_lines(), attempt.repeat(5), "the client gives up after five attempts");
 }
 
 const MODIFIED_CLUSTER_FILE: &str = r#"kind = "cluster"
@@ -290,7 +276,7 @@ fn apply_shows_and_applies_the_difference() {
     let fake = with_config(example(), 0);
     let out = apply(&fake, MODIFIED_CLUSTER_FILE, &["--force", "tested"]).ok();
     assert_eq!(out, format!("{EXPECTED_DIFF}applied (revision 8)\n"));
-    assert_eq!(last_put_body(&fake)["force"], "tested");
+    assert_eq!(fake.last_change()["force"], "tested");
     assert_eq!(apply(&fake, MODIFIED_CLUSTER_FILE, &[]).ok(), "nothing to change (revision 8)\n");
     let out = apply(&fake, EXAMPLE_CLUSTER, &["--output", "json", "--yes"]).value();
     assert_eq!((&out["revision"], &out["done"]["revision"]), (&json!(9), &json!(9)));
@@ -360,23 +346,11 @@ fn apply_sends_defaults_for_omitted_keys() {
     assert_eq!(request.line(), "POST /v1/config/check");
     assert_eq!(request.body["spec"]["listeners"][0], every_key);
     apply(&fake, EXAMPLE_CLUSTER, &[]).ok();
-    let written = last_put_body(&fake)["spec"]["listeners"][0].clone();
+    let written = fake.spec()["listeners"][0].clone();
     assert_eq!(written, every_key);
     for key in ["fast_lane", "reset_dead_after_ms", "tunnel", "client_address", "mss"] {
         assert!(written.get(key).is_some(), "{key} must be sent");
     }
-}
-
-#[test]
-fn dry_run_warns_if_director_cannot_validate() {
-    let fake = with_config(example(), 0);
-    let result = apply(&fake, MODIFIED_CLUSTER_FILE, &["--dry-run"]);
-    assert_eq!(result.code, 0);
-    assert_eq!(result.out, format!("{EXPECTED_DIFF}nothing was changed (revision 7)\n"));
-    assert!(result.err.contains("only the difference was checked"), "{}", result.err);
-    assert_eq!(fake.request_lines(), ["GET /v1/config", "POST /v1/config/check"]);
-    let result = apply(&fake, MODIFIED_CLUSTER_FILE, &["--dry-run", "--output", "json"]);
-    assert_eq!(serde_json::from_str::<Value>(&result.out).unwrap()["judged"], false);
 }
 
 #[test]
@@ -410,7 +384,7 @@ fn stale_file_does_not_undo_later_changes() {
     // `revision` key.
     assert_eq!(apply(&fake, &second, &["--overwrite"]).code, 0);
     apply(&fake, &first.replace("revision = 7\n", ""), &[]).ok();
-    assert_eq!(last_put_body(&fake)["expected_revision"], 9);
+    assert_eq!(fake.last_change()["expected_revision"], 9);
 }
 
 #[test]
@@ -467,7 +441,7 @@ fn apply_reports_invalid_files_and_director_refusals() {
 fn backend_with_a_host_name_becomes_a_dns_source() {
     let fake = with_config(example(), 0);
     fake.run(&["backend", "add", "web", "app", "app.example.org:8080"]).ok();
-    let source = last_put_body(&fake)["spec"]["groups"][0].to_string();
+    let source = fake.spec()["groups"][0].to_string();
     assert!(source.contains("app.example.org") && source.contains("8080"), "{source}");
     assert!(
         fake.run(&["backend", "add", "web", "app", "other.example.org"])

@@ -6,15 +6,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use holdfast_admin::ErrorCode;
+use holdfast_admin::{ErrorCode, FindingKind, Identity, Served, Status, Verdict};
 use holdfast_config::parse_rule;
 use holdfast_schema::access_token::AccessToken;
-use holdfast_schema::config::keys::{BACKEND, DISCOVERY, GROUP, HEALTH, KEY_LEVEL, LISTENER, RULE};
+use holdfast_schema::cluster::MemberState;
+use holdfast_schema::config::keys::{BACKEND, DISCOVERY, GROUP, HEALTH, LISTENER, RULE};
 use holdfast_schema::config::{BackendSpec, ClusterSpec, ListenerProtocol};
+use holdfast_test_support::certificates::Certified;
 use holdfast_test_support::poll;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::fake::{self, FakeDirector, Reply, Request, error, ok};
+use crate::fake::{self, FakeDirector, Reply, Request, Stored, error, ok, verdict};
+use crate::show::serving;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -104,25 +107,24 @@ impl Console {
     }
 }
 
-/// Answers like a director of release 0.3.0, whose configuration is `spec`.
-fn older_release(spec: &Mutex<Value>, request: &Request) -> Reply {
-    let mut spec = spec.lock().unwrap();
+/// Answers like a director with this configuration.
+fn answer(stored: &Mutex<Stored>, request: &Request) -> Reply {
     match request.line().as_str() {
         "GET /v1/status" => ok(&fake::status()),
-        "GET /v1/config" => ok(&json!({ "revision": 7, "spec": *spec, "key_level": KEY_LEVEL })),
-        "POST /v1/config/check" => fake::done(7, "valid"),
-        "PUT /v1/config" => {
-            *spec = request.body["spec"].clone();
-            fake::done(7, "replaced")
-        }
-        other => error(ErrorCode::NotFound, &format!("the admin API has no `{other}`"), ""),
+        "GET /v1/identity" => ok(&Identity::local()),
+        "GET /v1/certificates" => ok(&json!({ "certificates": [] })),
+        _ => stored.lock().unwrap().answer(request),
     }
 }
 
-fn director(spec: &ClusterSpec) -> (FakeDirector, Arc<Mutex<Value>>) {
-    let spec = Arc::new(Mutex::new(json!(spec)));
+fn stored(spec: ClusterSpec) -> Mutex<Stored> {
+    Mutex::new(Stored::new(spec, 0))
+}
+
+fn director(spec: &ClusterSpec) -> (FakeDirector, Arc<Mutex<Stored>>) {
+    let spec = Arc::new(stored(spec.clone()));
     let shared = spec.clone();
-    (FakeDirector::start(move |request| older_release(&shared, request)), spec)
+    (FakeDirector::start(move |request| answer(&shared, request)), spec)
 }
 
 /// The example configuration, with its listener changed to HTTP and given one rule.
@@ -184,7 +186,7 @@ fn form_has_the_effect_of_its_command() {
     if !holdfast_test_support::installed(&["curl"]) {
         return;
     }
-    let cases: [(&str, &[&str]); 12] = [
+    let cases: [(&str, &[&str]); 15] = [
         (
             "listener",
             &[
@@ -232,11 +234,14 @@ fn form_has_the_effect_of_its_command() {
         ("drain-backend?group=web&name=web-2", &[]),
         ("source?group=web", &["key.name=pool", "key.host=pool.example", "key.port=443"]),
         ("remove-backend?group=web&name=web-1", &[]),
+        ("site?name=web", &["key.host=a.example\nb.example", "key.gzip=true"]),
+        ("rule?site=web", &["position=1", "key.path=/admin", "key.status=403"]),
+        ("site?name=web", &["key.host=", "key.gzip="]),
     ];
     let ((by_form, form_spec), (by_command, command_spec)) = (director(&site()), director(&site()));
     let console = Console::logged_in(&by_form);
     for (path, fields) in cases {
-        let before = form_spec.lock().unwrap().clone();
+        let before = form_spec.lock().unwrap().spec.clone();
         let review = console.post(&format!("/review/{path}"), fields);
         let text = between(&review, "<pre id=\"command\">", "</pre>");
         let commands = text
@@ -244,7 +249,7 @@ fn form_has_the_effect_of_its_command() {
             .replace("&lt;", "<")
             .replace("&gt;", ">")
             .replace("&amp;", "&");
-        assert_eq!(*form_spec.lock().unwrap(), before, "a review must change nothing");
+        assert_eq!(form_spec.lock().unwrap().spec, before, "a review must change nothing");
         has(&console.apply(&review), "Applied as");
         has(&console.apply(&review), "already applied");
 
@@ -255,7 +260,7 @@ fn form_has_the_effect_of_its_command() {
             .env("SOCKET", by_command.socket());
         let output = fake::command_output(shell.output().unwrap());
         assert_eq!(output.code, 0, "{commands}: {}", output.err);
-        assert_eq!(*form_spec.lock().unwrap(), *command_spec.lock().unwrap(), "{commands}");
+        assert_eq!(form_spec.lock().unwrap().spec, command_spec.lock().unwrap().spec, "{commands}");
     }
 }
 
@@ -330,10 +335,33 @@ fn every_key_has_a_field() {
         let form = console.get(&format!("/edit/{path}"));
         let has_own_control =
             |name: &str| path.starts_with("backend") && matches!(name, "drain" | "health");
-        for key in section.keys().filter(|key| !key.is_nested() && !has_own_control(key.name)) {
+        let keys = section.keys().filter(|key| !key.is_nested() && key.name != "header-variables");
+        for key in keys.filter(|key| !has_own_control(key.name)) {
             has(&form, &format!("name=\"{prefix}.{}\"", key.name));
         }
     }
+}
+
+#[test]
+fn site_of_earlier_release_is_listed_and_removed() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
+    let mut spec = site();
+    let rule = parse_rule("name = 'web', host = 'shop.test', group = 'web'").unwrap();
+    spec.listeners[0].options.http.rules = vec![rule];
+    let (director, spec) = director(&spec);
+    let console = Console::logged_in(&director);
+    has(between(&console.get("/sites"), "id=\"site-web\"", "</tr>"), "shop.test");
+    has(&console.get("/sites/web"), "backend-web/web-1");
+    let review = console.post("/review/remove-listener?name=web", &[]);
+    has(
+        &review,
+        "Requests for shop.test, all other names at 203.0.113.10:443 will no longer be served",
+    );
+    has(&console.apply(&console.post("/review/remove-site?name=web", &[])), "Applied as");
+    let spec = spec.lock().unwrap().spec.clone();
+    assert!(spec.listeners.is_empty() && spec.groups.is_empty(), "{spec:?}");
 }
 
 #[test]
@@ -351,10 +379,10 @@ fn long_lists_are_paged_and_searched() {
         });
         spec.groups[0].backends.push(backend);
     }
-    let spec = Mutex::new(json!(spec));
+    let spec = stored(spec);
     let director = FakeDirector::start(move |request| match request.path.as_str() {
         "/v1/status" => ok(&status),
-        _ => older_release(&spec, request),
+        _ => answer(&spec, request),
     });
     let console = Console::logged_in(&director);
     let rows = |query: &str| console.get(&format!("/backends?{query}")).matches("<tr id=").count();
@@ -370,14 +398,14 @@ fn frozen_director_is_visible_within_two_seconds() {
     if !holdfast_test_support::installed(&["curl"]) {
         return;
     }
-    let (spec, gate) = (Mutex::new(json!(fake::example())), Arc::new(Mutex::new(())));
+    let (spec, gate) = (stored(fake::example()), Arc::new(Mutex::new(())));
     let shared = gate.clone();
     let director = FakeDirector::start(move |request| {
         drop(shared.lock());
-        older_release(&spec, request)
+        answer(&spec, request)
     });
     let console = Console::logged_in(&director);
-    has(&console.get("/"), "d2 is down");
+    has(&console.get("/"), "shard-1 has no leader");
     let (frozen, since) = (gate.lock().unwrap(), Instant::now());
     poll::until(TIMEOUT, "the page reports the silence", || {
         console.get("/").contains("Director d1 does not respond")
@@ -394,7 +422,7 @@ fn team_member_has_the_rights_of_a_valid_token() {
     if !holdfast_test_support::installed(&["curl"]) {
         return;
     }
-    let (spec, removed) = (Mutex::new(json!(fake::example())), Arc::new(AtomicBool::new(false)));
+    let (spec, removed) = (stored(fake::example()), Arc::new(AtomicBool::new(false)));
     let shared = removed.clone();
     let director = FakeDirector::start(move |request| match request.path.as_str() {
         _ if shared.load(Ordering::SeqCst) => {
@@ -403,11 +431,11 @@ fn team_member_has_the_rights_of_a_valid_token() {
         "/v1/identity" => ok(
             &json!({ "token": "ann", "role": "deployer", "groups": ["web"], "expires_in_s": 600 }),
         ),
-        _ => older_release(&spec, request),
+        _ => answer(&spec, request),
     });
-    let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let made = Certified::self_signed("127.0.0.1");
     let file = director.socket().with_file_name("console.pem").display().to_string();
-    std::fs::write(&file, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+    std::fs::write(&file, made.pem_with_key()).unwrap();
     let token = AccessToken {
         name: "ann".into(),
         secret: [1; 32],
@@ -435,10 +463,9 @@ fn team_member_has_the_rights_of_a_valid_token() {
         console.get("/groups/web").contains("The token is unknown")
     });
 
-    // The console must refuse a login if the director's release has no roles. Such a director would give any token the
-    // rights of the admin socket.
-    let (older, _) = self::director(&fake::example());
-    has(&start(&older).post("/login", &[&token]), "does not support tokens");
+    // The console must refuse a login if the director ignores the token, which then has the rights of the admin socket.
+    let (ignoring, _) = self::director(&fake::example());
+    has(&start(&ignoring).post("/login", &[&token]), "did not identify the token");
 }
 
 #[test]
@@ -446,10 +473,10 @@ fn flooded_listener_shows_its_defence_and_counts() {
     if !holdfast_test_support::installed(&["curl"]) {
         return;
     }
-    let spec = Mutex::new(json!(fake::example()));
+    let spec = stored(fake::example());
     let director = FakeDirector::start(move |request| match request.line().as_str() {
         "GET /v1/status" => ok(&crate::syn_floods::flooded()),
-        _ => older_release(&spec, request),
+        _ => answer(&spec, request),
     });
     let console = Console::logged_in(&director);
     has(&console.get("/listeners"), "SYN flood");
@@ -465,14 +492,185 @@ fn overview_shows_unprotected_connections_with_remedy() {
         return;
     }
     for (is_failure, badge) in [(true, ">unprotected<"), (false, ">note<")] {
-        let spec = Mutex::new(json!(fake::example()));
+        let spec = stored(fake::example());
         let director = FakeDirector::start(move |request| match request.line().as_str() {
             "GET /v1/status" => ok(&crate::protection::unprotected(is_failure)),
-            _ => older_release(&spec, request),
+            _ => answer(&spec, request),
         });
         let page = Console::logged_in(&director).get("/");
         for part in [badge, "New connections on d1 are unprotected", "Remedy: the action"] {
             has(&page, part);
         }
     }
+}
+
+/// Starts a fake director that reports this status.
+fn reporting(status: Status, spec: ClusterSpec) -> FakeDirector {
+    let spec = stored(spec);
+    FakeDirector::start(move |request| match request.path.as_str() {
+        "/v1/status" => ok(&status),
+        _ => answer(&spec, request),
+    })
+}
+
+#[test]
+fn lost_bgp_sessions_show_listeners_down_and_directors_faulty() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
+    let mut status = serving(None);
+    status.findings =
+        vec![FindingKind::BgpDown.problem("d1, d2", "d1, d2: BGP is down", "repair it")];
+    status.cluster.as_mut().unwrap().verdicts = vec![verdict("web", Served::Down)];
+    let director = reporting(status, fake::example());
+    let console = Console::logged_in(&director);
+    let page = console.get("/");
+    has(between(&page, "Listeners served", "</a>"), ">0 <small>of 1");
+    has(between(&page, "id=\"director-d1\"", "</header>"), "badge bad\">bgp down");
+    has(between(&page, "id=\"findings\"", "</section>"), "Remedy: repair it");
+    has(between(&console.get("/listeners"), "id=\"listener-web\"", "</tr>"), "badge bad\">down");
+    has(&console.get("/listeners/web"), "Listener web is down: the cause");
+}
+
+#[test]
+fn failing_site_is_named_beside_a_served_listener() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
+    let mut spec = site();
+    let rule = parse_rule("name = 'web', host = 'shop.test', group = 'web'").unwrap();
+    spec.listeners[0].options.http.rules = vec![rule];
+    let mut status = serving(None);
+    let failing = Verdict { is_site: true, ..verdict("web", Served::Degraded) };
+    status.cluster.as_mut().unwrap().verdicts.push(failing);
+    let director = reporting(status, spec);
+    let console = Console::logged_in(&director);
+    has(between(&console.get("/"), "id=\"degraded\"", "</li>"), "1 site</b>: <a href=\"/sites/web");
+    has(between(&console.get("/sites"), "id=\"site-web\"", "</tr>"), "badge bad\">degraded");
+    has(&console.get("/sites/web"), "Site web is degraded: the cause");
+    has(&director.run(&["site", "list"]).ok(), " DEGRADED ");
+}
+
+#[test]
+fn overview_summarises_many_verdicts_and_findings() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
+    let mut status = serving(None);
+    for name in (0..50).map(|index| format!("l{index}")) {
+        status.findings.push(FindingKind::Down.problem("", format!("{name} is down"), "repair it"));
+        status.cluster.as_mut().unwrap().verdicts.push(verdict(&name, Served::Down));
+    }
+    let director = reporting(status, fake::example());
+    let console = Console::logged_in(&director);
+    let page = console.get("/");
+    has(between(&page, "id=\"verdicts\"", "id=\"served\""), "45 more");
+    has(&page, "href=\"/?findings=all\"");
+    assert_eq!(page.matches("Remedy: repair it").count(), 4);
+    assert_eq!(console.get("/?findings=all").matches("Remedy: repair it").count(), 50);
+}
+
+#[test]
+fn backends_with_weight_zero_do_not_serve() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
+    for (weight, expected) in [(100, "1 of 3 serving"), (0, "0 of 3 serving")] {
+        let mut status = serving(None);
+        status.cluster.as_mut().unwrap().backends[0].weight = weight;
+        let director = reporting(status, fake::example());
+        let console = Console::logged_in(&director);
+        has(&console.get("/groups"), expected);
+        has(&console.get("/"), expected);
+    }
+}
+
+#[test]
+fn drained_directors_are_healthy_whether_on_or_off() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
+    let mut status = serving(None);
+    status.not_ready = vec!["it is drained".into()];
+    for node in &mut status.cluster.as_mut().unwrap().nodes {
+        node.state = MemberState::Drained;
+    }
+    let director = reporting(status, fake::example());
+    let page = Console::logged_in(&director).get("/");
+    has(between(&page, "id=\"state\"", "</a>"), "Healthy");
+    has(between(&page, "id=\"director-d2\"", "</header>"), "drained, off");
+    assert!(!page.contains("badge bad"), "{page}");
+}
+
+#[test]
+fn cluster_file_without_its_secrets_is_refused() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
+    let (director, stored) = director(&site());
+    let console = Console::logged_in(&director);
+    has(&console.get("/cluster.toml"), "kind = \"cluster\"");
+    let rule = parse_rule("path = '/a', status = 200, body = '[redacted]'").unwrap();
+    stored.lock().unwrap().spec.listeners[0].options.http.rules = vec![rule];
+    let response = console.get("/cluster.toml");
+    has(&response, " 422 ");
+    has(&response, "lacks its secrets");
+}
+
+#[test]
+fn reviews_show_the_refusals_of_a_drain_and_a_certificate() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
+    let spec = stored(fake::example());
+    let director = FakeDirector::start(move |request| match request.path.as_str() {
+        "/v1/certificates/shop/check" if request.body["force"].is_null() => {
+            error(ErrorCode::Precondition, "shop.test would have no certificate", "")
+        }
+        "/v1/certificates/shop/check" => ok(&json!({ "name": "shop", "message": "other.test" })),
+        _ => answer(&spec, request),
+    });
+    let console = Console::logged_in(&director);
+    let chain = format!("chain={}", Certified::self_signed("other.test").pem_with_key());
+    for (path, fields, refusal) in [
+        ("drain-director?name=d1", &[][..], "d1 is the last serving director"),
+        ("certificate", &["replaces=shop", &chain], "shop.test would have no certificate"),
+    ] {
+        let review = console.post(&format!("/review/{path}"), fields);
+        has(between(&review, "Refused unless you force it", "</form>"), refusal);
+    }
+}
+
+#[test]
+fn undo_keeps_later_changes() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
+    let fifth = fake::example();
+    let mut sixth = fifth.clone();
+    sixth.groups[0].backends[0].weight = 1;
+    sixth.groups[0].backends.push(BackendSpec::new("added", ([10, 0, 0, 13], 443).into()));
+    let later = |spec: &ClusterSpec| {
+        let mut spec = spec.clone();
+        spec.groups[0].backends[1].weight = 2;
+        spec.listeners[0].port = 8443;
+        spec
+    };
+    let (seventh, expected) = (later(&sixth), later(&fifth));
+    let stored = Arc::new(stored(seventh));
+    let shared = stored.clone();
+    let entry =
+        |revision| json!({ "revision": revision, "cause": { "kind": "change" }, "message": "" });
+    let director = FakeDirector::start(move |request| match request.path.as_str() {
+        "/v1/config/history" => ok(&json!({ "revisions": [entry(7), entry(6), entry(5)] })),
+        "/v1/config/history/5" => ok(&json!({ "revision": 5, "spec": fifth })),
+        "/v1/config/history/6" => ok(&json!({ "revision": 6, "spec": sixth })),
+        _ => answer(&shared, request),
+    });
+    let console = Console::logged_in(&director);
+    has(&console.get("/history/6"), "/review/undo?revision=6");
+    has(&console.apply(&console.post("/review/undo?revision=6", &[])), "Applied as");
+    assert_eq!(stored.lock().unwrap().spec, expected);
+    stored.lock().unwrap().spec.groups[0].backends[0].weight = 3;
+    has(&console.post("/review/undo?revision=6", &[]), "has changed a setting of revision 6 again");
 }

@@ -249,7 +249,7 @@ fn config_check_works_without_director() {
     let wide: Vec<u8> = EXAMPLE_NODE.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let wide = file("wide.toml", &[&[0xff, 0xfe], wide.as_slice()].concat());
     let err = run(missing_socket, &["config", "check", &wide]).failed(1);
-    assert!(err.contains("wide.toml: the file is UTF-16 text, not UTF-8\n"), "{err}");
+    assert!(err.contains("wide.toml:1: the file is not UTF-8 text\n"), "{err}");
     // An unreadable file does not hide the errors in the other files.
     let missing = dir.path().join("missing.toml").display().to_string();
     let all = ["config", "check", &missing, &latin, &bad, &node];

@@ -1,15 +1,14 @@
 //! Tests the command-line flags that are generated from the table of configuration keys. The fake director stores the
 //! configuration that it receives.
 
-use holdfast_admin::ErrorCode;
 use holdfast_config::parse_cluster;
 use holdfast_schema::config::keys::KEY_LEVEL;
 use serde_json::{Value, json};
 
-use crate::fake::{FakeDirector, error, example, ok, status, with_config};
+use crate::fake::{FakeDirector, example, ok, status, with_config};
 
 fn stored(fake: &FakeDirector, pointer: &str) -> Value {
-    fake.requests().last().unwrap().body["spec"].pointer(pointer).cloned().unwrap_or_default()
+    fake.spec().pointer(pointer).cloned().unwrap_or_default()
 }
 
 fn run(fake: &FakeDirector, line: &str) -> crate::fake::CommandOutput {
@@ -93,7 +92,7 @@ fn wrong_flags_are_explained_and_change_nothing() {
         let error = run(&fake, line).failed(2);
         assert!(error.contains(cause), "{line}: {error}");
     }
-    assert!(!fake.request_lines().contains(&"PUT /v1/config".to_owned()));
+    assert_eq!(fake.spec(), json!(example()));
 }
 
 #[test]
@@ -114,10 +113,11 @@ fn prefix_list_is_read_from_a_file() {
 #[test]
 fn key_that_the_director_lacks_is_refused() {
     let fake = FakeDirector::start(|request| match request.line().as_str() {
-        "GET /v1/config" => ok(&json!({ "revision": 7, "spec": example() })),
+        "GET /v1/config" => ok(&json!({ "revision": 7, "spec": example(), "key_level": 3 })),
         "GET /v1/status" => ok(&status()),
         "GET /v1/listeners/web" => {
-            error(ErrorCode::NotFound, "the admin API has no such route", "")
+            let spec = &example().listeners[0];
+            ok(&json!({ "revision": 7, "version": "v7", "spec": spec, "key_level": 3 }))
         }
         other => panic!("unexpected request {other}"),
     });

@@ -4,9 +4,7 @@ use holdfast_config::reference::EXAMPLE_CLUSTER;
 use holdfast_schema::config::keys::KEY_LEVEL;
 use serde_json::json;
 
-use crate::fake::{
-    FakeDirector, command_output, done, example, ok, read_item, run_with_input, with_config,
-};
+use crate::fake::{FakeDirector, command_output, done, example, ok, read_item, run_with_input};
 
 /// A director at revision 7 whose listener had port N in revision N.
 fn with_history() -> FakeDirector {
@@ -26,9 +24,7 @@ fn with_list(list: serde_json::Value) -> FakeDirector {
         };
         let mut spec = example();
         spec.listeners[0].port = revision;
-        ok(
-            &json!({ "revision": revision, "spec": spec, "key_level": KEY_LEVEL, "keeps_history": true }),
-        )
+        ok(&json!({ "revision": revision, "spec": spec, "key_level": KEY_LEVEL }))
     })
 }
 
@@ -96,20 +92,6 @@ fn bad_message_or_time_is_a_usage_error() {
         assert!(fake.run(&["apply", "c.toml", option, value]).failed(2).contains(cause), "{value}");
     }
     assert!(fake.requests().is_empty());
-}
-
-#[test]
-fn older_cluster_gets_no_change_that_needs_confirmation() {
-    let fake = with_config(example(), 0);
-    let file = EXAMPLE_CLUSTER.replace("port = 443", "port = 444");
-    let refused = run_with_input(&fake.socket(), &["apply", "-", "--confirm-within", "5m"], &file);
-    assert!(refused.code == 6 && refused.err.contains("needs format 6"), "{refused:?}");
-    assert_eq!(fake.request_lines(), ["GET /v1/config"]);
-    let applied = run_with_input(&fake.socket(), &["apply", "-", "-m", "why"], &file);
-    assert!(
-        applied.code == 0 && applied.err.contains("the message is not recorded"),
-        "{applied:?}"
-    );
 }
 
 #[test]

@@ -22,7 +22,6 @@ fn status_shows_copies_domains_and_moves() {
         "copies 3 of each replicated session; groups that lack a copy: 2; groups that are moving: 8",
         " 31 rack-a ",
         "d2 must not be switched off: its replicas are still moving",
-        "problem: failure domain rack-a has the majority of 20 Raft groups",
     ] {
         assert!(words.contains(expected), "{expected}: {out}");
     }

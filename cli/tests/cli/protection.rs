@@ -28,6 +28,10 @@ pub fn unprotected(is_failure: bool) -> Value {
         cluster["settled"] = json!(false);
         cluster["unsettled"] = json!([MESSAGE]);
     }
+    let severity = if is_failure { "problem" } else { "note" };
+    status["findings"] = json!([{
+        "severity": severity, "kind": "unprotected", "subject": "", "message": MESSAGE, "remedy": "the action",
+    }]);
     status
 }
 
@@ -42,7 +46,7 @@ fn healthy_cluster_has_one_line() {
 }
 
 #[test]
-fn older_release_is_not_called_protected() {
+fn director_without_a_report_is_not_called_protected() {
     assert!(!run(json!(healthy()), &["status"]).ok().contains("protected"));
     let mut mixed = protected();
     mixed["cluster"]["nodes"][1]["up"] = json!(true);
@@ -64,7 +68,7 @@ fn only_a_failure_fails_the_check() {
 #[test]
 fn drained_director_stays_on_until_protection_returns() {
     for (reason, advice) in
-        [("recovering", "d2 must not be switched off"), ("refused", "d2 may be switched off")]
+        [("copying", "d2 must not be switched off"), ("refused", "d2 may be switched off")]
     {
         let mut status = unprotected(true);
         status["cluster"]["unprotected"][0]["reason"] = json!(reason);

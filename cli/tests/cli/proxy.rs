@@ -36,7 +36,10 @@ fn drain_waits_until_the_proxy_is_drained() {
     let fake = draining(&[(Draining, 3), (Draining, 1), (Drained, 0)]);
     let result = fake.run(&["proxy", "drain", "p1", "--deadline", "5m"]);
     assert!(result.out.starts_with("proxy p1 is drained ("), "{result:?}");
-    assert_eq!(result.err, "p1: waiting for connections to end (3 open)\n");
+    assert_eq!(
+        result.err,
+        "proxy p1 has 3 connections: waiting for 0 transfers, closing 0 streams, 0 closed\n"
+    );
     assert_eq!(fake.requests()[0].body, json!({ "deadline_ms": 300_000 }));
     assert_eq!(fake.request_lines()[..2], ["POST /v1/proxies/p1/drain", "GET /v1/proxies/p1"]);
 

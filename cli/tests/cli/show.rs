@@ -1,7 +1,10 @@
 //! Tests the complete output of read-only commands.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use holdfast_admin::{
-    LeadingDrop, ListenerStatus, Outage, RaftGroupStatus, SessionCount, SessionList, Status,
+    FindingKind, LeadingDrop, ListenerStatus, Outage, RaftGroupStatus, Served, SessionCount,
+    SessionList, Status, Verdict,
 };
 use holdfast_config::parse_cluster;
 use holdfast_schema::cluster::MemberState;
@@ -9,7 +12,9 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 use serde_json::json;
 
-use crate::fake::{FakeDirector, example, healthy, ok, session, status, with_config};
+use crate::fake::{
+    FakeDirector, Reply, example, healthy, ok, session, status, verdict, with_config,
+};
 
 fn with_status(status: Status) -> FakeDirector {
     FakeDirector::start(move |request| {
@@ -21,25 +26,29 @@ fn with_status(status: Status) -> FakeDirector {
 #[test]
 fn status_shows_members_groups_backends_and_problems() {
     let expected = "\
-director  d1, holdfastd 0.1.0, skb XDP, ready
-cluster   0123456789abcdef0123456789abcdef, revision 7, membership epoch 3, leader d1
-certs     61 days left for d2, 7000 days left for the CA
-state     not settled
-planned   drain of d2
-groups    3 (d1 leads 2), 42 replicated sessions; WITHOUT LEADER: shard-1; shard-0 is 2 entries behind here
+listeners none yet: `holdfast site add` or `holdfast apply`
 
-NODE  ADDRESS         STATE     UP   READY  ANNOUNCED  SESSIONS  VOTES  LIPS
-d1*   192.0.2.1:7411  active    yes  yes    announced       100      2  198.51.100.1
-d2    192.0.2.2:7411  draining  no   -      -                 -      0  198.51.100.2
+problem: shard-1 has no leader
+ remedy: start d2
+warning: huge pages are not available
+ remedy: reserve some
+   note: d2 is draining
+
+NODE  ADDRESS         STATE     UP   READY  ANNOUNCED  SESSIONS  VOTES  VERSION  LIPS
+d1*   192.0.2.1:7411  active    yes  yes    announced       100      2  0.7.0    198.51.100.1
+d2    192.0.2.2:7411  draining  no   -      -                 -      0  -        198.51.100.2
 
 BACKEND    ADDRESS        WEIGHT  HEALTH               WHY
 web/web-1  10.0.0.11:443     100  healthy              -
 web/web-2  10.0.0.11:443     100  UNHEALTHY, draining  connection refused
 web/web-3  10.0.0.11:443     100  unknown              -
 
-problem: d2 is draining
-problem: shard-1 has no leader
-warning: huge pages are not available
+director  d1, holdfastd 0.7.0, ready
+cluster   0123456789abcdef0123456789abcdef, revision 7, membership epoch 3, leader d1
+certs     61 days left for d2, 7000 days left for the CA
+state     not settled
+planned   drain of d2
+groups    3 (d1 leads 2), 42 replicated sessions; WITHOUT LEADER: shard-1; shard-0 is 2 entries behind here
 ";
     let fake = with_status(status());
     assert_eq!(fake.run(&["status"]).ok(), expected);
@@ -77,7 +86,7 @@ fn status_check_fails_unless_cluster_is_settled_and_director_is_ready() {
 }
 
 /// Returns the status of a healthy cluster with one listener. The listener reports `problem`, if one is given.
-fn serving(problem: Option<&str>) -> Status {
+pub fn serving(problem: Option<&str>) -> Status {
     let mut status = healthy();
     let listener = ListenerStatus {
         proxied: None,
@@ -91,23 +100,21 @@ fn serving(problem: Option<&str>) -> Status {
         backends: u32::from(problem.is_none()),
         problem: problem.map(str::to_owned),
     };
-    status.cluster.as_mut().unwrap().listeners = Some(vec![listener]);
+    let cluster = status.cluster.as_mut().unwrap();
+    cluster.listeners = Some(vec![listener]);
+    cluster.verdicts = vec![verdict("web", Served::Served)];
     status
 }
 
 #[test]
-fn status_shows_ports_backups_and_backends_without_port() {
+fn backups_pass_the_check_and_backends_may_lack_a_port() {
     let mut status = serving(None);
     let cluster = status.cluster.as_mut().unwrap();
     let listener = &mut cluster.listeners.as_mut().unwrap()[0];
-    listener.ports = holdfast_schema::config::NumberSet::new([443..=443, 8_000..=8_100]);
     listener.served_by_backups = true;
     cluster.backends[0].backup = true;
     cluster.backends[0].address.set_port(0);
     let fake = with_status(status);
-    let warning = "warning: listener web (tcp 203.0.113.10:443,8000-8100) is served by the backup \
-                   backends of group web";
-    assert!(fake.run(&["status"]).ok().contains(warning));
     fake.run(&["status", "--check-services"]).ok();
     let list = fake.run(&["backend", "list"]).ok();
     let row: Vec<&str> = list.lines().nth(1).unwrap().split_whitespace().take(5).collect();
@@ -123,94 +130,136 @@ fn unusable_backend_is_shown_with_its_cause() {
     let fake = with_status(status);
     let list = fake.run(&["backend", "list"]).ok();
     assert!(list.contains("UNUSABLE") && list.contains(reason), "{list}");
-    assert!(fake.run(&["status"]).ok().contains(&format!("warning: backend web/web-1: {reason}")));
 }
 
 #[test]
-fn listener_without_backends_fails_service_check_but_not_cluster_check() {
-    let fake = with_status(serving(Some("no backend of group web is healthy")));
-    let problem = "listener web (tcp 203.0.113.10:443) takes no new connections: no backend of group web is healthy";
-    assert!(fake.run(&["status"]).ok().contains(&format!("\nproblem: {problem}\n")));
-    fake.run(&["status", "--check"]).ok();
-    for args in [&["status", "--check-services"][..], &["status", "--check", "--check-services"]] {
-        let result = fake.run(args);
-        assert_eq!(result.code, 5);
-        assert!(result.err.starts_with(&format!("error: {problem}\n")), "{}", result.err);
+fn failing_verdict_comes_first_and_fails_only_the_service_check() {
+    for (state, word) in [(Served::Down, "DOWN"), (Served::Degraded, "DEGRADED")] {
+        let mut status = serving(None);
+        let site = |name, state| Verdict { is_site: true, ..verdict(name, state) };
+        let verdicts = &mut status.cluster.as_mut().unwrap().verdicts;
+        verdicts.extend([site("www", Served::Served), site("wiki", state)]);
+        let fake = with_status(status);
+        let out = fake.run(&["status", "--check"]).ok();
+        let head = format!("listeners served: web\nsites     {word}: wiki; served: www\n");
+        assert!(out.starts_with(&head), "{out}");
+        let result = fake.run(&["status", "--check-services"]);
+        let error = format!("error: site wiki is {}: the cause\n", state.label());
+        assert!(result.code == 5 && result.err.starts_with(&error), "{result:?}");
     }
-    let fake = with_status(serving(None));
-    fake.run(&["status", "--check", "--check-services"]).ok();
-    // An unhealthy backend causes only a warning if other backends still serve the listener.
-    let mut unhealthy = serving(None);
-    let backends = &mut unhealthy.cluster.as_mut().unwrap().backends;
-    backends[1].draining = false;
-    backends[0].reason = Some("it does not answer for 203.0.113.11".into());
-    let out = with_status(unhealthy).run(&["status"]).ok();
-    assert!(out.contains("warning: backend web/web-2 is unhealthy: connection refused\n"), "{out}");
-    let warning = "warning: backend web/web-1: it does not answer for 203.0.113.11\n";
-    assert!(out.contains(warning), "{out}");
-    // The check must not pass against a director that does not report listener health.
-    let err = with_status(healthy()).run(&["status", "--check-services"]);
-    assert_eq!(err.code, 1);
-    assert!(err.err.contains("d1 runs holdfastd 0.1.0, which does not report"), "{}", err.err);
-    let mut leaderless = serving(None);
-    leaderless.cluster.as_mut().unwrap().leader = None;
-    assert_eq!(with_status(leaderless).run(&["status", "--check-services"]).code, 5);
+    with_status(serving(None)).run(&["status", "--check", "--check-services"]).ok();
 }
 
 #[test]
-fn outage_is_shown_once_and_fails_the_service_check() {
-    let mut status = serving(None);
-    let outage = Outage {
+fn group_without_backends_fails_the_service_check_before_clients_fail() {
+    let result = with_status(serving(Some("no backend"))).run(&["status", "--check-services"]);
+    assert!(result.code == 5 && result.err.contains("listener web: no backend"), "{result:?}");
+}
+
+fn bgp_outage() -> Outage {
+    Outage {
         kind: "bgp_down".into(),
         directors: vec!["d2".into()],
         message: "d2: BGP is down".into(),
         remedy: "repair it".into(),
-    };
-    status.warnings = vec![outage.to_string()];
-    status.cluster.as_mut().unwrap().outages = Some(vec![outage]);
+    }
+}
+
+#[test]
+fn lost_redundancy_leaves_listeners_served_but_fails_the_service_check() {
+    let mut status = serving(None);
+    status.warnings = vec![bgp_outage().to_string()];
+    status.findings = vec![FindingKind::BgpDown.problem("d2", "d2: BGP is down", "repair it")];
+    status.cluster.as_mut().unwrap().outages = Some(vec![bgp_outage()]);
     status.leading_drop =
         Some(LeadingDrop { reason: "no_route".into(), packets: 3, of_packets: 9, seconds: 10 });
     let fake = with_status(status);
     let out = fake.run(&["status"]).ok();
     assert!(out.contains("drops     mostly no_route: 3 of 9 packets in the last 10 s\n"), "{out}");
-    assert!(out.contains("state     OUTAGE\n"), "{out}");
-    assert!(out.ends_with("\n\nproblem: d2: BGP is down\n remedy: repair it\n"), "{out}");
+    let head = "listeners served: web\n\nproblem: d2: BGP is down\n remedy: repair it\n\n";
+    assert!(out.starts_with(head) && !out.contains("OUTAGE"), "{out}");
     let result = fake.run(&["status", "--check-services"]);
-    assert_eq!(result.code, 5);
-    assert!(
-        result.err.starts_with("error: d2: BGP is down; remedy: repair it\n"),
-        "{}",
-        result.err
+    let error = "error: d2: BGP is down; remedy: repair it\n";
+    assert!(result.code == 5 && result.err.starts_with(error), "{result:?}");
+}
+
+/// Removes the fields that release 0.6.0 does not send.
+fn of_previous_release(mut status: Status) -> FakeDirector {
+    status.version = "0.6.0".into();
+    status.findings.clear();
+    status.cluster.as_mut().unwrap().verdicts.clear();
+    with_status(status)
+}
+
+#[test]
+fn faults_of_previous_release_become_findings() {
+    let mut status = serving(Some("no backend is healthy"));
+    status.not_ready = vec!["no rule".into()];
+    status.warnings.push(bgp_outage().to_string());
+    let cluster = status.cluster.as_mut().unwrap();
+    cluster.outages = Some(vec![bgp_outage()]);
+    cluster.unsettled = vec!["d1 is not ready: no rule".into(), "d2 is down".into()];
+    cluster.backends[1].draining = false;
+    let out = of_previous_release(status).run(&["status"]).ok();
+    let lines =
+        out.lines().filter(|line| line.starts_with("problem") || line.starts_with("warning"));
+    assert!(out.starts_with("listeners DOWN: web\n"), "{out}");
+    assert_eq!(
+        Vec::from_iter(lines),
+        [
+            "problem: d2: BGP is down",
+            "problem: d1 is not ready: no rule",
+            "problem: d2 is down",
+            "problem: listener web is down: no backend is healthy",
+            "warning: huge pages are not available",
+            "warning: backend web/web-2: connection refused",
+        ]
     );
 }
 
 #[test]
-fn service_check_requires_announced_vips_but_not_leader() {
+fn service_check_of_previous_release_requires_announced_vips_but_no_leader() {
     let mut status = serving(None);
-    let cluster = status.cluster.as_mut().unwrap();
-    (cluster.leader, cluster.outages) = (None, Some(Vec::new()));
-    let out = with_status(status.clone()).run(&["status", "--check-services"]).ok();
-    assert!(out.contains("warning: each director follows its own health checks"), "{out}");
+    status.cluster.as_mut().unwrap().leader = None;
+    let out = of_previous_release(status.clone()).run(&["status", "--check-services"]).ok();
+    assert!(out.starts_with("listeners without a verdict: web\n"), "{out}");
     status.cluster.as_mut().unwrap().nodes[0].announcement =
         Some(holdfast_admin::Announcement::Withdrawn);
-    let result = with_status(status).run(&["status", "--check-services"]);
+    let result = of_previous_release(status).run(&["status", "--check-services"]);
     assert_eq!(result.code, 5);
     assert!(result.err.contains("no reachable director announces the VIPs"), "{}", result.err);
 }
 
 #[test]
-fn duplicate_problem_is_reported_once() {
-    let mut removed = healthy();
-    removed.not_ready = vec!["this director was removed from the cluster".into()];
-    let cluster = removed.cluster.as_mut().unwrap();
-    (cluster.settled, cluster.unsettled) = (false, removed.not_ready.clone());
-    let out = with_status(removed.clone()).run(&["status"]).ok();
-    assert_eq!(out.matches("problem:").count(), 1, "{out}");
-    let cluster = removed.cluster.as_mut().unwrap();
-    cluster.unsettled = vec!["d1 is not ready: no rule".into(), "d2 is down".into()];
-    removed.not_ready = vec!["no rule".into()];
-    let err = with_status(removed).run(&["status", "--check"]).err;
-    assert!(err.starts_with("error: d1 is not ready: no rule; d2 is down\n"), "{err}");
+fn wait_outlasts_a_starting_daemon_and_an_unsettled_cluster() {
+    let requests = AtomicUsize::new(0);
+    let fake = FakeDirector::start(move |_| match requests.fetch_add(1, Ordering::Relaxed) {
+        0 => Reply::Disconnect,
+        1 => ok(&status()),
+        _ => ok(&healthy()),
+    });
+    let result = fake.run(&["status", "--check", "--wait"]);
+    assert!(result.code == 0 && result.out.contains("state     settled"), "{result:?}");
+    assert!(
+        result.err.ends_with("\nwaiting: d2 is draining; shard-1 has no leader\n"),
+        "{result:?}"
+    );
+    let missing = fake.socket().with_file_name("missing.sock");
+    let err = crate::fake::run(&missing, &["status", "--check", "--wait", "--timeout", "100ms"]);
+    assert!(err.failed(7).contains("the check still fails after 100ms"));
+    fake.run(&["status", "--wait"]).failed(2);
+}
+
+#[test]
+fn wait_accepts_a_drained_director_once_the_cluster_has_settled() {
+    let drained = |mut status: Status| {
+        status.not_ready = vec!["it is drained".into()];
+        status.cluster.as_mut().unwrap().nodes[0].state = MemberState::Drained;
+        with_status(status)
+    };
+    assert_eq!(drained(healthy()).run(&["status", "--check"]).code, 5);
+    drained(healthy()).run(&["status", "--check", "--wait"]).ok();
+    drained(status()).run(&["status", "--check", "--wait", "--timeout", "100ms"]).failed(7);
 }
 
 #[test]
@@ -264,6 +313,7 @@ fn nodes_and_backends_are_listed() {
     let fake = with_status(status());
     let nodes = fake.run(&["node", "list"]).ok();
     assert!(nodes.starts_with("NODE  ADDRESS"), "{nodes}");
+    assert!(nodes.contains(" VERSION ") && nodes.contains(" 0.7.0 "), "{nodes}");
     assert_eq!(nodes.lines().count(), 3);
     assert_eq!(fake.json(&["node", "list"]).value()["nodes"][1]["name"], "d2");
     let backends = fake.run(&["backend", "list"]).ok();
@@ -337,9 +387,9 @@ fn sessions_are_listed_and_filtered() {
     assert_eq!(
         result.out,
         "\
-CLIENT            VIP               PROTOCOL  LISTENER  BACKEND    STATE        DIRECTOR  REPLICATED    AGE   IDLE
-192.0.2.77:40000  203.0.113.10:443  tcp       web       web/web-1  established  d1        yes         7m07s  250ms
-192.0.2.77:41000  203.0.113.10:443  tcp       web       web/web-1  established  d1        yes         7m07s  250ms
+CLIENT            VIP               PROTOCOL  LISTENER  BACKEND    STATE        DIRECTOR  REPLICATED    AGE   IDLE  LIP
+192.0.2.77:40000  203.0.113.10:443  tcp       web       web/web-1  established  d1        yes         7m07s  250ms  198.51.100.1:2048
+192.0.2.77:41000  203.0.113.10:443  tcp       web       web/web-1  established  d1        yes         7m07s  250ms  198.51.100.1:2048
 "
     );
     assert_eq!(

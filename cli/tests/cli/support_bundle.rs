@@ -55,6 +55,8 @@ prefix = "/web/"
 
 const JOURNAL: &str = r#"holdfastd: started
 holdfastd: --join hfj1-PLANTED
+holdfastd: {"listener":"PLANTED","client_port":40000}
+holdfastd: listener=PLANTED client_port=40000
 holdfastd: enrol with hfp1-PLANTED
 holdfastd: reason="the program exited with 2: login PLANTED failed"
 holdfastd: -----BEGIN PRIVATE KEY-----
@@ -77,6 +79,12 @@ fn director() -> FakeDirector {
         status.cluster.as_mut().unwrap().nodes.clear();
         status.cluster.as_mut().unwrap().backends[0].reason =
             Some("unexpected reply \"PLANTED\"".into());
+        let message = "backend web/web-1: unexpected reply \"PLANTED\"";
+        status.findings.push(holdfast_admin::FindingKind::Backend.warning(
+            "",
+            message,
+            "repair it",
+        ));
         let entry = |revision| json!({ "revision": revision, "cause": { "kind": "change" }, "message": "password: PLANTED" });
         match request.path.as_str() {
             "/v1/status" => ok(&status),

@@ -150,24 +150,3 @@ fn new_passphrase_is_read_twice_without_echo() {
         assert_eq!(screen.contains("the two passphrases differ"), code == 1, "{screen}");
     }
 }
-
-#[test]
-fn status_begins_with_the_listeners_only_on_a_terminal() {
-    if !holdfast_test_support::installed(&["script"]) {
-        return;
-    }
-    let mut status = crate::fake::healthy();
-    let cluster = status.cluster.as_mut().unwrap();
-    cluster.settled = false;
-    cluster.unsettled = vec!["a planned change of d2 is in progress (join)".to_owned()];
-    let fake = FakeDirector::always(move || ok(&status));
-    let (screen, piped) = (run_with_prompts(&fake, "status", &[]).1, fake.run(&["status"]).ok());
-    assert!(
-        screen.starts_with("listeners ") && screen.contains("note: a planned change"),
-        "{screen}"
-    );
-    assert!(
-        piped.starts_with("director ") && piped.contains("problem: a planned change"),
-        "{piped}"
-    );
-}

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use proc_macro::TokenStream;
 
-/// Expands to the text of `--version`, such as `0.3.0 (0123456789ab)`.
+/// Expands to the text of `--version`, such as `0.7.0 (0123456789ab)`.
 #[proc_macro]
 pub fn version(_: TokenStream) -> TokenStream {
     expand(|commit| format!("{} ({commit})", env!("CARGO_PKG_VERSION")))

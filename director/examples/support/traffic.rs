@@ -45,7 +45,7 @@ fn attach(name: &str, interface: &str) -> Result<Ebpf> {
         EbpfLoader::new().load(PROGRAMS).context("cannot load the benchmarks' programs")?;
     let program: &mut Xdp = ebpf.program_mut(name).context("program not found")?.try_into()?;
     program.load().with_context(|| format!("cannot load `{name}`"))?;
-    let result = program.attach(interface, XdpMode::Driver);
+    let result = program.attach(&std::ffi::CString::new(interface)?, XdpMode::Driver);
     result.with_context(|| format!("cannot attach `{name}` to {interface}"))?;
     Ok(ebpf)
 }

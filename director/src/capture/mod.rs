@@ -128,7 +128,7 @@ impl Capture {
             return Err(CaptureError::Stalled);
         }
         // From now on no worker adds a matching session to the fast lane, so this scan finds all of them.
-        sessions.pause_fast_lane_where(|_, session| filter.matches_session(tables, session));
+        sessions.flow_entries().pause_where(|_, session| filter.matches_session(tables, session));
         Ok(capture)
     }
 

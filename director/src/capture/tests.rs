@@ -33,15 +33,18 @@ impl Worker {
     }
 
     fn capture(&mut self, filter: &str, snap_length: usize) -> Result<Capture, CaptureError> {
-        let (sessions, tables) = (self.rig.sessions.clone(), self.rig.tables.clone());
-        let (slots, filter) = (vec![self.slot.clone()], Filter::parse(filter, &tables).unwrap());
+        let sessions = self.rig.sessions.clone();
+        let tables = self.rig.tables.clone();
+        let slots = vec![self.slot.clone()];
+        let filter = Filter::parse(filter, &tables).unwrap();
         self.beside(|| Capture::start(slots, &filter, snap_length, &sessions, &tables))
     }
 
     /// Processes a packet, and returns the frame afterwards.
     fn process(&mut self, packet: &[u8]) -> Vec<u8> {
         let Rig { core, sessions, tables, .. } = &mut self.rig;
-        let (mut chunk, mut verdicts) = (chunk(packet), [Verdict::Parked]);
+        let mut chunk = chunk(packet);
+        let mut verdicts = [Verdict::Parked];
         let mut frames = [Frame::new(&mut chunk, HEADROOM, packet.len())];
         self.tap.iter_mut().for_each(|tap| tap.before_batch(&frames, 1));
         core.process(tables, NOW_NS, &mut frames, &mut verdicts);
@@ -72,7 +75,8 @@ fn only_matching_sessions_leave_fast_lane() {
     let keys = ["10.0.0.7:1", "10.0.0.8:1", "10.0.0.7:2"].map(key);
     let reply = worker.connect(&keys[0]);
     worker.connect(&keys[1]);
-    let in_fast_lane = |worker: &Worker| keys.map(|key| worker.rig.sessions.is_in_fast_lane(&key));
+    let in_fast_lane =
+        |worker: &Worker| keys.map(|key| worker.rig.sessions.flow_entries().is_in_fast_lane(&key));
     assert_eq!(in_fast_lane(&worker), [true, true, false]);
 
     let mut capture = worker.capture("host 10.0.0.7", 2_048).unwrap();
@@ -100,7 +104,7 @@ fn capture_of_drops_leaves_fast_lane_alone() {
     let mut capture = worker.capture("dropped", 64).unwrap();
     let served = key("10.0.0.7:1");
     worker.connect(&served);
-    assert!(worker.rig.sessions.is_in_fast_lane(&served));
+    assert!(worker.rig.sessions.flow_entries().is_in_fast_lane(&served));
     let unserved = segment(&FlowKey { dst_port: 81, ..served }, false, 1, Some(1));
     worker.process(&unserved);
     let (record, bytes) = capture.take().unwrap();
@@ -124,16 +128,21 @@ fn tunnelled_packets_match_their_backend() {
 
 #[test]
 fn waiting_packet_is_captured_once_its_session_matches() {
-    let (mut first, mut second) =
-        (Worker::new(ForwardingMode::FullNat), Worker::new(ForwardingMode::FullNat));
+    let mut first = Worker::new(ForwardingMode::FullNat);
+    let mut second = Worker::new(ForwardingMode::FullNat);
     let reply = first.connect(&key("10.0.0.7:1"));
     let mut capture = second.capture("host 10.0.0.7", 2_048).unwrap();
     let from_backend = segment(&reply, false, 21, Some(111));
     second.process(&from_backend);
     assert_eq!(capture.take(), None);
 
-    let (mut queries, mut records) = (Vec::new(), Vec::new());
-    first.rig.sessions.for_each(NOW_NS / 1_000_000, |record, _| records.push(record.clone()));
+    let mut queries = Vec::new();
+    let mut records = Vec::new();
+    first
+        .rig
+        .sessions
+        .inspection()
+        .for_each(NOW_NS / 1_000_000, |record, _| records.push(record.clone()));
     let Worker { rig: Rig { core, sessions, tables, .. }, tap, .. } = &mut second;
     core.take_queries(NOW_NS, &mut queries);
     let answer = MissAnswer::Found { id: queries[0].id, record: records.remove(0) };
@@ -148,8 +157,8 @@ fn waiting_packet_is_captured_once_its_session_matches() {
 #[test]
 fn full_buffer_counts_lost_frames() {
     let mut worker = Worker::new(ForwardingMode::FullNat);
-    let (filter, lost) =
-        (Filter::parse("tcp", &worker.rig.tables).unwrap(), Arc::new(AtomicU64::new(0)));
+    let filter = Filter::parse("tcp", &worker.rig.tables).unwrap();
+    let lost = Arc::new(AtomicU64::new(0));
     let (tap, mut reader) = Tap::new(filter, 2_048, 1_024, lost.clone());
     worker.tap = Some(Box::new(tap));
     worker.connect(&key("10.0.0.7:1"));

@@ -1,5 +1,10 @@
 //! Defines the limits of one worker's packet core.
 
+use ahash::RandomState;
+
+/// The maximum number of frames that are looked up together.
+pub const BATCH: usize = 64;
+
 /// Limits of a [`Core`](super::Core). Each rate and size is one worker's share of the director's total; see
 /// [`CoreConfig::for_workers`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -71,6 +76,11 @@ impl CoreConfig {
             unix_ms_at_zero: 0,
         }
     }
+}
+
+/// The hasher of a core's table. Each `purpose` gives different hashes.
+pub(super) fn hasher(seed: u64, purpose: u64) -> RandomState {
+    RandomState::with_seeds(seed, seed.rotate_left(17), !seed, purpose)
 }
 
 /// The rate limits for a director's queries about unknown sessions.

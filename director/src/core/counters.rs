@@ -6,6 +6,7 @@
 //! answered packet is one to which the director itself replied. An unsent packet could not be transmitted, and counts
 //! as dropped in addition to forwarded or answered. Fragmentation generates packets, and so do sessions with SYN cookies.
 
+use std::cell::Cell;
 use std::ops::AddAssign;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -90,6 +91,7 @@ holdfast_schema::labels! {
         OpenedNextBackend "opened_next_backend"
             "Sessions opened with another backend because the first choice had no free local port or no next hop.";
         SynsRetried "syns_retried" "SYNs sent to another backend because a backend had refused or not answered them.";
+        SegmentsKept "segments_kept" "Segments that waited for their backend's reply to a probe.";
         SynsRepeated "syns_repeated"
             "SYNs sent again because the backend had an earlier connection on the local port, usually in TIME_WAIT. \
              The reset of that connection counts as `answered_reset`.";
@@ -193,6 +195,7 @@ impl Counters {
             + i128::from(self.count(Count::PacketsDivided))
             + i128::from(self.count(Count::CookieSyns))
             + i128::from(self.count(Count::SynsRepeated))
+            + i128::from(self.count(Count::SegmentsKept))
             + i128::from(self.count(Count::Unsent))
             - i128::from(self.forwarded_packets())
             - i128::from(self.answered_packets())
@@ -226,11 +229,6 @@ impl Counters {
         self.counts[count as usize] += n;
     }
 
-    #[inline]
-    pub(super) fn drop(&mut self, reason: DropReason) {
-        self.drops[reason as usize] += 1;
-    }
-
     pub(super) fn drop_many(&mut self, reason: DropReason, n: u64) {
         self.drops[reason as usize] += n;
     }
@@ -238,6 +236,43 @@ impl Counters {
     #[inline]
     pub(super) fn set_parked(&mut self, n: u64) {
         self.parked = n;
+    }
+
+    /// Lends the counters to all parts of the core at once.
+    #[inline]
+    pub(super) fn lend(&mut self) -> Tally<'_> {
+        Tally {
+            counts: Cell::from_mut(&mut self.counts[..]).as_slice_of_cells(),
+            drops: Cell::from_mut(&mut self.drops[..]).as_slice_of_cells(),
+        }
+    }
+}
+
+/// A worker's [`Counters`] during a batch.
+#[derive(Clone, Copy)]
+pub(super) struct Tally<'c> {
+    counts: &'c [Cell<u64>],
+    drops: &'c [Cell<u64>],
+}
+
+impl Tally<'_> {
+    #[inline]
+    pub(super) fn get(self, count: Count) -> u64 {
+        self.counts.get(count as usize).map_or(0, Cell::get)
+    }
+
+    #[inline]
+    pub(super) fn add(self, count: Count, n: u64) {
+        if let Some(counter) = self.counts.get(count as usize) {
+            counter.set(counter.get() + n);
+        }
+    }
+
+    #[inline]
+    pub(super) fn count_drop(self, reason: DropReason) {
+        if let Some(counter) = self.drops.get(reason as usize) {
+            counter.set(counter.get() + 1);
+        }
     }
 }
 
@@ -323,7 +358,7 @@ mod tests {
             counters.add(*count, index as u64 + 1);
         }
         for reason in DropReason::ALL {
-            counters.drop(*reason);
+            counters.drop_many(*reason, 1);
         }
         counters.set_parked(9);
         let shared = SharedCounters::default();

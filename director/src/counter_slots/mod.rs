@@ -11,6 +11,7 @@
 //! over to that member, so no total ever decreases.
 #![forbid(unsafe_code)]
 
+mod clients;
 #[cfg(test)]
 mod tests;
 mod totals;
@@ -25,8 +26,10 @@ use parking_lot::Mutex;
 use zerocopy::FromZeros;
 
 use crate::tables::ConfiguredIds;
-use totals::{EVENTS, HANDSHAKES, OPENED, REPLICATED, SESSIONS, UNREPLICATED};
-pub use totals::{Failure, Path, Sender, Totals};
+use totals::{
+    CONNECT_MS, CONNECTS, EVENTS, HANDSHAKES, OPENED, REPLICATED, SESSIONS, UNREPLICATED,
+};
+pub use totals::{Event, Failure, Path, Sender, Totals};
 use traffic::Traffic;
 
 /// The number of counter slots. It must match `bpf/fast_lane.h`.
@@ -78,6 +81,7 @@ pub(crate) struct CounterSlots {
     owners: Vec<AtomicU64>,
     /// [`EVENTS`] counters per slot.
     events: Vec<AtomicU64>,
+    pub(crate) clients: clients::Clients,
     registry: Mutex<Registry>,
 }
 
@@ -102,6 +106,7 @@ impl CounterSlots {
         CounterSlots {
             owners: zeros(COUNTER_SLOTS),
             events: zeros(COUNTER_SLOTS * EVENTS),
+            clients: clients::Clients::new(),
             registry: Mutex::default(),
         }
     }
@@ -149,6 +154,14 @@ impl CounterSlots {
         self.count(counter_slot, HANDSHAKES);
     }
 
+    /// Counts the time that a backend took to accept a SYN.
+    pub(crate) fn count_connect_time(&self, counter_slot: CounterSlot, time_ms: u64) {
+        self.count(counter_slot, CONNECTS);
+        if let Some(cell) = self.event(counter_slot, CONNECT_MS).filter(|_| time_ms > 0) {
+            cell.fetch_add(time_ms, Ordering::Relaxed);
+        }
+    }
+
     /// Increments or decrements the number of sessions that this director owns.
     pub(crate) fn adjust_sessions(&self, counter_slot: CounterSlot, increment: bool) {
         self.adjust_gauge(counter_slot, SESSIONS, increment);
@@ -174,6 +187,11 @@ impl CounterSlots {
     /// Counts a reset that was forwarded or generated.
     pub(crate) fn count_reset(&self, counter_slot: CounterSlot, sender: Sender) {
         self.count(counter_slot, sender.event());
+    }
+
+    /// Counts an event for the listener's verdict.
+    pub(crate) fn count_event(&self, counter_slot: CounterSlot, event: Event) {
+        self.count(counter_slot, event.event());
     }
 
     /// Counts a failed connection.

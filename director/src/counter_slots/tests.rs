@@ -111,14 +111,15 @@ fn backend_totals_survive_listener_removal() {
 #[test]
 fn failure_labels_match_drop_labels() {
     for reason in DropReason::ALL {
-        assert!(Failure::from_drop_reason(*reason).is_none_or(|failure| match failure {
+        assert!(match Failure::from_drop_reason(*reason) {
+            Failure::Dropped => Failure::ALL.iter().all(|other| other.label() != reason.label()),
             Failure::Limit => reason.label().ends_with("_limit"),
             Failure::NoFreePort => ["no_free_port", "ports_unknown"].contains(&reason.label()),
-            _ => failure.label() == reason.label(),
-        }));
+            failure => failure.label() == reason.label(),
+        });
     }
     let dropped = Failure::ALL.iter().filter(|failure| {
-        DropReason::ALL.iter().any(|reason| Failure::from_drop_reason(*reason) == Some(**failure))
+        DropReason::ALL.iter().any(|reason| Failure::from_drop_reason(*reason) == **failure)
     });
     assert_eq!(
         dropped.count(),

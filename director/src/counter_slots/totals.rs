@@ -16,8 +16,13 @@ pub(super) const REPLICATED: usize = 2;
 pub(super) const UNREPLICATED: usize = 3;
 /// Index of the counter of TCP handshakes that were completed on this director.
 pub(super) const HANDSHAKES: usize = 4;
-const RESETS: usize = 5;
-const FAILURES: usize = RESETS + Sender::ALL.len();
+/// Index of the counter of SYNs whose time until the backend's SYN-ACK was measured.
+pub(super) const CONNECTS: usize = 5;
+/// Index of the sum of these times, in milliseconds.
+pub(super) const CONNECT_MS: usize = 6;
+const RESETS: usize = 7;
+const OUTCOMES: usize = RESETS + Sender::ALL.len();
+const FAILURES: usize = OUTCOMES + Event::ALL.len();
 /// Number of event counters per slot.
 pub(super) const EVENTS: usize = (FAILURES + Failure::ALL.len()).next_multiple_of(8);
 
@@ -37,6 +42,28 @@ impl Sender {
 }
 
 holdfast_schema::labels! {
+    /// The events from which, together with the failures, a listener's verdict is derived.
+    pub enum Event {
+        Answered "answered" "A backend answered a SYN whose connection time was not measured.";
+        Expected "expected" "A client that was served before has begun a UDP flow.";
+        Replied "replied" "Such a flow got its first reply.";
+        Retried "retried" "A SYN was sent to another backend. It also counts as refused.";
+        Repeated "repeated" "A client repeated a SYN that could not be sent to another backend.";
+        NoReply "no_reply" "A client got no data in a connection.";
+        Reset "reset" "A young connection was reset after some data, or because its backend is dead.";
+        Stranger "stranger" "One of these two happened to a client that is no regular.";
+        Suspect "suspect" "It happened to such a client again, which may be a scanner.";
+        ClientLimited "client_limited" "A client reached its own limit. It also counts as a failure.";
+    }
+}
+
+impl Event {
+    pub(super) const fn event(self) -> usize {
+        OUTCOMES + self as usize
+    }
+}
+
+holdfast_schema::labels! {
     /// The reason why a connection was not established.
     pub enum Failure {
         Unanswered "unanswered" "The backend did not answer the client's SYN.";
@@ -49,6 +76,7 @@ holdfast_schema::labels! {
         SessionTableFull "session_table_full" "The session table is full.";
         HalfOpenFull "half_open_full" "The limit on half-open sessions was reached.";
         Limit "limit" "A limit of the listener, or the limits of all its backends, were reached.";
+        Dropped "dropped" "The first packet was dropped for another reason, such as a wrong checksum.";
     }
 }
 
@@ -63,8 +91,8 @@ impl Failure {
     ];
 
     /// Maps the drop reason of a session's first packet to a failure.
-    pub(crate) fn from_drop_reason(reason: DropReason) -> Option<Failure> {
-        Some(match reason {
+    pub(crate) fn from_drop_reason(reason: DropReason) -> Failure {
+        match reason {
             DropReason::NoBackend => Failure::NoBackend,
             DropReason::NoRoute => Failure::NoRoute,
             DropReason::NoLip => Failure::NoLip,
@@ -76,8 +104,8 @@ impl Failure {
             | DropReason::RateLimit
             | DropReason::ClientRateLimit
             | DropReason::BackendLimit => Failure::Limit,
-            _ => return None,
-        })
+            _ => Failure::Dropped,
+        }
     }
 
     pub(super) const fn event(self) -> usize {
@@ -133,6 +161,11 @@ impl Totals {
         self.events[HANDSHAKES]
     }
 
+    /// Returns the number of SYNs that a backend has accepted, and the sum of their connection times in milliseconds.
+    pub fn connect_time(&self) -> (u64, u64) {
+        (self.events[CONNECTS], self.events[CONNECT_MS])
+    }
+
     /// Returns the numbers of packets and bytes forwarded from clients, or from backends if `from_backend` is set.
     pub fn forwarded(&self, from_backend: bool) -> (u64, u64) {
         let first = 2 * usize::from(from_backend);
@@ -147,6 +180,11 @@ impl Totals {
     /// Returns the number of TCP resets from the given sender.
     pub fn resets(&self, sender: Sender) -> u64 {
         self.events[sender.event()]
+    }
+
+    /// Returns the number of events of one kind.
+    pub fn count(&self, event: Event) -> u64 {
+        self.events[event.event()]
     }
 
     /// The number of connections that failed for this reason.

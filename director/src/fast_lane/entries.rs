@@ -1,7 +1,8 @@
 //! Stores compiled rewrites in flow entries, and finds them again. `bpf/flow_table.h` reads the same entries.
 //!
 //! A flow entry has room for the last four bytes of each address. An entry with IPv6 addresses keeps the other bytes in
-//! a second entry of its group, its *extension*. The first entry's state word also guards the extension.
+//! a second entry of its group, its *extension*. The first entry's state word also guards the extension. The entry of
+//! a logged session has an extension too, which counts its bytes.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};
@@ -44,12 +45,16 @@ pub(crate) struct FlowEntrySpec {
     pub(crate) slot: u32,
     /// Whether the session's progress cell decides which packets are forwarded.
     pub(crate) is_opening: bool,
+    /// Whether the entry counts the payload that it forwards.
+    pub(crate) counts_bytes: bool,
 }
 
 pub(super) struct FlowEntry<'l> {
     pub(super) words: &'l [AtomicU64; ENTRY_WORDS],
     pub(super) rewrite: Rewrite,
     pub(super) counter_slot: CounterSlot,
+    /// The count of the payload, if the entry has one.
+    pub(super) bytes: Option<&'l AtomicU64>,
     state: u64,
 }
 
@@ -75,7 +80,8 @@ impl FlowEntry<'_> {
     pub(super) fn set_seen(&self, now_ms: u64) {
         let before = self.words[word::SEEN].load(Ordering::Relaxed);
         if (before as u32).wrapping_sub(now_ms as u32) > MAX_CLOCK_LEAD || before as u32 == 0 {
-            let (new, order) = (with_time(before, now_ms), Ordering::Relaxed);
+            let new = with_time(before, now_ms);
+            let order = Ordering::Relaxed;
             let _ = self.words[word::SEEN].compare_exchange(before, new, order, order);
         }
     }
@@ -138,12 +144,14 @@ pub(super) fn is_nat(state_word: u64, is_v6: bool) -> bool {
     state_word & (uncommon | state::OPENING | state::TO_V6) == flag(is_v6, state::TO_V6)
 }
 
-/// The index of an entry's extension, if it has one.
+/// The flags of an entry whose extension holds addresses.
+const HAS_V6: u64 = state::IS_V6 | state::TO_V6;
+
+/// The index of an entry's extension, if the entry has one of the flags in `uses`.
 #[inline]
-fn extension_index(index: u32, state_word: u64) -> Option<u32> {
+fn extension_index(index: u32, state_word: u64, uses: u64) -> Option<u32> {
     let position = (state_word >> state::EXTENSION_SHIFT) as u32 % GROUP as u32;
-    (state_word & (state::IS_V6 | state::TO_V6) != 0)
-        .then_some(index & !(GROUP as u32 - 1) | position)
+    (state_word & uses != 0).then_some(index & !(GROUP as u32 - 1) | position)
 }
 
 impl FastLane {
@@ -156,9 +164,10 @@ impl FastLane {
             hash.wrapping_add(u64::from(one) * u64::from(other))
         };
         let mix = |hash: u64| (hash ^ hash >> 32).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let prefixes = match key.src.is_v4() {
-            true => 0,
-            false => (0..3).fold(0, |hash, nth| mix(add(hash, pair(&key.src, &key.dst, nth), 0))),
+        let prefixes = if key.src.is_v4() {
+            0
+        } else {
+            (0..3).fold(0, |hash, nth| mix(add(hash, pair(&key.src, &key.dst, nth), 0)))
         };
         let rest = u64::from(ports(key)) | u64::from(key.protocol.number()) << 32;
         let hash = mix(add(add(prefixes, pair(&key.src, &key.dst, 3), 0), rest, 2));
@@ -222,6 +231,7 @@ impl FastLane {
         let mut live = uses
             | kind(key)
             | flag(spec.is_opening, state::OPENING)
+            | flag(spec.counts_bytes, state::COUNTS_BYTES)
             | flag(rewrite.action != Action::Keep && !rewrite.dst.is_v4(), state::TO_V6)
             | flag(rewrite.from_backend, state::FROM_BACKEND)
             | u64::from(generation & state::GENERATION_MASK) << state::GENERATION_SHIFT
@@ -229,7 +239,7 @@ impl FastLane {
                 << state::PROXY_LEN_SHIFT
             | (window as u64 & state::SPLICE_MASK) << state::SPLICE_SHIFT
             | (rewrite.action as u64) << state::ACTION_SHIFT;
-        if live & (state::IS_V6 | state::TO_V6) != 0 {
+        if live & (HAS_V6 | state::COUNTS_BYTES) != 0 {
             let Some(extension) = self.insert_extension(hash, key, rewrite) else {
                 self.release(index);
                 return None;
@@ -270,7 +280,7 @@ impl FastLane {
             }
             let [mut src, mut dst] = [Addr::from_v4_octets([0; 4]); 2];
             set_pair(&mut src, &mut dst, 3, get(index, word::ADDRESSES)?);
-            if let Some(index) = extension_index(index, first) {
+            if let Some(index) = extension_index(index, first, HAS_V6) {
                 for nth in 0..3 {
                     set_pair(&mut src, &mut dst, nth, get(index, extension::ADDRESSES + nth)?);
                 }
@@ -291,7 +301,7 @@ impl FastLane {
     pub(crate) fn clear_order(&self, index: u32) {
         let Some(entry) = self.entry(index) else { return };
         let cleared = |word: u64| Some(word >> 32 << 32 | u64::from(CLEAR));
-        let _ = entry[word::ORDER].fetch_update(Ordering::Relaxed, Ordering::Relaxed, cleared);
+        let _ = entry[word::ORDER].try_update(Ordering::Relaxed, Ordering::Relaxed, cleared);
     }
 
     fn insert_extension(&self, hash: u32, key: &FlowKey, rewrite: &Rewrite) -> Option<u32> {
@@ -303,6 +313,7 @@ impl FastLane {
             put(extension::ADDRESSES + nth, pair(&key.src, &key.dst, nth));
             put(extension::NEW_ADDRESSES + nth, pair(&rewrite.src, &rewrite.dst, nth));
         }
+        put(extension::BYTES, 0);
         let label = u64::from(rewrite.flow_label) << extension::FLOW_LABEL_SHIFT;
         put(word::STATE, uses | label | state::EXTENSION);
         Some(index)
@@ -312,7 +323,9 @@ impl FastLane {
     /// several IPv6 entries match, the first is returned.
     #[inline(always)]
     pub(super) fn find(&self, key: &FlowKey, hash: u32) -> Option<(u32, u64)> {
-        let (addresses, ports, kind) = (pair(&key.src, &key.dst, 3), ports(key), kind(key));
+        let addresses = pair(&key.src, &key.dst, 3);
+        let ports = ports(key);
+        let kind = kind(key);
         for nth in 0..GROUP as u32 {
             let index = self.probe(hash, nth);
             let words = self.entry(index)?;
@@ -341,11 +354,13 @@ impl FastLane {
     ) -> Option<FlowEntry<'_>> {
         let words = self.entry(index)?;
         let get = |word: usize| words[word].load(Ordering::Relaxed);
-        let (route, new_ports) = (get(word::ROUTE), get(word::NEW_PORTS));
+        let route = get(word::ROUTE);
+        let new_ports = get(word::NEW_PORTS);
         let [mut src, mut dst] = [Addr::from_v4_octets([0; 4]); 2];
         let mut flow_label = 0;
         set_pair(&mut src, &mut dst, 3, get(word::NEW_ADDRESSES));
-        if let Some(index) = extension_index(index, before).filter(|_| !IS_NAT || !key.src.is_v4())
+        if let Some(index) =
+            extension_index(index, before, HAS_V6).filter(|_| !IS_NAT || !key.src.is_v4())
         {
             let words = self.entry(index)?;
             let get = |word: usize| words[word].load(Ordering::Relaxed);
@@ -388,33 +403,42 @@ impl FastLane {
             words,
             rewrite,
             counter_slot: CounterSlot((route >> 48) as u16),
+            bytes: self.byte_count(index, before),
             state: before,
         })
+    }
+
+    #[inline(always)]
+    fn byte_count(&self, index: u32, state_word: u64) -> Option<&AtomicU64> {
+        let index = extension_index(index, state_word, state::COUNTS_BYTES)?;
+        Some(&self.entry(index)?[extension::BYTES])
     }
 
     #[inline]
     fn hop(&self, generation: usize, index: usize) -> Option<NextHop> {
         let hops = self.memory.hops.get().as_chunks::<HOP_WORDS>().0;
         let [head, tail] = hops.get(generation % GENERATIONS * HOPS + index % HOPS)?;
-        let (head, tail) = (head.load(Ordering::Relaxed), tail.load(Ordering::Relaxed));
+        let head = head.load(Ordering::Relaxed);
+        let tail = tail.load(Ordering::Relaxed);
         let macs = [head.to_ne_bytes(), tail.to_ne_bytes()];
         let (dst_mac, rest) = macs.as_flattened().split_first_chunk()?;
         Some(NextHop { dst_mac: *dst_mac, src_mac: *rest.first_chunk()?, mtu: (tail >> 32) as u16 })
     }
 
-    /// Removes a flow entry and returns the data of its last packet. Only the entry's owner may remove it, and only
-    /// once.
-    pub(crate) fn remove(&self, index: u32, now_ms: u64) -> LastPacket {
-        let Some(entry) = self.entry(index) else { return LastPacket::default() };
+    /// Removes a flow entry, and returns the data of its last packet and the bytes that it has counted. Only the entry's
+    /// owner may remove it, and only once.
+    pub(crate) fn remove(&self, index: u32, now_ms: u64) -> (LastPacket, u64) {
+        let Some(entry) = self.entry(index) else { return Default::default() };
         let before = entry[word::STATE].load(Ordering::Relaxed);
         // After the release below, lookups no longer find the entry. A thread that has already found the entry may still
         // update it.
         let last_packet = self.last_packet(index, now_ms);
         self.release(index);
-        if let Some(extension) = extension_index(index, before) {
+        let bytes = self.byte_count(index, before).map_or(0, |bytes| bytes.load(Ordering::Relaxed));
+        if let Some(extension) = extension_index(index, before, HAS_V6 | state::COUNTS_BYTES) {
             self.release(extension);
         }
-        last_packet
+        (last_packet, bytes)
     }
 
     /// Frees an entry that this thread owns.
@@ -484,7 +508,8 @@ impl FastLane {
     /// longer need the progress cell.
     pub(crate) fn end_opening(&self, index: u32, slot: u32) {
         let Some(entry) = self.entry(index) else { return };
-        let (before, order) = (entry[word::STATE].load(Ordering::Acquire), Ordering::Relaxed);
+        let before = entry[word::STATE].load(Ordering::Acquire);
+        let order = Ordering::Relaxed;
         if before & state::MASK == state::LIVE
             && entry[word::SEEN].load(order) >> 32 == u64::from(slot)
         {
@@ -509,6 +534,6 @@ impl FastLane {
         let (end, ack) = last_packet.seq_ack;
         entry[word::SEQ_ACK].store(u64::from(end) | u64::from(ack) << 32, Ordering::Relaxed);
         let seen = |word| Some(with_time(word, last_packet.seen_ms));
-        let _ = entry[word::SEEN].fetch_update(Ordering::Relaxed, Ordering::Relaxed, seen);
+        let _ = entry[word::SEEN].try_update(Ordering::Relaxed, Ordering::Relaxed, seen);
     }
 }

@@ -20,7 +20,7 @@ use super::parse::{flow_key, is_v6};
 use super::progress::Step;
 use super::{FastLane, ParsedHeaders};
 use crate::counter_slots::CounterSlot;
-use crate::rewrite::{Action, Packet, Rewrite, has_checksum};
+use crate::rewrite::{Action, Rewrite, Shape, has_checksum};
 use crate::wire::ethernet;
 use crate::wire::frame::Frame;
 use crate::wire::tcp::has_usual_options;
@@ -96,7 +96,7 @@ pub(super) fn is_plain_segment(
 /// Whether a packet can get a new IP header in the fast lane. Only the slow path removes bytes after the packet, and
 /// sums a payload.
 #[inline(always)]
-fn can_push(rewrite: &Rewrite, frame: &Frame<'_>, packet: &Packet, l4: &[u8]) -> bool {
+fn can_push(rewrite: &Rewrite, frame: &Frame<'_>, packet: &Shape, l4: &[u8]) -> bool {
     let needs_checksum =
         !rewrite.dst.is_v4() && matches!(rewrite.action, Action::Translate | Action::Gue);
     frame.len() <= MAX_PADDED_FRAME.max(ethernet::HEADER_LEN + packet.total_len)
@@ -114,7 +114,8 @@ impl FastLane {
         frame: &Frame<'_>,
         is_tc: bool,
     ) -> Option<Step> {
-        let (rewrite, packet) = (&entry.rewrite, headers.packet());
+        let rewrite = &entry.rewrite;
+        let packet = headers.packet();
         let range =
             ethernet::HEADER_LEN + packet.header_len..ethernet::HEADER_LEN + packet.total_len;
         let l4 = frame.packet().get(range)?;
@@ -130,9 +131,10 @@ impl FastLane {
         }
         let last = entry.words[word::SEQ_ACK].load(Ordering::Relaxed);
         #[cfg(feature = "simulation")]
-        let last = match self.skip_sequence_check.load(Ordering::Relaxed) {
-            true => u64::from(numbers(headers, rewrite).0) | u64::from(headers.ack) << 32,
-            false => last,
+        let last = if self.skip_sequence_check.load(Ordering::Relaxed) {
+            u64::from(numbers(headers, rewrite).0) | u64::from(headers.ack) << 32
+        } else {
+            last
         };
         (packet.protocol != Protocol::Tcp || is_plain_segment(headers, rewrite, l4, last))
             .then(Step::default)
@@ -155,15 +157,19 @@ impl FastLane {
                 .store(u64::from(end) | u64::from(ack) << 32, Ordering::Relaxed);
         }
         entry.set_seen(now_ms);
+        if let Some(bytes) = entry.bytes {
+            bytes.fetch_add(headers.payload_len().into(), Ordering::Relaxed);
+        }
         Some(end)
     }
 
     /// Prefetches a frame's flow entry, and returns the hash for [`FastLane::forward`].
     #[inline]
     pub(crate) fn prefetch(&self, frame: &[u8]) -> Option<u32> {
-        match is_v6(frame) {
-            true => self.prefetch_key(&flow_key(frame, true)?.0),
-            false => self.prefetch_key(&flow_key(frame, false)?.0),
+        if is_v6(frame) {
+            self.prefetch_key(&flow_key(frame, true)?.0)
+        } else {
+            self.prefetch_key(&flow_key(frame, false)?.0)
         }
     }
 
@@ -176,9 +182,10 @@ impl FastLane {
         generation: u32,
         now_ms: u64,
     ) -> WorkerOutcome {
-        match is_v6(frame.packet()) {
-            true => self.forward_family::<true>(frame, hash, generation, now_ms),
-            false => self.forward_family::<false>(frame, hash, generation, now_ms),
+        if is_v6(frame.packet()) {
+            self.forward_family::<true>(frame, hash, generation, now_ms)
+        } else {
+            self.forward_family::<false>(frame, hash, generation, now_ms)
         }
     }
 

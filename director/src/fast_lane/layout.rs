@@ -54,7 +54,8 @@ pub(super) mod word {
     pub const ORDER: usize = 7;
 }
 
-/// The layout of an *extension*, the second entry that a flow entry with IPv6 addresses takes from its group.
+/// The layout of an *extension*, the second entry that a flow entry takes from its group if it has IPv6
+/// addresses or counts bytes.
 pub(super) mod extension {
     /// The bit offset of the flow label in the first word.
     pub const FLOW_LABEL_SHIFT: u32 = 8;
@@ -63,6 +64,8 @@ pub(super) mod extension {
     /// The first of three such words for the new addresses. A thread may still record a packet in an entry that has just
     /// become an extension, so these words must not overlap those that change with each packet.
     pub const NEW_ADDRESSES: usize = 1;
+    /// With [`COUNTS_BYTES`](super::state::COUNTS_BYTES), the payload that the entry has forwarded.
+    pub const BYTES: usize = 7;
 
     const _: () = assert!(NEW_ADDRESSES + 3 <= super::word::SEQ_ACK);
 }
@@ -115,8 +118,10 @@ pub(super) mod state {
     pub const SPLICE_SHIFT: u32 = 47;
     pub const SPLICE_MASK: u64 = 0x1f;
     pub const WINDOW_BIAS: i8 = 8;
+    /// The entry's extension counts the payload, for the access log.
+    pub const COUNTS_BYTES: u64 = 1 << 52;
     /// The increment of the reuse counter.
-    pub const REUSE_INCREMENT: u64 = 1 << 52;
+    pub const REUSE_INCREMENT: u64 = 1 << 53;
 }
 
 /// A state of [`word::ORDER`]: it is unknown whether the worker's queue holds packets of this direction.
@@ -188,6 +193,7 @@ mod tests {
             ("TICKET", u64::from(TICKET)),
             ("PROXY_LEN_SHIFT", u64::from(state::PROXY_LEN_SHIFT)),
             ("STATE_MASK", state::MASK),
+            ("COUNTS_BYTES", state::COUNTS_BYTES),
             ("IS_UDP", state::IS_UDP),
             ("IS_V6", state::IS_V6),
             ("TO_V6", state::TO_V6),

@@ -167,14 +167,14 @@ impl FastLane {
 
     /// Writes the next hops of new forwarding tables. Call this method before the workers switch to those tables.
     pub fn prepare(&self, tables: &ForwardingTables) {
-        let hop_ids = tables.hop_ids();
+        let hop_ids = tables.routes().hop_ids();
         self.set_hops(hop_ids.generation(), hop_ids.hops().iter());
     }
 
     /// Switches to the next hops of `tables`. Packets of sessions that were added with another generation are then
     /// passed to the workers.
     pub fn activate(&self, tables: &ForwardingTables) {
-        self.set_generation(tables.hop_ids().generation());
+        self.set_generation(tables.routes().hop_ids().generation());
     }
 
     /// Writes the next hops of a generation. A next hop consists of a destination MAC address, a source MAC address and
@@ -183,7 +183,8 @@ impl FastLane {
         let first = generation as usize % layout::GENERATIONS * HOPS * HOP_WORDS;
         let cells = self.memory.hops.get().get(first..first + HOPS * HOP_WORDS).unwrap_or(&[]);
         for (cell, hop) in cells.as_chunks::<HOP_WORDS>().0.iter().zip(hops) {
-            let ([a, b, c, d, e, f], [g, h, i, j, k, l]) = (hop.dst_mac, hop.src_mac);
+            let [a, b, c, d, e, f] = hop.dst_mac;
+            let [g, h, i, j, k, l] = hop.src_mac;
             cell[0].store(u64::from_ne_bytes([a, b, c, d, e, f, g, h]), Ordering::Relaxed);
             cell[1].store(
                 u64::from(u32::from_ne_bytes([i, j, k, l]))

@@ -37,7 +37,8 @@ impl FastLane {
     fn try_run_model(&self, queue: u32, frame: &mut Frame<'_>, now_ms: u64) -> Option<XdpOutcome> {
         let headers = ParsedHeaders::parse(frame.packet())?;
         let read_control = |index: usize| self.memory.control.get()[index].load(Ordering::Acquire);
-        let (is_tc, port) = (queue >= CARD_QUEUES, (queue / MAX_QUEUES) as u8);
+        let is_tc = queue >= CARD_QUEUES;
+        let port = (queue / MAX_QUEUES) as u8;
         let mac = self.port(if is_tc { 0 } else { port }).mac;
         if mac != [0; 6] && *frame.packet().first_chunk()? != mac {
             return None;
@@ -54,19 +55,17 @@ impl FastLane {
         let open = entry.has_generation(read_control(control::GENERATION) as u32)
             && read_control(control::LEASE) > now_ms;
         let to = entry.rewrite.hop.port();
-        let can_send = match is_tc {
-            true => self.port(to).index != 0,
-            false => {
-                to % crate::port::COUNT == port
-                    || to < crate::port::COUNT && self.port(to).accepts_xdp
-            }
+        let can_send = if is_tc {
+            self.port(to).index != 0
+        } else {
+            to % crate::port::COUNT == port || to < crate::port::COUNT && self.port(to).accepts_xdp
         };
         let step = self.admit(&headers, &entry, frame, is_tc);
         let step = step.filter(|step| open && can_send && (step.events == 0 || ring.is_some()));
         let order = &entry.words[word::ORDER];
         let set_order = |new: u32| {
             let with_low_half = |word: u64| Some(word >> 32 << 32 | u64::from(new));
-            let _ = order.fetch_update(Ordering::Relaxed, Ordering::Relaxed, with_low_half);
+            let _ = order.try_update(Ordering::Relaxed, Ordering::Relaxed, with_low_half);
         };
         let pass = |in_a_row: u32| {
             let ticket = next_ticket();

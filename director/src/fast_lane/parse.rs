@@ -4,7 +4,7 @@
 
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
-use crate::rewrite::Packet;
+use crate::rewrite::Shape;
 use crate::wire::{be16, be32, checksum, ethernet, ipv4, ipv6, tcp, udp};
 
 /// The parsed header fields that the fast lane needs.
@@ -40,10 +40,13 @@ pub(super) fn is_v6(frame: &[u8]) -> bool {
 pub(super) fn flow_key(frame: &[u8], is_v6: bool) -> Option<(FlowKey, &[u8])> {
     let ip = frame.get(ethernet::HEADER_LEN..)?;
     let ports: &[u8; 4] = ip.get(ip_header_len(is_v6)..)?.first_chunk()?;
-    let address = |at: usize| match is_v6 {
-        // IPv4-mapped addresses are invalid on the wire, and must not match the entries of IPv4 sessions.
-        true => Some(Addr(*ip.get(at..)?.first_chunk()?)).filter(|addr| !addr.is_v4()),
-        false => Some(Addr::from_v4_octets(*ip.get(at..)?.first_chunk()?)),
+    let address = |at: usize| {
+        if is_v6 {
+            // IPv4-mapped addresses are invalid on the wire, and must not match the entries of IPv4 sessions.
+            Some(Addr(*ip.get(at..)?.first_chunk()?)).filter(|addr| !addr.is_v4())
+        } else {
+            Some(Addr::from_v4_octets(*ip.get(at..)?.first_chunk()?))
+        }
     };
     let (protocol, src, dst) = if is_v6 { (6, 8, 24) } else { (9, 12, 16) };
     let key = FlowKey {
@@ -102,7 +105,8 @@ impl ParsedHeaders {
                 .then_some(headers);
         }
         let segment: &[u8; tcp::HEADER_LEN] = l4.first_chunk()?;
-        let (header_len, flags) = (usize::from(segment[12] >> 4) * 4, segment[13]);
+        let header_len = usize::from(segment[12] >> 4) * 4;
+        let flags = segment[13];
         if flags & (SYN | ACK) == SYN || header_len < tcp::HEADER_LEN {
             return None;
         }
@@ -116,13 +120,26 @@ impl ParsedHeaders {
 
     /// Describes the packet for a rewrite.
     #[inline]
-    pub(super) fn packet(&self) -> Packet {
-        Packet {
+    pub(super) fn packet(&self) -> Shape {
+        Shape {
             is_v6: self.is_v6,
             header_len: ip_header_len(self.is_v6),
             total_len: self.length.into(),
             protocol: self.key.protocol,
             has_ports: true,
+        }
+    }
+
+    /// The number of data bytes.
+    #[inline]
+    pub(super) fn payload_len(&self) -> u32 {
+        match self.key.protocol {
+            Protocol::Tcp => {
+                self.end.wrapping_sub(self.seq) - u32::from(self.is_fin) - u32::from(self.is_syn)
+            }
+            Protocol::Udp => {
+                u32::from(self.length) - (ip_header_len(self.is_v6) + udp::HEADER_LEN) as u32
+            }
         }
     }
 

@@ -20,6 +20,8 @@ pub(crate) mod event {
     /// The client has completed the handshake.
     pub const ESTABLISHED: u8 = 0x01;
     pub const CLIENT_FIN: u8 = 0x02;
+    /// The client's FIN acknowledges no data. This is valid only after [`ANSWERED`].
+    pub const NO_DATA: u8 = 0x40;
     /// The backend has sent its SYN-ACK, or the first reply of a UDP flow.
     pub const ANSWERED: u8 = 0x04;
     /// The backend has received the PROXY header or the TOA option.
@@ -125,7 +127,7 @@ impl Progress<'_> {
     }
 
     /// The number that follows the SYN-ACK, and later the number that follows the client's FIN.
-    fn end(&self) -> u32 {
+    pub(crate) fn end(&self) -> u32 {
         self.0[1].load(Ordering::Relaxed) as u32
     }
 
@@ -200,7 +202,11 @@ impl Progress<'_> {
             if is_proxied && client_closed && [headers.seq, headers.end] != [self.end(); 2] {
                 return None;
             }
-            events = if headers.is_fin { event::CLIENT_FIN & !seen } else { 0 };
+            if headers.is_fin && !client_closed {
+                let has_data =
+                    ack.wrapping_sub(self.end()) > u32::from(seen & event::BACKEND_FIN != 0);
+                events = event::CLIENT_FIN | if has_data { 0 } else { event::NO_DATA };
+            }
         } else if headers.is_fin && seen & event::BACKEND_FIN == 0 {
             let is_first =
                 !client_closed || is_proxied && ack.wrapping_sub(self.end()).cast_signed() < 0;

@@ -66,7 +66,8 @@ fn flow_key(ip: &Ip<'_>) -> Option<FlowKey> {
         return None;
     }
     let [a, b, c, d] = *ip.payload().first_chunk::<4>()?;
-    let (src_port, dst_port) = (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]));
+    let src_port = u16::from_be_bytes([a, b]);
+    let dst_port = u16::from_be_bytes([c, d]);
     let protocol = Protocol::from_number(ip.protocol())?;
     Some(FlowKey { src: ip.src(), dst: ip.dst(), src_port, dst_port, protocol })
 }
@@ -102,7 +103,9 @@ impl Headers {
     }
 
     fn of(ip: &Ip<'_>) -> Headers {
-        let (src, dst, protocol) = (ip.src(), ip.dst(), ip.protocol());
+        let src = ip.src();
+        let dst = ip.dst();
+        let protocol = ip.protocol();
         let fragment = ip.fragment().zip(Protocol::from_number(protocol));
         Headers {
             src,
@@ -116,7 +119,7 @@ impl Headers {
 
     /// The session of a packet as it was received. Only workers may call this method.
     pub(crate) fn session_of_received(&self, table: &SessionTable) -> Option<SessionFacts> {
-        let key = self.flow.or_else(|| table.flow_of_fragment(&self.fragment?))?;
+        let key = self.flow.or_else(|| table.fragments().flow_of(&self.fragment?))?;
         SessionFacts::find(table, &key)
     }
 

@@ -94,7 +94,7 @@ impl Cell {
     fn spend(&self, cost_ns: u64, now_ns: u64) {
         let _ = self
             .full_at_ns
-            .fetch_update(Relaxed, Relaxed, |full| Some(full.max(now_ns).saturating_add(cost_ns)));
+            .try_update(Relaxed, Relaxed, |full| Some(full.max(now_ns).saturating_add(cost_ns)));
     }
 
     fn charge(&self, per_second: u32, now_ns: u64) {
@@ -116,9 +116,11 @@ impl Cell {
 
     fn clear(&self) {
         for gauge in &self.gauges {
-            [&gauge.local, &gauge.young, &gauge.remote, &gauge.share, &gauge.other_shares]
-                .iter()
-                .for_each(|counter| counter.store(0, Relaxed));
+            for counter in
+                [&gauge.local, &gauge.young, &gauge.remote, &gauge.share, &gauge.other_shares]
+            {
+                counter.store(0, Relaxed);
+            }
         }
         self.full_at_ns.store(0, Relaxed);
         self.unreported_ns.store(0, Relaxed);
@@ -389,7 +391,8 @@ impl Load {
                 item.client_bits.store(u32::from(*length) + 1, Relaxed);
             }
         }
-        let (no_listener, no_backend) = (ListenerId(u32::MAX), BackendId(u32::MAX));
+        let no_listener = ListenerId(u32::MAX);
+        let no_backend = BackendId(u32::MAX);
         for item in &self.items {
             let removed = match Subject::decode(item.owner.load(Relaxed)) {
                 Some(Subject::Listener(id)) => {

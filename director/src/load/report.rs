@@ -88,7 +88,8 @@ impl LoadExchange {
 
     fn add_clients(&mut self, load: &Load, report: &mut LoadReport) {
         let Some(clients) = load.clients.get() else { return };
-        let (words, limit) = (clients.active.len(), report.len() + MAX_CLIENT_CELLS);
+        let words = clients.active.len();
+        let limit = report.len() + MAX_CLIENT_CELLS;
         for position in (self.cursor..words).chain(0..self.cursor) {
             if report.len() >= limit {
                 self.cursor = position;
@@ -128,6 +129,8 @@ impl LoadExchange {
             add_remote(load, *code, [0, 1].map(|kind| young[kind].wrapping_sub(before[kind])), 1);
             received.young.insert(*code, *young);
         }
-        previous.iter().for_each(|(code, counts)| add_remote(load, *code, *counts, -1));
+        for (code, counts) in previous.iter() {
+            add_remote(load, *code, *counts, -1);
+        }
     }
 }

@@ -8,7 +8,7 @@
 
 use holdfast_schema::flow::{Addr, Protocol};
 
-use super::{Action, FRAGMENT_HEADER_LEN, Packet, Rewrite, tunnel};
+use super::{Action, FRAGMENT_HEADER_LEN, Rewrite, Shape, tunnel};
 use crate::drop_reason::DropReason;
 use crate::wire::checksum::{finish, finish_udp, sum};
 use crate::wire::frame::Frame;
@@ -78,9 +78,9 @@ pub(crate) fn fill_udp_checksum(l4: &mut [u8], src: &Addr, dst: &Addr) -> Option
 
 /// Decrements the TTL or hop limit, and adds `delta` to an IPv4 header's checksum.
 #[inline(always)]
-fn decrement_ttl(frame: &mut Frame<'_>, is_v6: bool, delta: u16) -> Option<()> {
+fn decrement_ttl(frame: &mut [u8], is_v6: bool, delta: u16) -> Option<()> {
     let ip: &mut [u8; ipv4::HEADER_LEN] =
-        frame.packet_mut().get_mut(ethernet::HEADER_LEN..)?.first_chunk_mut()?;
+        frame.get_mut(ethernet::HEADER_LEN..)?.first_chunk_mut()?;
     if is_v6 {
         ip[7] = ip[7].checked_sub(1)?;
     } else {
@@ -110,44 +110,45 @@ impl Rewrite {
     /// Rewrites a packet or a fragment. The caller has checked the TTL and the MTU. After an error, the frame may be
     /// partly rewritten and must be dropped.
     #[inline(always)]
-    pub(crate) fn apply(&self, frame: &mut Frame<'_>, packet: &Packet) -> Result<(), DropReason> {
-        let done = match self.action {
+    pub(crate) fn apply(&self, frame: &mut Frame<'_>, packet: &Shape) -> Result<(), DropReason> {
+        let mut bytes = frame.packet_mut();
+        match self.action {
             Action::Translate => {
                 if packet.has_ports {
-                    self.translate_transport(frame, packet)?;
+                    self.translate_transport(bytes, packet)?;
                 }
-                match self.changes_family(packet.is_v6) {
-                    true => Some(self.replace_header(frame, packet)?),
-                    false => self.edit_header(frame, packet.is_v6),
+                if self.changes_family(packet.is_v6) {
+                    self.replace_header(frame, packet)?;
+                    bytes = frame.packet_mut();
+                } else {
+                    self.edit_header(bytes, packet.is_v6).ok_or(DropReason::Internal)?;
                 }
             }
-            Action::Keep => decrement_ttl(frame, packet.is_v6, TTL_DELTA),
+            Action::Keep => {
+                decrement_ttl(bytes, packet.is_v6, TTL_DELTA).ok_or(DropReason::Internal)?;
+            }
             Action::Ipip | Action::Gre | Action::Gue => {
-                decrement_ttl(frame, packet.is_v6, TTL_DELTA).ok_or(DropReason::Internal)?;
-                self.encapsulate(frame, packet)
+                decrement_ttl(bytes, packet.is_v6, TTL_DELTA).ok_or(DropReason::Internal)?;
+                self.encapsulate(frame, packet).ok_or(DropReason::Internal)?;
+                bytes = frame.packet_mut();
             }
-        };
-        let mac = done.and(frame.packet_mut().first_chunk_mut()).ok_or(DropReason::Internal)?;
+        }
+        let mac = bytes.first_chunk_mut().ok_or(DropReason::Internal)?;
         ethernet::set_addresses(mac, self.hop.dst_mac, self.hop.src_mac);
         Ok(())
     }
 
     /// Rewrites an IP header that keeps its address family.
     #[inline(always)]
-    fn edit_header(&self, frame: &mut Frame<'_>, is_v6: bool) -> Option<()> {
+    fn edit_header(&self, frame: &mut [u8], is_v6: bool) -> Option<()> {
         decrement_ttl(frame, is_v6, self.ip_delta)?;
-        set_addresses(frame.packet_mut().get_mut(ethernet::HEADER_LEN..)?, &self.src, &self.dst)
+        set_addresses(frame.get_mut(ethernet::HEADER_LEN..)?, &self.src, &self.dst)
     }
 
     /// Rewrites the ports, the sequence numbers and the checksum.
     #[inline(always)]
-    fn translate_transport(
-        &self,
-        frame: &mut Frame<'_>,
-        packet: &Packet,
-    ) -> Result<(), DropReason> {
-        let bytes = frame.packet_mut();
-        let (ip, l4) = bytes
+    fn translate_transport(&self, frame: &mut [u8], packet: &Shape) -> Result<(), DropReason> {
+        let (ip, l4) = frame
             .get_mut(ethernet::HEADER_LEN..ethernet::HEADER_LEN + packet.total_len)
             .and_then(|ip| ip.split_at_mut_checked(packet.header_len))
             .ok_or(DropReason::Internal)?;
@@ -174,7 +175,7 @@ impl Rewrite {
 
     /// Replaces the IP header by one of the other address family. A fragment keeps its offset, which IPv4 carries in
     /// the IP header and IPv6 carries in a Fragment header.
-    fn replace_header(self, frame: &mut Frame<'_>, packet: &Packet) -> Result<(), DropReason> {
+    fn replace_header(self, frame: &mut Frame<'_>, packet: &Shape) -> Result<(), DropReason> {
         let ip = Ip::in_frame(frame.packet())?;
         let mut fields = HeaderFields {
             class: ip.traffic_class(),
@@ -217,7 +218,7 @@ impl Rewrite {
     }
 
     /// Puts the packet into a tunnel.
-    fn encapsulate(self, frame: &mut Frame<'_>, packet: &Packet) -> Option<()> {
+    fn encapsulate(self, frame: &mut Frame<'_>, packet: &Shape) -> Option<()> {
         let ip = Ip::in_frame(frame.packet()).ok()?;
         let fields = HeaderFields {
             class: ip.traffic_class(),
@@ -242,7 +243,7 @@ impl Rewrite {
 
     /// The UDP checksum of a GUE packet of `length` bytes. If the inner packet has a checksum over its whole payload,
     /// the payload need not be read, because that checksum determines the payload's sum.
-    fn gue_checksum(&self, ip: &Ip<'_>, inner: &[u8], packet: &Packet, length: u16) -> Option<u16> {
+    fn gue_checksum(&self, ip: &Ip<'_>, inner: &[u8], packet: &Shape, length: u16) -> Option<u16> {
         let l4 = ip.payload();
         let is_plain = packet.header_len == header_len_of(&ip.src()) && ip.fragment().is_none();
         let total = if packet.has_ports && is_plain && tunnel::has_checksum(packet.protocol, l4) {

@@ -93,7 +93,7 @@ impl Rewrite {
                 // The backend must be a direct neighbour. The packet is still addressed to the VIP, so a router would
                 // send it back to a director.
                 let to = backend()?.addr;
-                let hop = tables.neighbour(&to).ok_or(DropReason::NoRoute)?;
+                let hop = tables.routes().neighbour(&to).ok_or(DropReason::NoRoute)?;
                 listener()?;
                 Ok(Rewrite::keeping(to, hop))
             }
@@ -102,13 +102,13 @@ impl Rewrite {
                 let lip = own_lip(tables, &to);
                 let outer = FlowKey {
                     src: to,
-                    dst: lip.filter(|_| tables.routes_by_source()).unwrap_or(key.src),
+                    dst: lip.filter(|_| tables.routes().depend_on_source()).unwrap_or(key.src),
                     ..key.reversed()
                 };
                 let hop = route(&outer).ok_or(DropReason::NoRoute)?;
                 let kind = listener()?.options.tunnel;
                 let from = lip.ok_or(DropReason::NoLip)?;
-                Ok(Rewrite::encapsulating(key, kind, (from, to), hop))
+                Ok(Rewrite::encapsulating(key, kind, from, to, hop))
             }
         }
     }
@@ -134,16 +134,18 @@ impl Rewrite {
     /// The rewrite that gives packets with the key `key` the reverse of the key `other`.
     #[inline]
     pub(crate) fn translating(key: &FlowKey, other: &FlowKey, hop: NextHop) -> Rewrite {
-        let (old, new) = (address_sum(&key.src, &key.dst), address_sum(&other.dst, &other.src));
+        let old = address_sum(&key.src, &key.dst);
+        let new = address_sum(&other.dst, &other.src);
         let old_ports = u64::from(key.src_port) + u64::from(key.dst_port);
         let new_ports = u64::from(other.src_port) + u64::from(other.dst_port);
         Rewrite {
             action: Action::Translate,
             src: other.dst,
             ports: port_bytes(other.dst_port, other.src_port),
-            ip_delta: match key.src.is_v4() {
-                true => delta(old, new + u64::from(TTL_DELTA)),
-                false => constant_header_sum(new, key.protocol.number()),
+            ip_delta: if key.src.is_v4() {
+                delta(old, new + u64::from(TTL_DELTA))
+            } else {
+                constant_header_sum(new, key.protocol.number())
             },
             l4_delta: delta(old + old_ports, new + new_ports),
             ..Rewrite::keeping(other.src, hop)
@@ -154,10 +156,12 @@ impl Rewrite {
     pub(crate) fn encapsulating(
         key: &FlowKey,
         kind: Tunnel,
-        (src, dst): (Addr, Addr),
+        src: Addr,
+        dst: Addr,
         hop: NextHop,
     ) -> Rewrite {
-        let (action, is_v6) = (Action::from(kind), !key.src.is_v4());
+        let action = Action::from(kind);
+        let is_v6 = !key.src.is_v4();
         let ports = match kind {
             Tunnel::Ipip => [0; 4],
             Tunnel::Gre if is_v6 => port_bytes(0, ethernet::TYPE_IPV6),

@@ -7,7 +7,7 @@
 use holdfast_schema::flow::Addr;
 
 use super::apply::{set_addresses, set_ports};
-use super::{Action, Packet, Rewrite};
+use super::{Action, Rewrite, Shape};
 use crate::drop_reason::DropReason;
 use crate::tables::NextHop;
 use crate::wire::frame::Frame;
@@ -114,7 +114,7 @@ impl Rewrite {
     pub(crate) fn translate_error(
         &self,
         frame: &mut Frame<'_>,
-        packet: &Packet,
+        packet: &Shape,
     ) -> Result<(), DropReason> {
         if self.changes_family(packet.is_v6) {
             // Some errors have no equivalent in the other address family.
@@ -132,7 +132,7 @@ impl Rewrite {
 
     /// Gives the quoted packet the addresses and ports with which the error's receiver sent it. `header` is already in
     /// the receiver's address family.
-    fn translate_quote(&self, header: &mut [u8], l4: &mut [u8], packet: &Packet) -> Option<()> {
+    fn translate_quote(&self, header: &mut [u8], l4: &mut [u8], packet: &Shape) -> Option<()> {
         let [a, b, c, d] = self.ports;
         // Swapping source and destination does not change a checksum, so the delta holds for both directions.
         set_ports(l4, packet.protocol, [c, d, a, b], self.l4_delta)?;
@@ -144,7 +144,7 @@ impl Rewrite {
     }
 
     /// Translates an error in place.
-    fn edit_error(&self, frame: &mut Frame<'_>, packet: &Packet) -> Option<()> {
+    fn edit_error(&self, frame: &mut Frame<'_>, packet: &Shape) -> Option<()> {
         let ip = frame.packet_mut().get_mut(ethernet::HEADER_LEN..)?.get_mut(..packet.total_len)?;
         let (header, message) = ip.split_at_mut_checked(packet.header_len)?;
         // The rewrite's delta assumes the flow's own source address, but an error comes from a router.
@@ -159,7 +159,7 @@ impl Rewrite {
     }
 
     /// Replaces an error by its equivalent in the other address family.
-    fn rebuild_error(&self, frame: &mut Frame<'_>, packet: &Packet) -> Option<()> {
+    fn rebuild_error(&self, frame: &mut Frame<'_>, packet: &Shape) -> Option<()> {
         let ip = Ip::in_frame(frame.packet()).ok()?;
         let (head, body) = ip.payload().split_first_chunk()?;
         let report = ErrorReport::parse(packet.is_v6, head)?;

@@ -84,7 +84,7 @@ pub(crate) struct Rewrite {
 
 /// The properties of a validated packet that a rewrite depends on.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Packet {
+pub(crate) struct Shape {
     pub(crate) is_v6: bool,
     /// The length of the IP header, including options or extension headers.
     pub(crate) header_len: usize,
@@ -111,7 +111,7 @@ impl Rewrite {
 
     /// The length of an unfragmented packet after the rewrite.
     #[inline(always)]
-    pub(crate) fn new_len(&self, packet: &Packet) -> usize {
+    pub(crate) fn new_len(&self, packet: &Shape) -> usize {
         if !self.pushes_header(packet.is_v6) {
             return packet.total_len;
         }
@@ -127,9 +127,10 @@ impl Rewrite {
     /// that sender's packets are translated to IPv6, they must fit every IPv6 link (RFC 7915 section 4.1).
     #[inline(always)]
     pub(crate) fn mtu(&self, is_fragmentable_v4: bool) -> usize {
-        match is_fragmentable_v4 && self.changes_family(false) {
-            true => self.hop.mtu.min(ipv6::MIN_MTU).into(),
-            false => self.hop.mtu.into(),
+        if is_fragmentable_v4 && self.changes_family(false) {
+            self.hop.mtu.min(ipv6::MIN_MTU).into()
+        } else {
+            self.hop.mtu.into()
         }
     }
 }

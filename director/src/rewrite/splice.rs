@@ -38,9 +38,10 @@ impl Splice {
         if flags.has(TcpFlags::SYN) || !from_backend && !flags.has(TcpFlags::ACK) {
             return Some(());
         }
-        let (position, added) = match from_backend {
-            true => (SEQUENCE, self.delta),
-            false => (ACKNOWLEDGEMENT, self.delta.wrapping_neg()),
+        let (position, added) = if from_backend {
+            (SEQUENCE, self.delta)
+        } else {
+            (ACKNOWLEDGEMENT, self.delta.wrapping_neg())
         };
         let number = header.get_mut(position..)?.first_chunk_mut()?;
         let new = u32::from_be_bytes(*number).wrapping_add(added).to_be_bytes();

@@ -9,16 +9,15 @@ use crossbeam_utils::CachePadded;
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::copies::BatchId;
 use holdfast_schema::protection::{Commit, CommitTable, CommitVerdict, Origin, Plan};
-use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord};
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
 use parking_lot::RwLock;
 
 use super::lifecycle::tentative::is_udp;
-use super::stats::count;
+use super::state::{State, Transition};
 use super::storage::index::Wait;
 use super::storage::key::PackedKey;
-use super::storage::record::{Record, TIME_BASE_MS, state, word};
+use super::storage::record::{Record, TIME_BASE_MS, word};
 use super::table::SessionTable;
-use super::transition::Transition;
 use super::{Session, Slot};
 use crate::hook::Hook;
 
@@ -52,18 +51,18 @@ impl Inbox {
 }
 
 /// A table's state about commits.
-pub(crate) struct Commits {
+pub(super) struct CommitState {
     plan: RwLock<Plan>,
     plan_version: AtomicU64,
     inboxes: RwLock<Vec<Arc<Inbox>>>,
-    pub(crate) overdue: ArrayQueue<DirectorId>,
-    pub(crate) counts: CachePadded<CommitCounts>,
+    overdue: ArrayQueue<DirectorId>,
+    counts: CachePadded<CommitCounts>,
 }
 
 #[derive(Default)]
-pub(crate) struct CommitCounts {
+struct CommitCounts {
     /// The number of packets that all workers hold.
-    pub(crate) held: AtomicI64,
+    held: AtomicI64,
     unprotected: AtomicI64,
     /// The number of UDP flows in the pool of half-open sessions.
     half_open_flows: AtomicI64,
@@ -71,9 +70,9 @@ pub(crate) struct CommitCounts {
     unanswered: AtomicI64,
 }
 
-impl Commits {
-    pub(super) fn new() -> Commits {
-        Commits {
+impl CommitState {
+    pub(super) fn new() -> CommitState {
+        CommitState {
             plan: RwLock::new(Plan::OFF),
             plan_version: AtomicU64::new(0),
             inboxes: RwLock::default(),
@@ -82,40 +81,36 @@ impl Commits {
         }
     }
 
-    /// Returns the plan if it is newer than `version`. Never waits.
-    #[inline]
-    pub(crate) fn newer_plan(&self, version: &mut u64) -> Option<Plan> {
-        let current = self.plan_version.load(Ordering::Acquire);
-        let plan = (current != *version).then(|| self.plan.try_read())??;
-        *version = current;
-        Some(*plan)
-    }
-
     /// Updates the counts after a state word has changed.
     #[inline]
-    pub(super) fn update(&self, record: Record<'_>, old: u64, new: u64) {
-        let in_pool = |bits| i64::from(bits & (state::HALF_OPEN | state::DEAD) == state::HALF_OPEN);
+    pub(super) fn update(&self, record: Record<'_>, old: State, new: State) {
+        let in_pool = |state: State| i64::from(state.is_in_pool() && !state.is_freed());
         if in_pool(old) != in_pool(new) && is_udp(record) {
             self.counts.half_open_flows.fetch_add(in_pool(new) - in_pool(old), Ordering::Relaxed);
         }
-        let is_answered = |bits| SessionFlags(bits as u16).has(SessionFlags::BACKEND_ANSWERED);
-        let waits = |bits| if is_answered(bits) { 0 } else { in_pool(bits) };
+        let is_answered = |state: State| state.flags().has(SessionFlags::BACKEND_ANSWERED);
+        let waits = |state: State| if is_answered(state) { 0 } else { in_pool(state) };
         if waits(old) != waits(new) && !is_udp(record) && record.mode() == ForwardingMode::FullNat {
             self.counts.unanswered.fetch_add(waits(new) - waits(old), Ordering::Relaxed);
         }
-        let counts =
-            |bits| i64::from(state::is_uncommitted(bits) && SessionFlags(bits as u16).is_ongoing());
+        let counts = |state: State| i64::from(state.is_uncommitted() && state.flags().is_ongoing());
         if counts(old) != counts(new) {
             self.counts.unprotected.fetch_add(counts(new) - counts(old), Ordering::Relaxed);
         }
     }
 }
 
-impl SessionTable {
+/// The commits of new sessions to their witnesses.
+#[derive(Clone, Copy)]
+pub struct Commits<'t> {
+    pub(super) table: &'t SessionTable,
+}
+
+impl Commits<'_> {
     /// Creates the inbox of a further worker.
-    pub(crate) fn add_inbox(&self) -> Arc<Inbox> {
-        let mut inboxes = self.commits.inboxes.write();
-        let boot = self.next_counter.load(Ordering::Relaxed) >> 32;
+    pub(crate) fn add_inbox(self) -> Arc<Inbox> {
+        let mut inboxes = self.table.commits.inboxes.write();
+        let boot = self.table.next_counter.load(Ordering::Relaxed) >> 32;
         let origin = Origin { boot, worker: inboxes.len() as u16 };
         let inbox = Arc::new(Inbox {
             origin,
@@ -128,62 +123,59 @@ impl SessionTable {
     }
 
     /// The number of open sessions that were forwarded without a commit, and that the store does not have yet.
-    pub fn unprotected(&self) -> u64 {
-        self.commits.counts.unprotected.load(Ordering::Relaxed).try_into().unwrap_or(0)
+    pub fn unprotected(self) -> u64 {
+        self.table.commits.counts.unprotected.load(Ordering::Relaxed).try_into().unwrap_or(0)
     }
 
     /// Frees a session whose first packet was dropped, so that its backend is not blamed for the missing answer. A
     /// reopened session stays, because its backend already has the connection.
-    pub(crate) fn abandon(&self, slot: Slot) {
-        let record = self.record(slot);
-        let bits = record.get(word::STATE);
+    pub(crate) fn abandon(self, slot: Slot) {
+        let record = self.table.record(slot);
+        let state = record.state();
         if let Some(version) = record.live_version()
-            && state::awaits_commit(bits)
-            && bits & state::REOPENED == 0
+            && state.awaits_commit()
+            && !state.is_reopened()
         {
-            self.free(slot, version, Wait::No);
+            self.table.free(slot, version, Wait::No);
         }
     }
 
-    /// Replaces an uncommitted session with the one that preceded it. This director becomes the owner of a half-open
-    /// one, and must commit that change.
-    pub(crate) fn give_way(&self, slot: Slot, first: &SessionRecord, now_ms: u64) {
-        if self
-            .record(slot)
-            .live_version()
-            .is_some_and(|version| self.free(slot, version, Wait::No))
-        {
-            count(&self.duplicates.adopted);
-        }
-        if let Ok(slot) = self.install(first, now_ms)
-            && !first.flags.is_verified()
-        {
-            self.set_owner(self.record(slot), self.me, first.generation.wrapping_add(1));
-            self.session(slot).mark_uncommitted();
-        }
+    /// Returns the plan if it is newer than `version`. Never waits.
+    #[inline]
+    pub(crate) fn newer_plan(self, version: &mut u64) -> Option<Plan> {
+        let current = self.table.commits.plan_version.load(Ordering::Acquire);
+        let plan = (current != *version).then(|| self.table.commits.plan.try_read())??;
+        *version = current;
+        Some(*plan)
+    }
+
+    /// Changes the number of packets that all workers hold.
+    #[inline]
+    pub(crate) fn add_held(self, change: i64) {
+        self.table.commits.counts.held.fetch_add(change, Ordering::Relaxed);
+    }
+
+    /// Tells the store that a witness has not answered in time, unless the queue is full.
+    pub(crate) fn report_overdue(self, witness: DirectorId) {
+        _ = self.table.commits.overdue.push(witness);
     }
 }
 
 impl Session<'_> {
     /// Whether this director opened the session, and neither a witness nor the store has acknowledged it.
     pub fn is_uncommitted(&self) -> bool {
-        state::is_uncommitted(self.record.get(word::STATE))
+        self.record.state().is_uncommitted()
     }
 
     /// Whether the session is uncommitted, and its handshake can still be kept from completing.
     #[inline]
     pub(crate) fn awaits_commit(&self) -> bool {
-        state::awaits_commit(self.record.get(word::STATE))
+        self.record.state().awaits_commit()
     }
 
     /// Whether this director has committed the session and still owns it, and its handshake is an ordinary one.
     pub(crate) fn is_committed_here(&self) -> bool {
-        let unusual = state::UNCOMMITTED
-            | state::TENTATIVE
-            | state::HAS_DUPLICATE
-            | u64::from(SessionFlags::SYN_COOKIE.with(SessionFlags::DENIED).0);
-        self.record.get(word::STATE) & (unusual | state::OWNED) == state::OWNED
-            && self.is_from_this_process()
+        self.record.state().is_ordinary_commit() && self.is_from_this_process()
     }
 
     /// Whether this director may be the witness of another session of the same flow. Never waits.
@@ -199,13 +191,12 @@ impl Session<'_> {
         // With full NAT, a held SYN is in both counts.
         let waiting = held.load(Ordering::Relaxed).max(unanswered.load(Ordering::Relaxed));
         let others = (waiting + flows).try_into().unwrap_or(0);
-        self.record.get(word::STATE) & state::TENTATIVE != 0
-            || self.table.is_flooded_without(others)
+        self.record.state().is_tentative() || self.table.half_open().is_flooded_without(others)
     }
 
     /// Whether the session's listener disables replication.
     pub(crate) fn is_never_replicated(&self) -> bool {
-        self.record.get(word::STATE) & state::NEVER_REPLICATE != 0
+        self.record.state().is_never_replicated()
     }
 
     pub(crate) fn mark_uncommitted(&self) {
@@ -252,13 +243,14 @@ impl CommitTable for SessionTable {
     }
 
     fn store_commit(&self, commit: &Commit, batch: BatchId) -> Option<CommitVerdict> {
-        match commit.is_update {
-            true => Some(CommitVerdict::Updated(self.store_update(&commit.record, batch))),
-            false => self.judge_commit(commit, batch),
+        if commit.is_update {
+            Some(CommitVerdict::Updated(self.copies().store_update(&commit.record, batch)))
+        } else {
+            self.copies().judge_commit(commit, batch)
         }
     }
 
     fn has_room(&self) -> bool {
-        self.has_room_for_copy()
+        self.copies().has_room()
     }
 }

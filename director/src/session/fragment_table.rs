@@ -131,35 +131,41 @@ fn read(entry: &Entry) -> Option<(PackedKey, u64, u64)> {
     (version.is_multiple_of(2) && entry[0].load(Ordering::Relaxed) == version).then_some(contents)
 }
 
-impl SessionTable {
+/// The flows of recently fragmented packets.
+#[derive(Clone, Copy)]
+pub struct Fragments<'t> {
+    pub(super) table: &'t SessionTable,
+}
+
+impl Fragments<'_> {
     /// Records the flow of a first fragment, so that the packet's later fragments can be forwarded. Returns false if no
     /// entry was available, or if a recent entry had to be evicted.
-    pub fn note_fragment(&self, fragment: &FlowKey, flow: &FlowKey) -> bool {
-        self.fragments.put(fragment, flow, self.now())
+    pub fn note(self, fragment: &FlowKey, flow: &FlowKey) -> bool {
+        self.table.fragments.put(fragment, flow, self.table.now())
     }
 
     /// The flow that fragments with this key ([`FlowKey::of_fragment`]) belong to, if this director has recorded their
     /// first fragment.
-    pub fn flow_of_fragment(&self, fragment: &FlowKey) -> Option<FlowKey> {
-        self.fragments.get(fragment, self.now())
+    pub fn flow_of(self, fragment: &FlowKey) -> Option<FlowKey> {
+        self.table.fragments.get(fragment, self.table.now())
     }
 
     /// Records the flow of a first fragment that another director forwarded. `record` is the fragment's session.
-    pub fn learn_fragment(&self, fragment: &FlowKey, record: &SessionRecord) {
+    pub fn learn(self, fragment: &FlowKey, record: &SessionRecord) {
         let id = u32::from(fragment.src_port) << 16 | u32::from(fragment.dst_port);
         let matches_fragment = |flow: &&FlowKey| {
             FlowKey::of_fragment(flow.src, flow.dst, flow.protocol, id) == *fragment
         };
         if let Some(flow) = [&record.key, &record.reply].into_iter().find(matches_fragment) {
-            self.note_fragment(fragment, flow);
+            self.note(fragment, flow);
         }
     }
 
     /// Answers another director's query for the flow of a fragment. The answer is never an authoritative "no such
     /// session", because the first fragment may still be in flight.
-    pub(super) fn find_fragment(&self, fragment: &FlowKey) -> SessionLookup {
-        match self.flow_of_fragment(fragment) {
-            Some(flow) => match self.find(&flow) {
+    pub(super) fn find(self, fragment: &FlowKey) -> SessionLookup {
+        match self.flow_of(fragment) {
+            Some(flow) => match self.table.find(&flow) {
                 SessionLookup::NotFound => SessionLookup::Inconclusive,
                 known => known,
             },
@@ -188,7 +194,8 @@ mod tests {
     #[test]
     fn fragment_maps_to_flow_until_timeout() {
         let table = fragments();
-        let (one, other) = (flow(1, 1_000), flow(1, 2_000));
+        let one = flow(1, 1_000);
+        let other = flow(1, 2_000);
         let six = FlowKey::new(
             Protocol::Tcp,
             "[2001:db8::1]:7".parse().unwrap(),

@@ -6,12 +6,12 @@ use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, Incarnation, SessionFlags, SessionRecord};
 
+use super::state::Transition;
 use super::table::SessionTable;
-use super::transition::{Transition, probe_age_ms};
 use super::{Side, Slot};
 use crate::rewrite::{Direction, Shift, Splice};
 use crate::session::storage::record::{
-    Record, TIME_BASE_MS, half, high, low, pack, side_offset, state, word,
+    Record, TIME_BASE_MS, half, high, low, pack, side_offset, word,
 };
 use crate::syn_cookie::Cookie;
 use crate::tables::ForwardingTables;
@@ -133,8 +133,8 @@ impl Session<'_> {
     /// Returns the session's flags, and whether the session has timed out and is about to be removed.
     #[inline]
     pub fn flags_and_expiring(&self) -> (SessionFlags, bool) {
-        let bits = self.record.get(word::STATE);
-        (SessionFlags((bits & state::FLAGS) as u16), bits & state::EXPIRING != 0)
+        let state = self.record.state();
+        (state.flags(), state.is_expiring())
     }
 
     /// Adds flags. The call is cheap if all of them are already set.
@@ -200,20 +200,20 @@ impl Session<'_> {
 
     /// Whether the store has acknowledged the session.
     pub fn replicated(&self) -> bool {
-        self.record.get(word::STATE) & state::ACKED != 0
+        self.record.state().is_stored()
     }
 
     /// Whether another director has a duplicate session, and it is still undecided which of the two sessions is kept.
     #[inline]
     pub fn has_duplicate(&self) -> bool {
-        self.record.get(word::STATE) & state::HAS_DUPLICATE != 0
+        self.record.state().has_duplicate()
     }
 
     /// Whether this session may hide an open connection with the same key. That is possible if the client has sent only
     /// a SYN, which may be forged. It also requires that this director opened the session and does not store the
     /// session's shard.
     pub(crate) fn may_hide_connection(&self) -> bool {
-        self.record.get(word::STATE) & state::PROVISIONAL != 0
+        self.record.state().is_provisional()
             && !self.flags().is_verified()
             && self.seq_numbers(Side::Client).is_some_and(|(_, ack)| ack == 0)
             && self.key().protocol == Protocol::Tcp
@@ -225,15 +225,17 @@ impl Session<'_> {
             | SessionFlags::PROXY_HEADER.0
             | SessionFlags::PROXY_V1.0
             | SessionFlags::PROXY_MAC.0;
-        let history = state::FLAGS & !u64::from(initial) | state::FOREIGN_SYN | state::PROBED;
-        self.record.get(word::STATE) & history == 0
+        let state = self.record.state();
+        state.flags().0 & !initial == 0
+            && !state.had_foreign_syn()
+            && !state.was_probed()
             && self.seq_numbers(Side::Backend).is_none()
             && self.incarnation().creator == self.table.me
     }
 
     /// Whether the other directors have had a chance to report a duplicate session.
     pub fn was_queried(&self) -> bool {
-        self.record.get(word::STATE) & state::QUERIED != 0
+        self.record.state().was_queried()
     }
 
     /// Records that the other directors have had a chance to report a duplicate session.
@@ -243,7 +245,7 @@ impl Session<'_> {
 
     /// Whether the backend was probed for its sequence numbers.
     pub fn was_probed(&self) -> bool {
-        self.record.get(word::STATE) & state::PROBED != 0
+        self.record.state().was_probed()
     }
 
     /// Records a probe of the backend. Probes that are sent in quick succession count as one, because they may be lost
@@ -255,15 +257,15 @@ impl Session<'_> {
     /// Returns the time since the backend was probed, in milliseconds with a resolution of 64 ms. Returns `None` if the
     /// backend was not probed, if `twice` is set and it was probed only once, or if it has replied with a reset.
     pub fn undenied_probe_age_ms(&self, twice: bool, now_ms: u64) -> Option<u64> {
-        let bits = self.record.get(word::STATE);
-        let probed = if twice { state::PROBED_TWICE } else { state::PROBED };
-        let probed = bits & probed != 0 && !self.flags().has(SessionFlags::DENIED);
-        probed.then_some(probe_age_ms(bits, now_ms))
+        let state = self.record.state();
+        let probed = if twice { state.was_probed_twice() } else { state.was_probed() };
+        let probed = probed && !self.flags().has(SessionFlags::DENIED);
+        probed.then_some(state.probe_age_ms(now_ms))
     }
 
     /// Whether the backend was sent a client SYN whose initial sequence number differs from the session's.
     pub fn had_foreign_syn(&self) -> bool {
-        self.record.get(word::STATE) & state::FOREIGN_SYN != 0
+        self.record.state().had_foreign_syn()
     }
 
     /// Records that the backend was sent a SYN whose initial sequence number differs from the session's. If the session
@@ -279,14 +281,14 @@ impl Session<'_> {
     /// Returns the time since the last SYN with a different initial sequence number, in milliseconds with a resolution
     /// of 64 ms. The result is meaningful only for an established session.
     pub fn foreign_syn_age_ms(&self, now_ms: u64) -> Option<u64> {
-        let bits = self.record.get(word::STATE);
-        (bits & state::FOREIGN_SYN != 0).then(|| probe_age_ms(bits, now_ms))
+        let state = self.record.state();
+        state.had_foreign_syn().then(|| state.probe_age_ms(now_ms))
     }
 
     /// Whether a newer session has taken over the client's address and port. This session then exists only to keep its
     /// local port reserved.
     pub fn is_detached(&self) -> bool {
-        self.record.get(word::STATE) & state::DETACHED != 0
+        self.record.state().is_detached()
     }
 
     /// Converts the session into a record that can be sent to other directors.

@@ -2,7 +2,7 @@
 //! leaks after all sessions have ended. The code inspects the data structures directly, without relying on statistics.
 #![forbid(unsafe_code)]
 
-use super::table::SessionTable;
+use crate::session::Inspection;
 
 /// The remaining resources, by kind.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -42,18 +42,18 @@ impl HeldResources {
     }
 }
 
-impl SessionTable {
+impl Inspection<'_> {
     /// Counts the resources held apart from sessions. The table must not change during the call.
-    pub fn held_resources(&self) -> HeldResources {
-        let (ports, half_open) = self.classes.totals();
-        let (duplicates, queued) = self.duplicates.pending_counts(self.now());
-        let unused = self.slab.unused() + u64::from(self.sessions());
+    pub fn held_resources(self) -> HeldResources {
+        let (ports, half_open) = self.table.classes.totals();
+        let (duplicates, queued) = self.table.duplicates.pending_counts(self.table.now());
+        let unused = self.table.slab.unused() + u64::from(self.table.sessions());
         HeldResources {
-            keys: self.l2.len() as u64,
+            keys: self.table.l2.len() as u64,
             ports,
             half_open,
-            lost_slots: u64::from(self.slab.high_water()).saturating_sub(unused),
-            refused: self.refused.len() as u64,
+            lost_slots: u64::from(self.table.slab.high_water()).saturating_sub(unused),
+            refused: self.table.refused.len() as u64,
             duplicates,
             queued,
         }

@@ -2,6 +2,8 @@
 //!
 //! - [`SessionTable`] consists of the *slab* and *L2*. The slab is a preallocated array with one record per session.
 //!   L2 is the index shared by all threads. It maps the keys of both directions to a [`Slot`], an index into the slab.
+//! - The table itself only finds and frees sessions. Every other job has a borrowed *view*, such as
+//!   [`SessionTable::half_open`] or [`SessionTable::copies`]. `views.rs` lists them.
 //! - [`FlowCache`] is L1, one worker's private index over the same slab.
 //! - [`Sweeper`] scans the slab, frees ended sessions, and collects the changes to propose to the store.
 //! - `impl SessionSink for SessionTable` receives the changes that the store has applied.
@@ -28,8 +30,8 @@
 //! match table.lookup(&key) { Found(slot, side) => .. }      L2, then cache.insert(&key, slot, side)
 //! let session = table.session(slot);                        a Copy handle with accessor methods
 //! session.reply(); session.touch(Side::Client, now_ms, seq_end, ack); session.set_flags(..);
-//! table.open(NewSession { .. }, now_ms)                     ReplyTaken: next port; ClassFull: next LIP
-//! table.install(&record, now_ms)                            the answer to a query
+//! table.opener().open(NewSession { .. }, now_ms)            ReplyTaken: next port; ClassFull: next LIP
+//! table.remote().install(&record, now_ms)                   the answer to a query
 //! handle.quiescent();                                       between batches
 //! ```
 //!
@@ -42,10 +44,10 @@
 // Only `storage::shared_memory` needs unsafe code. Every other file forbids it.
 #![deny(unsafe_code)]
 
+mod access_log;
 mod backend_counters;
 mod commits;
 mod copies;
-mod fast_lane;
 mod flow_cache;
 mod flow_entries;
 mod fragment_table;
@@ -54,34 +56,50 @@ mod inspection;
 #[cfg(feature = "simulation")]
 mod leak_check;
 mod lifecycle;
-mod progress;
 mod registration_times;
 mod replication;
+mod shards;
+mod state;
 mod stats;
 mod storage;
 mod table;
 #[cfg(test)]
 mod tests;
-mod transition;
 mod udp_replies;
+mod views;
 
+pub use access_log::{AccessLog, EndReason, EndedSession};
+pub use backend_counters::BackendCounters;
+pub use commits::Commits;
 pub(crate) use commits::{Inbox, MAX_ACKNOWLEDGEMENTS};
-pub(crate) use fast_lane::Admission;
+pub use copies::Copies;
 pub use flow_cache::{CacheStats, FlowCache};
+pub use flow_entries::FlowEntries;
+pub(crate) use flow_entries::LaneRequest;
+pub use fragment_table::Fragments;
 pub use handle::Session;
+pub use inspection::Inspection;
 #[cfg(feature = "simulation")]
 pub use leak_check::HeldResources;
 pub(crate) use lifecycle::finished::QUIET_MS;
-pub use lifecycle::idle_expiry::{IdleVerdict, PROBES_PER_SECOND, Probe};
-pub use lifecycle::open::{NewSession, OpenError};
+pub use lifecycle::forced_removal::Removal;
+pub use lifecycle::idle_expiry::{Expiry, PROBES_PER_SECOND, Probe};
+pub use lifecycle::open::{NewSession, OpenError, Opener};
+pub use lifecycle::room::Room;
 pub use lifecycle::sweep::{SweepPolicy, SweepProgress, Sweeper};
-pub use replication::duplicate::DuplicateVerdict;
+pub use lifecycle::syn_flood::HalfOpen;
+pub use lifecycle::tentative::Tentative;
+pub use registration_times::Registrations;
 pub(crate) use replication::duplicate::MIN_UNANSWERED_SYN_MS;
+pub use replication::duplicate::{DuplicateVerdict, Duplicates};
+pub use replication::flush::Flush;
+pub use replication::remote_records::Remote;
 #[cfg(not(all(test, feature = "loom")))]
-pub use replication::restart_recovery::{PreviousSlab, RecoveryError};
+pub use replication::restart_recovery::{PreviousSlab, RecoveryError, Restart};
 pub use replication::young_sessions::YoungScan;
+pub use shards::Shards;
 pub use stats::{PassCounts, TableStats};
-pub use storage::duplicate_queues::HalfOpenReset;
+pub use storage::half_open_reset::HalfOpenReset;
 pub use storage::quiescence::WorkerHandle;
 pub use table::{Lookup, SessionTable, TableHooks};
 

@@ -41,31 +41,40 @@ impl RegistrationTimes {
     }
 }
 
-impl SessionTable {
+/// The registrations of young sessions: those to send, and those that have arrived.
+#[derive(Clone, Copy)]
+pub struct Registrations<'t> {
+    pub(super) table: &'t SessionTable,
+}
+
+impl Registrations<'_> {
     /// Records that a session was registered for this key. The key may belong to either direction of the session.
-    pub(crate) fn note_registration(&self, key: &FlowKey) {
-        self.registrations.fingerprints.insert(key);
-        if let Some(timestamp) = self.registrations.timestamp(key) {
-            timestamp.store(self.now(), Ordering::Relaxed);
+    pub(crate) fn note(self, key: &FlowKey) {
+        self.table.registrations.fingerprints.insert(key);
+        if let Some(timestamp) = self.table.registrations.timestamp(key) {
+            timestamp.store(self.table.now(), Ordering::Relaxed);
         }
     }
 
     /// Forgets that a flow key was registered. Called when a query has been answered without finding the session. The
     /// registration would otherwise cause further queries for the key.
-    pub(crate) fn forget_registration(&self, key: &FlowKey) {
-        self.registrations.fingerprints.remove(key);
+    pub(crate) fn forget(self, key: &FlowKey) {
+        self.table.registrations.fingerprints.remove(key);
     }
 
     /// Whether a session was registered for this key. False negatives are possible, because registering another key may
     /// overwrite this key's fingerprint.
-    pub fn was_registered(&self, key: &FlowKey) -> bool {
-        self.registrations.fingerprints.contains(key)
+    pub fn was_registered(self, key: &FlowKey) -> bool {
+        self.table.registrations.fingerprints.contains(key)
     }
 
     /// Whether a session may have been registered for this key since `since_ms`.
     #[inline]
-    pub fn registered_since(&self, key: &FlowKey, since_ms: u64) -> bool {
+    pub fn registered_since(self, key: &FlowKey, since_ms: u64) -> bool {
         let since = since_ms + crate::session::storage::record::TIME_BASE_MS;
-        self.registrations.timestamp(key).is_some_and(|at| at.load(Ordering::Relaxed) >= since)
+        self.table
+            .registrations
+            .timestamp(key)
+            .is_some_and(|at| at.load(Ordering::Relaxed) >= since)
     }
 }

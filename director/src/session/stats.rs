@@ -1,11 +1,13 @@
 //! Defines the statistics of the session table.
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU32, AtomicU64, Ordering};
 
-use holdfast_schema::session::SessionFlags;
+use holdfast_schema::cluster::{BackendId, DirectorId};
+use parking_lot::Mutex;
 
-use super::storage::record::state;
+use crate::session::state::State;
 
 /// Session counts from one complete pass of the sweep.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -22,7 +24,7 @@ pub struct PassCounts {
     pub owned_open: u64,
     /// Sessions that the store has acknowledged.
     pub replicated: u64,
-    /// Sessions of listeners that disable replication.
+    /// Established sessions of this director whose listeners disable replication.
     pub never_replicated: u64,
     /// Sessions that have expired and are kept until their client and backend have been probed.
     pub expiring: u64,
@@ -34,14 +36,16 @@ pub(super) struct Categories(u8);
 
 impl Categories {
     /// The categories of a session with this state word.
-    pub(super) fn of(bits: u64) -> Categories {
-        let flags = SessionFlags((bits & state::FLAGS) as u16);
-        let (owned, closing) = (bits & state::OWNED != 0, flags.closing());
-        let expiring = !closing && bits & state::EXPIRING != 0;
+    pub(super) fn of(state: State) -> Categories {
+        let flags = state.flags();
+        let owned = state.is_owned();
+        let closing = flags.closing();
+        let expiring = !closing && state.is_expiring();
         let established = !closing && !expiring && flags.established();
         let half_open = !closing && !flags.established();
         let owned_open = owned && !closing && !expiring;
-        let (replicated, never) = (bits & state::ACKED != 0, bits & state::NEVER_REPLICATE != 0);
+        let replicated = state.is_stored();
+        let never = owned && established && state.is_never_replicated();
         let all = [owned, established, half_open, closing, owned_open, replicated, never, expiring];
         Categories(all.into_iter().rev().fold(0, |set, is_in| set << 1 | u8::from(is_in)))
     }
@@ -113,8 +117,7 @@ pub struct TableStats {
     pub expired: u64,
     /// Clients and backends of expired sessions that answered no probe.
     pub ends_unanswered: u64,
-    /// Clients and backends of expired sessions that were not probed, because the table was nearly full or the rate
-    /// limit for probes was reached.
+    /// Clients and backends of expired sessions whose probes were cut short, because new sessions needed the room.
     pub ends_unprobed: u64,
     /// Sessions whose ownership this director took over from another director.
     pub adopted: u64,
@@ -151,6 +154,8 @@ pub(super) struct Counts {
     pub ends_unanswered: AtomicU64,
     pub ends_unprobed: AtomicU64,
     pub adopted: AtomicU64,
+    /// The open sessions that were adopted from each departed director, by backend. No worker takes this lock.
+    pub adopted_from: Mutex<BTreeMap<(DirectorId, BackendId), u64>>,
     pub recovered: AtomicU64,
     pub half_open_evicted: AtomicU64,
 }

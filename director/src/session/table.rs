@@ -2,48 +2,48 @@
 //! slots that all threads share.
 #![forbid(unsafe_code)]
 
-use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use ahash::RandomState;
 use crossbeam_utils::CachePadded;
-use holdfast_schema::bucket::{BUCKETS, Bucket, BucketKey, ShardId, ShardSet, ShardTable};
-use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
+use holdfast_schema::bucket::{BucketKey, ShardTable};
+use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::session::{ForwardingMode, SessionRecord, TIME_WAIT_LINGER_MS};
 use parking_lot::{Mutex, RwLock};
 
-use super::commits::Commits;
-use super::copies::Copies;
+use super::access_log::LogCell;
+use super::commits::CommitState;
+use super::copies::CopyState;
+use super::flow_entries::FlowEntryState;
 use super::fragment_table::FragmentTable;
 use super::handle::Session;
 use super::lifecycle::finished::FinishedSessions;
-use super::lifecycle::tentative::ForgeableCounts;
+use super::lifecycle::open::OpenError;
+use super::lifecycle::syn_flood::PoolState;
+use super::lifecycle::tentative::ForgeableState;
 use super::lifecycle::unreported_closes::CloseInbox;
 use super::registration_times::RegistrationTimes;
+use super::shards::Shards;
+use super::state::Transition;
 use super::stats::{Counts, PassCounts, TableStats, count};
-use super::transition::Transition;
 use super::{Side, Slot};
 use crate::counter_slots::CounterSlots;
 use crate::fast_lane::FastLane;
 use crate::hook::Hook;
 use crate::load::Load;
 use crate::reach::ReachChecks;
-use crate::session::storage::duplicate_queues::Duplicates;
-use crate::session::storage::fingerprints::Fingerprints;
+use crate::session::replication::duplicate::queues::DuplicateQueues;
 use crate::session::storage::index::{Busy, Index, Target, Wait};
 use crate::session::storage::key::PackedKey;
-use crate::session::storage::port_classes::{CLASS_HALF_OPEN, ClassCounts};
+use crate::session::storage::port_classes::ClassCounts;
 use crate::session::storage::quiescence::WorkerHandle;
-use crate::session::storage::record::{Record, TIME_BASE_MS, high, pack, state, word};
+use crate::session::storage::record::{Record, TIME_BASE_MS, pack, word};
 use crate::session::storage::refused_records::RefusedRecords;
 use crate::session::storage::slab::Slab;
 use crate::session::storage::sync::fence;
 use crate::syn_cookie::KeyRing;
-use crate::tables::{ConfiguredIds, EntryVersion};
-
-/// The placeholder for a shard that is not known yet.
-const NO_SHARD: u16 = u16::MAX;
+use crate::tables::ConfiguredIds;
 
 /// The result of a lookup in L2.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,7 +61,7 @@ pub enum Lookup {
 pub struct TableHooks {
     /// Called when a session is added to an empty table.
     pub first_session: Hook,
-    /// Called when [`SessionTable::next_reregistration`] has a session.
+    /// Called when [`Duplicates::next_reregistration`](super::Duplicates::next_reregistration) has a session.
     pub reregistration: Hook,
     /// Called when a SYN flood begins on a listener.
     pub flood: Hook,
@@ -80,49 +80,31 @@ pub struct SessionTable {
     pub(super) l2: Index,
     pub(super) classes: ClassCounts,
     pub(super) counts: CachePadded<Counts>,
-    pub(super) forgeable: ForgeableCounts,
+    pub(super) pool: PoolState,
+    pub(super) forgeable: ForgeableState,
     pub(super) finished: FinishedSessions,
     pub(super) counter_slots: CounterSlots,
     pub(super) load: Load,
     pub(super) refused: RefusedRecords,
     pub(super) closes: CloseInbox,
-    pub(crate) commits: Commits,
-    pub(super) copies: Copies,
-    pub(super) duplicates: Duplicates,
+    pub(super) commits: CommitState,
+    pub(super) copies: CopyState,
+    pub(super) duplicates: DuplicateQueues,
     pub(super) registrations: RegistrationTimes,
-    /// Fingerprints of the evicted sessions whose SYN was sent to the backend again as a probe. They let the director
-    /// recognize the resulting SYN-ACK.
-    pub(super) evicted: Fingerprints,
-    /// The flows whose first packet an overloaded worker has dropped.
-    pub(super) shed: Fingerprints,
-    /// The handshakes without a session whose ACK has arrived.
-    pub(super) acknowledged: Fingerprints,
     pub(super) fragments: FragmentTable,
+    pub(super) flow_entries: FlowEntryState,
+    pub(super) access_log: LogCell,
     reach: ReachChecks,
     pub(super) configured: RwLock<Arc<ConfiguredIds>>,
     pub(super) pass: Mutex<PassCounts>,
     pub(super) me: DirectorId,
-    pub(super) max_half_open: u32,
     pub(super) next_counter: CachePadded<AtomicU64>,
-    /// The oldest tables from which a worker may still insert flow entries. A worker holds one of the locks while it
-    /// inserts. All have the same value, and their number keeps the workers from sharing a cache line.
-    pub(super) entry_versions: [CachePadded<RwLock<EntryVersion>>; 16],
-    pub(super) fast_lane: OnceLock<Arc<FastLane>>,
-    /// The number of random samples drawn so far to choose half-open sessions for eviction.
-    pub(super) samples_drawn: AtomicU64,
     now: AtomicU64,
-    shards: Vec<AtomicU16>,
-    stored_shards: AtomicU64,
-    shards_with_quorum: AtomicU64,
-    bucket_key: OnceLock<BucketKey>,
+    pub(super) shards: Shards,
     #[cfg(feature = "simulation")]
     pub(super) expiry_cancellation_disabled: std::sync::atomic::AtomicBool,
     #[cfg(feature = "simulation")]
     pub(super) incarnation_check_disabled: std::sync::atomic::AtomicBool,
-    #[cfg(feature = "simulation")]
-    pub(super) duplicate_check_disabled: std::sync::atomic::AtomicBool,
-    #[cfg(feature = "simulation")]
-    pub(super) fast_lane_removal_disabled: std::sync::atomic::AtomicBool,
 }
 
 impl SessionTable {
@@ -168,74 +150,37 @@ impl SessionTable {
             l2: Index::new(max_sessions, hasher.clone()),
             classes: ClassCounts::new(hasher),
             counts: CachePadded::default(),
-            forgeable: ForgeableCounts::new(),
+            pool: PoolState::new(max_half_open, &second_hasher),
+            forgeable: ForgeableState::new(max_half_open, second_hasher.clone()),
             finished: FinishedSessions::default(),
             counter_slots: CounterSlots::new(),
             load: Load::new(),
             refused: RefusedRecords::new(max_sessions),
             closes: CloseInbox::new(max_sessions),
-            commits: Commits::new(),
-            copies: Copies::new(max_sessions / 4),
-            duplicates: Duplicates::new(),
-            acknowledged: Fingerprints::new(max_half_open, second_hasher.clone()),
-            shed: Fingerprints::new(max_half_open, second_hasher.clone()),
-            evicted: Fingerprints::new(max_half_open, second_hasher.clone()),
+            commits: CommitState::new(),
+            copies: CopyState::new(max_sessions / 4),
+            duplicates: DuplicateQueues::new(),
             fragments: FragmentTable::new(second_hasher.clone()),
+            flow_entries: FlowEntryState::default(),
+            access_log: LogCell::new(),
             reach: ReachChecks::default(),
             registrations: RegistrationTimes::new(max_sessions, second_hasher),
             configured: RwLock::default(),
             pass: Mutex::default(),
             me,
-            max_half_open,
             next_counter: AtomicU64::new(boot_count << 32).into(),
-            entry_versions: Default::default(),
-            fast_lane: OnceLock::new(),
-            samples_drawn: AtomicU64::new(0),
             now: AtomicU64::new(TIME_BASE_MS),
-            shards: (0..BUCKETS).map(|_| AtomicU16::new(NO_SHARD)).collect(),
-            stored_shards: AtomicU64::new(ShardSet::ALL.0),
-            shards_with_quorum: AtomicU64::new(ShardSet::NONE.0),
-            bucket_key: OnceLock::new(),
+            shards: Shards::new(),
             #[cfg(feature = "simulation")]
             expiry_cancellation_disabled: std::sync::atomic::AtomicBool::new(false),
             #[cfg(feature = "simulation")]
             incarnation_check_disabled: std::sync::atomic::AtomicBool::new(false),
-            #[cfg(feature = "simulation")]
-            duplicate_check_disabled: std::sync::atomic::AtomicBool::new(false),
-            #[cfg(feature = "simulation")]
-            fast_lane_removal_disabled: std::sync::atomic::AtomicBool::new(false),
         }
     }
 
     /// This director's ID.
     pub fn me(&self) -> DirectorId {
         self.me
-    }
-
-    /// The shards whose replicated sessions are all in this table. For a session of any other shard, this director has
-    /// to query its peers.
-    #[inline]
-    pub fn stored_shards(&self) -> ShardSet {
-        ShardSet(self.stored_shards.load(Ordering::Relaxed))
-    }
-
-    /// Sets the result of [`SessionTable::stored_shards`].
-    pub fn set_stored_shards(&self, shards: ShardSet) {
-        self.stored_shards.store(shards.0, Ordering::Relaxed);
-    }
-
-    /// The shards whose leaders this director can reach.
-    pub fn shards_with_quorum(&self) -> ShardSet {
-        ShardSet(self.shards_with_quorum.load(Ordering::Relaxed))
-    }
-
-    /// Sets the result of [`SessionTable::shards_with_quorum`].
-    pub fn set_shards_with_quorum(&self, shards: ShardSet) {
-        // Write only if the value has changed, because a write invalidates the cache line, and workers read the
-        // neighbouring fields for each packet.
-        if self.shards_with_quorum() != shards {
-            self.shards_with_quorum.store(shards.0, Ordering::Relaxed);
-        }
     }
 
     /// The reachability checks of backends that answer clients directly.
@@ -255,13 +200,14 @@ impl SessionTable {
         let now = now_ms + TIME_BASE_MS;
         if self.now.load(Ordering::Relaxed) < now {
             self.now.store(now, Ordering::Relaxed);
-            if let Some(fast_lane) = self.fast_lane.get() {
+            if let Some(fast_lane) = self.flow_entries.fast_lane() {
                 fast_lane.renew_lease(now_ms);
             }
         }
     }
 
     /// The latest time passed to `tick`, as table time (that is, with `TIME_BASE_MS` added).
+    #[inline]
     pub(super) fn now(&self) -> u64 {
         self.now.load(Ordering::Relaxed)
     }
@@ -269,26 +215,9 @@ impl SessionTable {
     /// Sets the key that hashes clients to buckets, and the mapping from buckets to shards. Both are fixed at `cluster
     /// init`. The sweep calls this with the values from its forwarding tables.
     pub fn set_cluster(&self, key: &BucketKey, table: &ShardTable) {
-        if self.bucket_key.set(*key).is_ok() {
+        if self.shards.set_cluster(key, table) {
             #[cfg(not(all(test, feature = "loom")))]
-            self.write_identity(key);
-            for (bucket, shard) in Bucket::all().zip(&self.shards) {
-                shard.store(table.shard(bucket).0, Ordering::Relaxed);
-            }
-        }
-    }
-
-    pub(super) fn shard_of(&self, bucket: Bucket) -> Option<ShardId> {
-        let shard = self.shards.get(bucket.index())?.load(Ordering::Relaxed);
-        (shard != NO_SHARD).then_some(ShardId(shard))
-    }
-
-    pub(super) fn bucket_of(&self, record: &SessionRecord) -> Bucket {
-        match (record.mode, self.bucket_key.get()) {
-            (ForwardingMode::FullNat, _) | (_, None) => {
-                Bucket::of_local_port(record.reply.dst_port)
-            }
-            (_, Some(key)) => record.bucket(key),
+            self.restart().write_identity(key);
         }
     }
 
@@ -335,11 +264,12 @@ impl SessionTable {
         let record = self.slab.record(slot);
         let Some(version) = record.live_version() else { return false };
         // A detached session's client key belongs to its successor.
-        let detached = side == Side::Client && record.get(word::STATE) & state::DETACHED != 0;
+        let detached = side == Side::Client && record.state().is_detached();
         !detached && record.key(side) == *key && record.is_unchanged(version)
     }
 
     /// Makes a record due, so that the sweep examines it in its next pass.
+    #[inline]
     pub(super) fn mark_due(&self, record: Record<'_>) {
         // Pairs with the fence in the sweep: either the sweep sees the changed state, or the zero written below
         // overwrites the due time that the sweep sets.
@@ -354,7 +284,7 @@ impl SessionTable {
         record.put(word::OWNER, pack(owner.0, generation));
         self.slab.mark_changed(record);
         let owned = owner == self.me;
-        if owned != (record.get(word::STATE) & state::OWNED != 0) {
+        if owned != (record.state().is_owned()) {
             self.apply_transition(record, Transition::Owned(owned));
         }
     }
@@ -406,83 +336,9 @@ impl SessionTable {
         Ok(removed)
     }
 
-    /// Frees this session's client key for a newer session. The port stays reserved if the backend is in TIME_WAIT.
-    pub(super) fn supersede(&self, slot: Slot, version: u64, wait: Wait) -> Result<(), Busy> {
-        // If the entry is gone, another thread has already superseded the session.
-        if self.unlink(slot, Side::Client, wait)? {
-            self.detach_or_free(slot, version, wait);
-        }
-        Ok(())
-    }
-
-    /// Detaches or frees a session that has lost its client key to a newer one.
-    pub(super) fn detach_or_free(&self, slot: Slot, version: u64, wait: Wait) {
-        let record = self.record(slot);
-        count(&self.counts.superseded);
-        let flags = record.flags();
-        let limit_ms = flags.idle_limit_ms(high(record.get(word::TIMES)));
-        if flags.closing() && limit_ms == TIME_WAIT_LINGER_MS {
-            self.apply_transition(record, Transition::Superseded);
-            self.mark_due(record);
-        } else {
-            self.free(slot, version, wait);
-        }
-    }
-
     /// Makes freed slots available again, provided that all workers have been quiescent.
     pub fn reclaim(&self, budget: usize) -> usize {
         self.slab.reclaim(budget)
-    }
-
-    /// Calls `visit` with each session's record and with a flag that is true if the store is known to have the session.
-    /// This function serves operators' requests. It runs concurrently with other threads and skips records that change
-    /// while being read.
-    pub fn for_each(&self, now_ms: u64, mut visit: impl FnMut(&SessionRecord, bool)) {
-        self.for_each_seen(now_ms, |record, acknowledged, _| visit(record, acknowledged));
-    }
-
-    /// Like `for_each`, but reads a session only if `selects` accepts its listener and backend.
-    pub fn for_each_of(
-        &self,
-        now_ms: u64,
-        selects: impl Fn(ListenerId, BackendId) -> bool,
-        mut visit: impl FnMut(&SessionRecord),
-    ) {
-        let slots = (0..self.slab.high_water()).map(Slot).filter(|slot| {
-            let session = self.session(*slot);
-            selects(session.listener(), session.backend())
-        });
-        self.visit_slots(slots, now_ms, |record, _, _| visit(record));
-    }
-
-    /// Like `for_each`, but also passes the number of milliseconds since this director last saw a packet from the
-    /// client, or `None` if it never saw one.
-    pub fn for_each_seen(&self, now_ms: u64, visit: impl FnMut(&SessionRecord, bool, Option<u32>)) {
-        self.visit_slots((0..self.slab.high_water()).map(Slot), now_ms, visit);
-    }
-
-    fn visit_slots(
-        &self,
-        slots: impl Iterator<Item = Slot>,
-        now_ms: u64,
-        mut visit: impl FnMut(&SessionRecord, bool, Option<u32>),
-    ) {
-        for slot in slots {
-            let record = self.record(slot);
-            let Some(version) = record.live_version() else { continue };
-            self.collect_activity(record);
-            let now = now_ms + TIME_BASE_MS;
-            let (description, seen) = (record.describe(now), record.local_client_age(now));
-            let bits = record.get(word::STATE);
-            if record.is_unchanged(version) && bits & state::DETACHED == 0 {
-                visit(&description, bits & state::ACKED != 0, seen);
-            }
-        }
-    }
-
-    /// The number of ports in use in the port class to which this reply key belongs.
-    pub fn class_used(&self, reply: &FlowKey) -> u32 {
-        self.classes.used(self.classes.counter_index(&PackedKey::new(reply)))
     }
 
     /// The table's statistics.
@@ -496,9 +352,9 @@ impl SessionTable {
             capacity: self.slab.capacity(),
             sessions: self.sessions().saturating_sub(self.copies.quota.total()),
             high_water: self.slab.high_water(),
-            max_half_open: self.max_half_open,
+            max_half_open: self.half_open().limit(),
             half_open: counts.half_open.load(Ordering::Relaxed),
-            unreplicated: self.unreplicated(),
+            unreplicated: self.flush().unreplicated(),
             pass: *self.pass.lock(),
             passes: get(&counts.passes),
             opened: get(&counts.opened),
@@ -521,76 +377,34 @@ impl SessionTable {
         }
     }
 
-    /// The number of sessions that this director has opened.
-    pub fn opened(&self) -> u64 {
-        self.counts.opened.load(Ordering::Relaxed)
-    }
-
     /// The current number of sessions, including a witness's copies.
+    #[inline]
     pub fn sessions(&self) -> u32 {
         self.counts.sessions.load(Ordering::Relaxed)
     }
 
-    /// Sets the number of ports in each class that new sessions may use.
-    pub fn set_class_ports(&self, ports: u32) {
-        self.classes.set_usable(ports);
+    /// Looks up a key in L2. If the part of L2 that holds the key is locked, counts the contention and fails.
+    #[inline]
+    pub(super) fn target(&self, key: &PackedKey, wait: Wait) -> Result<Option<Target>, OpenError> {
+        self.l2.get(&self.slab, key, wait).map_err(|Busy| self.opener().contended())
     }
 
-    /// Whether live sessions nearly fill the table. If they do, no session is kept longer than necessary.
-    pub(super) fn is_nearly_full(&self) -> bool {
-        let capacity = self.slab.capacity();
-        self.live_sessions() >= capacity - capacity / 8
+    /// The numbers of sessions in the whole cluster.
+    #[inline]
+    pub fn load(&self) -> &Load {
+        &self.load
     }
 
-    /// Whether a lingering session takes room that new sessions need. That is the case if the table is nearly full or
-    /// the session's port class is half used. For a half-open session, it is also the case if the number of half-open
-    /// sessions has reached half of its limit, either in the table or in the port class.
-    pub(super) fn blocks_new_sessions(&self, record: Record<'_>) -> bool {
-        let reply = record.key(Side::Backend);
-        let class = self.classes.counter_index(&reply);
-        let half_open_class = self.classes.half_open_index(&reply, record.mode());
-        let half_open = record.get(word::STATE) & state::HALF_OPEN != 0;
-        self.is_nearly_full()
-            || self.classes.is_half_used(class)
-            || half_open
-                && (self.counts.half_open.load(Ordering::Relaxed) >= self.max_half_open / 2
-                    || self.classes.half_open(half_open_class) >= CLASS_HALF_OPEN / 2)
+    /// The fast lane, if there is one.
+    #[inline]
+    pub fn fast_lane(&self) -> Option<&Arc<FastLane>> {
+        self.flow_entries.fast_lane()
     }
 
-    /// The number of sessions that a flush (the immediate replication before a drain or stop) has to wait for: those
-    /// that the store has not acknowledged, that are not closing, and that are not excluded from replication. During a
-    /// SYN flood, half-open sessions are not counted.
-    pub fn unreplicated(&self) -> u64 {
-        let all = self.counts.unreplicated.load(Ordering::Relaxed);
-        let flooded = self.is_flooded();
-        let flood =
-            if flooded { self.counts.unreplicated_half_open.load(Ordering::Relaxed) } else { 0 };
-        u64::try_from(all - flood).unwrap_or(0)
-    }
-
-    /// Counts the sessions created before `created_ms` that a flush has yet to store, or whose handshake state it has
-    /// yet to store. Unlike [`Self::unreplicated`], the count reaches 0 while new sessions arrive. Scans all records.
-    pub fn unreplicated_before(&self, created_ms: u64) -> u64 {
-        self.awaited_by_flush(created_ms).count() as u64
-    }
-
-    /// Whether this director owns a session that [`Self::unreplicated_before`] counts. Sessions that it has only
-    /// fetched could prolong a drain indefinitely.
-    pub fn owns_unreplicated_before(&self, created_ms: u64) -> bool {
-        self.awaited_by_flush(created_ms).any(|bits| bits & state::OWNED != 0)
-    }
-
-    /// The state words of the sessions that a flush waits for.
-    fn awaited_by_flush(&self, created_ms: u64) -> impl Iterator<Item = u64> {
-        let (before, flooded) = (created_ms + TIME_BASE_MS, self.is_flooded());
-        (0..self.slab.high_water()).filter_map(move |slot| {
-            let record = self.record(Slot(slot));
-            record.live_version()?;
-            let bits = record.get(word::STATE);
-            let is_awaited = !(flooded && state::is_unverified(bits))
-                && (bits & state::UNREPLICATED != 0 || record.handshake_unstored(bits))
-                || self.flush_confirms(bits);
-            (is_awaited && record.get(word::CREATED) < before).then_some(bits)
-        })
+    /// Sets the maximum number of copies of live sessions. The default is a quarter of the table.
+    #[must_use]
+    pub fn with_max_copies(mut self, limit: u32) -> SessionTable {
+        self.copies = CopyState::new(limit.min(self.slab.capacity()));
+        self
     }
 }

@@ -6,11 +6,12 @@
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 
+use super::state::Transition;
 use super::storage::index::Wait;
-use super::storage::record::{high, state, word};
+use super::storage::record::{high, word};
 use super::storage::sync::Ordering;
-use super::transition::Transition;
-use super::{Lookup, Session, SessionTable, Side};
+use super::{Lookup, Session, Side};
+use crate::session::Opener;
 
 /// The flags of an ended flow. They equal those of a connection that its client has closed.
 const ENDED: SessionFlags = SessionFlags(
@@ -25,20 +26,19 @@ impl Session<'_> {
     pub(crate) fn add_awaited(&self, change: i64) -> Option<u64> {
         let add = |old: u64| old.checked_add_signed(change);
         let cell = &self.record.0[word::AWAITED];
-        add(cell.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?)
+        add(cell.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?)
     }
 
     /// Records a client's datagram that precedes the flow's first answer.
     pub(crate) fn note_opening_datagram(&self) {
-        if self.record.get(word::STATE) & state::SECOND_DATAGRAM == 0 {
+        if !self.record.state().has_several_datagrams() {
             self.table.apply_transition(self.record, Transition::OpeningDatagram);
         }
     }
 
     /// Whether this director has forwarded exactly one datagram before the flow's first answer.
     pub(crate) fn is_first_datagram(&self) -> bool {
-        let both = state::FIRST_DATAGRAM | state::SECOND_DATAGRAM;
-        self.record.get(word::STATE) & both == state::FIRST_DATAGRAM
+        self.record.state().has_one_datagram()
     }
 
     /// Makes a flow a closed session.
@@ -74,25 +74,25 @@ impl Session<'_> {
 
     /// Whether this director has opened the session since its last start.
     pub(crate) fn is_from_this_process(&self) -> bool {
-        let (incarnation, next) =
-            (self.incarnation(), self.table.next_counter.load(Ordering::Relaxed));
+        let incarnation = self.incarnation();
+        let next = self.table.next_counter.load(Ordering::Relaxed);
         incarnation.creator == self.table.me && high(incarnation.counter) == high(next)
     }
 }
 
-impl SessionTable {
+impl Opener<'_> {
     /// Frees the session with this reply key, if it is an earlier flow of the socket with the client key `key`.
-    pub(crate) fn free_earlier_flow(&self, key: &FlowKey, reply: &FlowKey) {
-        if let Lookup::Found(slot, _) = self.lookup(reply)
-            && let earlier = self.session(slot)
+    pub(crate) fn free_earlier_flow(self, key: &FlowKey, reply: &FlowKey) {
+        if let Lookup::Found(slot, _) = self.table.lookup(reply)
+            && let earlier = self.table.session(slot)
             && let Some(version) = earlier.record.live_version()
             && earlier.is_detached()
             && earlier.key() == *key
         {
-            self.free(slot, version, Wait::No);
+            self.table.free(slot, version, Wait::No);
             // A busy socket frees slots faster than the sweep reclaims them. Every second call only starts an epoch.
             if (earlier.incarnation().counter as usize).is_multiple_of(RECLAIM_INTERVAL) {
-                self.reclaim(4 * RECLAIM_INTERVAL);
+                self.table.reclaim(4 * RECLAIM_INTERVAL);
             }
         }
     }

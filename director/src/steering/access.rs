@@ -107,7 +107,7 @@ impl Counters {
         for new in desired - &self.listeners {
             let zeros =
                 PerCpuValues::try_from(vec![0; self.cpus]).map_err(|e| counters_failed(&e))?;
-            self.map.insert(new.0, zeros, 0).map_err(|e| counters_failed(&e))?;
+            self.map.insert(&new.0, zeros, 0).map_err(|e| counters_failed(&e))?;
             self.listeners.insert(new);
         }
         Ok(())

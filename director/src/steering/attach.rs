@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, ProgramArray, XskMap};
-use aya::programs::tc::{self, NlOptions, TcAttachOptions, TcHandle};
+use aya::programs::tc::{self, NlOptions, TcAttach, TcHandle};
 use aya::programs::{Program, ProgramError, ProgramFd, SchedClassifier, TcAttachType};
 
 use super::{error_chain, take};
@@ -68,8 +68,8 @@ impl TcProgram {
     }
 
     /// Removes the classic filter, and returns whether there was one.
-    fn remove_filter(self, interface: &str) -> bool {
-        tc::qdisc_detach_program(interface, self.direction(), self.filter).is_ok()
+    fn remove_filter(self, interface: u32) -> bool {
+        tc::qdisc_detach_program(interface, self.direction().into(), self.filter).is_ok()
     }
 }
 
@@ -85,10 +85,7 @@ pub enum AttachedMode {
     /// Native XDP: the driver runs the program.
     Native,
     /// The ingress of tc, after GRO.
-    Tc {
-        /// The reason why native XDP is not used.
-        reason: String,
-    },
+    Tc,
 }
 
 /// The programs, each of which is loaded when it is first needed.
@@ -141,7 +138,7 @@ impl Programs {
     pub(crate) fn extend_drop(&mut self) -> Result<(), XdpError> {
         let Some(map) = self.ebpf.map_mut("drop_until") else { return Ok(()) };
         let until = monotonic_ns() + DROP_DURATION.as_nanos() as u64;
-        let result = Array::try_from(map).and_then(|mut map| map.set(0, until, 0));
+        let result = Array::try_from(map).and_then(|mut map| map.set(0, &until, 0));
         result.map_err(|e| XdpError::Map { map: "drop_until", reason: error_chain(&e) })
     }
 
@@ -219,13 +216,13 @@ impl Programs {
                 }
             }
         }
-        self.add_filter(interface.name(), program).map(|()| None).map_err(|e| {
+        self.add_filter(interface.index(), program).map(|()| None).map_err(|e| {
             let hint = "the kernel modules sch_ingress and cls_bpf are needed";
             attach_error(interface, "tc", format!("{}; {hint}", error_chain(&e)))
         })
     }
 
-    fn add_filter(&mut self, interface: &str, which: TcProgram) -> Result<(), ProgramError> {
+    fn add_filter(&mut self, interface: u32, which: TcProgram) -> Result<(), ProgramError> {
         let program: &mut SchedClassifier = self.program(which.filter)?.try_into()?;
         // Add the qdisc, and remove any filter of a previous process. Ignore errors, because the qdisc may exist
         // already and there may be no old filter.
@@ -233,11 +230,8 @@ impl Programs {
         which.remove_filter(interface);
         let mut attach = |priority| {
             let options = NlOptions { priority, handle: FILTER_HANDLE, classid: None };
-            program.attach_with_options(
-                interface,
-                which.direction(),
-                TcAttachOptions::Netlink(options),
-            )
+            program
+                .attach(interface, TcAttach::Netlink { parent: which.direction().into(), options })
         };
         // Try successive priorities, because attaching fails if a filter of another kind already has the priority.
         let first = if which == DROP { DROP_PRIORITY } else { 1 };
@@ -256,7 +250,7 @@ pub(crate) fn remove_filters(interface: &Interface) {
 }
 
 fn remove(interface: &Interface, programs: &[TcProgram]) {
-    if programs.iter().filter(|program| program.remove_filter(interface.name())).count() > 0 {
+    if programs.iter().filter(|program| program.remove_filter(interface.index())).count() > 0 {
         // Ignore errors. The removal fails if the interface has an `ingress` qdisc instead of `clsact`. Such a qdisc
         // should stay, because the director did not create it.
         let _ = remove_unused_clsact(interface.index());

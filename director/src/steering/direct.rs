@@ -53,7 +53,7 @@ impl DirectMaps {
         let padded = |&[a, b, c, d, e, f]: &[u8; 6]| [a, b, c, d, e, f, 0, 0];
         let macs = BTreeSet::from_iter(traffic.directors.iter().map(padded));
         for mac in &macs - &self.installed_macs {
-            self.macs.insert(mac, 0, 0).map_err(failed)?;
+            self.macs.insert(&mac, &0, 0).map_err(failed)?;
             self.installed_macs.insert(mac);
         }
         // Keep the old addresses while a director is unresolved, because they may include the one with which it returns.

@@ -202,7 +202,7 @@ impl Steering {
         let failed = |e: &dyn std::error::Error| XdpError::Load { reason: error_chain(e) };
         let cpus = aya::util::nr_cpus()
             .map_err(|(file, e)| XdpError::Load { reason: format!("reading {file}: {e}") })?
-            as u32;
+            .get();
         crate::memory_hints::prefault_kernel_memory((setup[4] as usize + 1) * GROUP_BYTES);
         let mut ebpf = EbpfLoader::new()
             .override_global("setup", &setup, true)
@@ -265,7 +265,7 @@ impl Steering {
         }
         for (address, kind) in &desired {
             if self.installed.get(address) != Some(kind) {
-                self.addresses.insert(address.0, kind, 0).map_err(|e| failed(&e))?;
+                self.addresses.insert(&address.0, kind, 0).map_err(|e| failed(&e))?;
                 self.installed.insert(*address, *kind);
             }
         }
@@ -290,7 +290,7 @@ impl Steering {
             let kind = *value % (1 << KIND_BITS);
             let desired = filters.get(address).map_or(kind, |id| id << KIND_BITS | kind);
             if *value != desired {
-                self.addresses.insert(address.0, desired, 0).map_err(|e| failed(&e))?;
+                self.addresses.insert(&address.0, &desired, 0).map_err(|e| failed(&e))?;
                 *value = desired;
             }
         }
@@ -319,7 +319,7 @@ impl Steering {
             self.addresses.remove(&obsolete.0).map_err(|e| failed(&e))?;
         }
         for new in own.difference(&self.own).filter(|a| !self.installed.contains_key(a)) {
-            self.addresses.insert(new.0, KIND_OWN, 0).map_err(|e| failed(&e))?;
+            self.addresses.insert(&new.0, &KIND_OWN, 0).map_err(|e| failed(&e))?;
         }
         self.own = own;
         Ok(())

@@ -65,10 +65,13 @@ fn target(
     listener: &ListenerEntry,
     id: BackendId,
 ) -> Option<[u8; 64]> {
-    let (backend, vip) = (tables.backend(id)?, listener.vip);
+    let backend = tables.backend(id)?;
+    let vip = listener.vip;
     let key = FlowKey { src: vip, dst: vip, src_port: 0, dst_port: 0, protocol: Protocol::Tcp };
-    let resolved =
-        hop_of_flow(tables.resolved_hops(&backend.addr), &FlowKey { src: backend.addr, ..key })?;
+    let resolved = hop_of_flow(
+        tables.routes().resolved_hops(&backend.addr),
+        &FlowKey { src: backend.addr, ..key },
+    )?;
     let Rewrite { hop, src, dst, action, .. } =
         Rewrite::compile(&listener.direction(&key, backend), tables, |_| Some(resolved)).ok()?;
     let fields: [&[u8]; 11] = [
@@ -139,8 +142,8 @@ impl Plan {
                 if self.pages.len() == SYN_PAGES {
                     return;
                 }
-                let (first, last) =
-                    (range.start().saturating_sub(base), (range.end() - base).min(255));
+                let first = range.start().saturating_sub(base);
+                let last = (range.end() - base).min(255);
                 let page = self.pages.entry(page_key(&listener.vip, base));
                 page.or_insert([NO_LISTENER; 256])[first.into()..=last.into()].fill(index);
             }
@@ -154,8 +157,11 @@ impl Plan {
         counters: &CounterSlots,
         listener: &ListenerEntry,
     ) -> Option<[u32; 6]> {
-        let (schedule, group, options) = (listener.schedule()?, listener.group?, &listener.options);
-        let (slots, first_target) = (schedule.slots(), self.targets.len());
+        let schedule = listener.schedule()?;
+        let group = listener.group?;
+        let options = &listener.options;
+        let slots = schedule.slots();
+        let first_target = self.targets.len();
         let first_slot = self.first_slots.get(&group).copied().unwrap_or(self.slots.len());
         let fits = first_slot + slots.len() <= SYN_SLOTS
             && first_target + schedule.eligible().len() <= SYN_TARGETS;

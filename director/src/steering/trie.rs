@@ -30,7 +30,7 @@ impl<const KEY: usize> Trie<KEY> {
         entries: impl Iterator<Item = Entry<KEY>> + Clone,
     ) -> Result<(), XdpError> {
         for (added, (key, bits, value)) in entries.clone().enumerate() {
-            if let Err(error) = self.map.insert(&Key::new(bits, key), value, 0) {
+            if let Err(error) = self.map.insert(&Key::new(bits, key), &value, 0) {
                 self.remove(entries.take(added));
                 return Err(XdpError::Map { map: self.name, reason: error_chain(&error) });
             }

@@ -219,7 +219,8 @@ impl FloodWatch {
         if elapsed_ms < MIN_REVIEW_MS {
             return;
         }
-        let (begun, completed) = (self.begun.load(Relaxed), self.completed.load(Relaxed));
+        let begun = self.begun.load(Relaxed);
+        let completed = self.completed.load(Relaxed);
         let per_second = |count: u64| count * 1_000 / elapsed_ms;
         let real = per_second(completed - last.completed);
         // Handshakes are assumed to be lost in the same proportion as frames. If each lost frame accounted for a whole
@@ -233,7 +234,8 @@ impl FloodWatch {
         let rate = per_second(new.saturating_sub(dropped + queued)).saturating_sub(real);
         let [syns, limited, repeated] =
             [&self.syns, &self.limited, &self.repeated].map(|n| per_second(n.swap(0, Relaxed)));
-        let (start, majority) = (START_THRESHOLD.cast_unsigned() + real, real.max(LIMITED_RATE));
+        let start = START_THRESHOLD.cast_unsigned() + real;
+        let majority = real.max(LIMITED_RATE);
         let is_throttled = limited > 0 && rate >= majority
             || syns >= start + real && repeated >= majority + per_second(dropped);
         (last.at_ms, last.begun, last.completed, last.rate) = (now_ms, begun, completed, rate);
@@ -256,9 +258,10 @@ impl FloodWatch {
             self.flooded.store(false, Relaxed);
             (last.findings, last.calm_since_ms) = (0, now_ms);
         }
-        let is_confirmed = match self.is_flooded() {
-            true => last.findings >= CONFIRMING_REVIEWS && last.is_suspect,
-            false => last.findings > 0,
+        let is_confirmed = if self.is_flooded() {
+            last.findings >= CONFIRMING_REVIEWS && last.is_suspect
+        } else {
+            last.findings > 0
         };
         self.confirmed.store(is_confirmed, Relaxed);
         self.overloading.fetch_and(is_confirmed, Relaxed);
@@ -401,7 +404,8 @@ mod tests {
 
     #[test]
     fn queued_acks_are_no_flood() {
-        let (watch, unread) = (FloodWatch::default(), Unread { waiting: 2_000, lost: 0 });
+        let watch = FloodWatch::default();
+        let unread = Unread { waiting: 2_000, lost: 0 };
         watch.count_begun_with(2_000, unread);
         watch.review_with(1_000, 4_000, unread);
         assert!(!watch.is_flooded());

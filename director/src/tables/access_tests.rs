@@ -13,7 +13,7 @@ use holdfast_schema::prefix::{Prefix, PrefixList};
 use holdfast_schema::session::ForwardingMode;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{ForwardingTables, fixture};
 
@@ -23,9 +23,10 @@ const PORTS: [u16; 14] =
 const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 
 fn host(number: u8, is_v6: bool) -> IpAddr {
-    match is_v6 {
-        true => [0x2001, 0xdb8, 0, 0, 0, 0, 0, number.into()].into(),
-        false => [203, 0, 113, number].into(),
+    if is_v6 {
+        [0x2001, 0xdb8, 0, 0, 0, 0, 0, number.into()].into()
+    } else {
+        [203, 0, 113, number].into()
     }
 }
 
@@ -39,7 +40,8 @@ fn client(rng: &mut SmallRng, is_v6: bool) -> IpAddr {
 fn list(rng: &mut SmallRng) -> Vec<Prefix> {
     let length = *[0, 0, 2, 20].choose(rng).unwrap();
     let prefix = |_| {
-        let (is_v6, lengths) = (rng.random(), [0, 1, 2, 15, 16, 30, 31, 32, 64, 65, 127, 128]);
+        let is_v6 = rng.random();
+        let lengths = [0, 1, 2, 15, 16, 30, 31, 32, 64, 65, 127, 128];
         Prefix::containing(client(rng, is_v6), *lengths.choose(rng).unwrap())
     };
     (0..length).map(prefix).collect()
@@ -55,11 +57,12 @@ pub(crate) fn random_cluster(rng: &mut SmallRng) -> ClusterState {
             let spec = BackendSpec::new(format!("b{n}"), SocketAddr::from(address));
             (spec.name.clone(), Backend { id: BackendId(id * 4 + n), spec: spec.into() })
         };
-        let (spec, backends) = (GroupSpec::new(format!("g{id}")), (0..4).map(backend).collect());
+        let spec = GroupSpec::new(format!("g{id}"));
+        let backends = (0..4).map(backend).collect();
         cluster.groups.insert(spec.name.clone(), Group { id: GroupId(id), spec, backends });
     }
     for (is_v6, protocol) in [false, true].into_iter().flat_map(|v6| PROTOCOLS.map(|p| (v6, p))) {
-        let mut edges: Vec<u16> = PORTS.choose_multiple(rng, 6).copied().collect();
+        let mut edges: Vec<u16> = PORTS.sample(rng, 6).copied().collect();
         edges.sort_unstable();
         let several = match rng.random_range(0..4) {
             0 => vec![vec![1..=65_535]],
@@ -67,13 +70,15 @@ pub(crate) fn random_cluster(rng: &mut SmallRng) -> ClusterState {
         };
         let several =
             several.into_iter().map(NumberSet::new).map(|set| (set.clone().unwrap().first(), set));
-        let single: Vec<_> = PORTS.choose_multiple(rng, 3).map(|port| (*port, None)).collect();
+        let single: Vec<_> = PORTS.sample(rng, 3).map(|port| (*port, None)).collect();
         for (port, ports) in several.chain(single) {
             // A listener never changes its VIP, so each VIP has its own IDs.
             let id = ListenerId(cluster.listeners.len() as u32 + if is_v6 { 100 } else { 1 });
-            let (name, group) = (format!("l{}", id.0), format!("g{}", rng.random_range(1..4)));
+            let name = format!("l{}", id.0);
+            let group = format!("g{}", rng.random_range(1..4));
             let mut spec = ListenerSpec::new(&name, host(1, is_v6), port, protocol, group);
-            let (allow, mut deny) = (list(rng), list(rng));
+            let allow = list(rng);
+            let mut deny = list(rng);
             deny.retain(|prefix| !allow.contains(prefix));
             (spec.options.allow, spec.options.deny) = (allow.into(), deny.into());
             spec.options.ports = ports;
@@ -89,14 +94,16 @@ pub(crate) fn random_cluster(rng: &mut SmallRng) -> ClusterState {
 
 /// The key of a packet from a client to a VIP.
 pub(crate) fn random_request(rng: &mut SmallRng) -> FlowKey {
-    let (is_v6, protocol) = (rng.random(), *PROTOCOLS.choose(rng).unwrap());
+    let is_v6 = rng.random();
+    let protocol = *PROTOCOLS.choose(rng).unwrap();
     let vip = (host(1, is_v6), *PORTS.choose(rng).unwrap());
     FlowKey::new(protocol, (client(rng, is_v6), 40_000).into(), vip.into())
 }
 
 /// The key of a packet from a possible backend to a client.
 pub(crate) fn random_reply(rng: &mut SmallRng) -> FlowKey {
-    let (is_v6, protocol) = (rng.random(), *PROTOCOLS.choose(rng).unwrap());
+    let is_v6 = rng.random();
+    let protocol = *PROTOCOLS.choose(rng).unwrap();
     let backend = (host(rng.random_range(10..14), is_v6), *PORTS.choose(rng).unwrap());
     FlowKey::new(protocol, backend.into(), (host(99, is_v6), 40_000).into())
 }
@@ -146,8 +153,10 @@ pub(crate) fn build(
 
 #[test]
 fn random_lists_and_sources_match_the_model() {
-    let (rng, mut previous) = (&mut SmallRng::seed_from_u64(1), None);
-    let (mut denied, mut replies) = (0, 0);
+    let rng = &mut SmallRng::seed_from_u64(1);
+    let mut previous = None;
+    let mut denied = 0;
+    let mut replies = 0;
     for _ in 0..200 {
         let cluster = random_cluster(rng);
         let tables = build(&cluster, previous.as_ref());

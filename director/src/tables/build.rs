@@ -12,9 +12,8 @@ use holdfast_schema::cluster::{
     BackendId, ClusterState, DirectorId, Group, GroupId, Listener, PROXY_GROUP, source_of,
 };
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::config::{ClientAddress, ListenerOptions, Scheduler};
+use holdfast_schema::config::{ClientAddress, Scheduler};
 use holdfast_schema::flow::Addr;
-use holdfast_schema::format::Format;
 use holdfast_schema::proxy::HeaderKey;
 use holdfast_schema::witness::WitnessTable;
 
@@ -76,7 +75,8 @@ impl ForwardingTables {
         next_hops: Arc<NextHops>,
         previous: Option<&ForwardingTables>,
     ) -> ForwardingTables {
-        let (transitions, max_bindings) = (&Transitions::default(), DEFAULT_BINDINGS);
+        let transitions = &Transitions::default();
+        let max_bindings = DEFAULT_BINDINGS;
         Self::build_from(
             cluster,
             TableInputs {
@@ -193,7 +193,7 @@ impl ForwardingTables {
         };
         tables.entry_version = EntryVersion::of(&tables, previous);
         tables.prepare_hashing(cluster, previous);
-        tables.hash = content_hash(&tables, cluster.format);
+        tables.hash = content_hash(&tables);
         tables
     }
 }
@@ -262,9 +262,10 @@ fn group_entry(
             draining: backend.spec.draining,
             vanished: discovered.is_some_and(|discovered| discovered.vanished),
             healthy: health(backend.id),
-            in_serving_tier: match group.spec.single_active {
-                true => active == Some(&backend.id),
-                false => backend.tier(transitions) == tier,
+            in_serving_tier: if group.spec.single_active {
+                active == Some(&backend.id)
+            } else {
+                backend.tier(transitions) == tier
             },
             max_connections: backend.spec.max_connections,
         };
@@ -311,7 +312,8 @@ fn listener_entry(
     previous: Option<&ForwardingTables>,
 ) -> ListenerEntry {
     let group_id = cluster.groups.get(&spec.group).map(|group| group.id);
-    let (group, options) = (group_id.and_then(|id| groups.get(&id)), &spec.options);
+    let group = group_id.and_then(|id| groups.get(&id));
+    let options = &spec.options;
     let before = previous.and_then(|previous| previous.listener_by_id(*id));
     let limits_backends = group.is_some_and(|group| group.has_limits);
     let is_hashed =
@@ -323,8 +325,6 @@ fn listener_entry(
         options.max_new_connections_per_client,
     ];
     let is_proxied = spec.group == PROXY_GROUP;
-    // Before format 11, an isolated director keeps its traffic, and its retries would leave the others with wrong copies.
-    let retries = options.retries.or((cluster.format < Format::ELEVENTH).then_some(0));
     ListenerEntry {
         id: *id,
         name: spec.name.as_str().into(),
@@ -337,11 +337,10 @@ fn listener_entry(
         idle_timeout_ms: spec.idle_timeout_ms,
         unknown_session: spec.unknown_session,
         new_udp: spec.new_udp,
-        options: ListenerOptions { retries, ..options.clone() },
+        options: options.clone(),
         reset_dead_after_ms: cluster.reset_dead_after_ms(listener),
         group: group_id,
         is_proxied,
-        adds_header_mac: is_proxied && cluster.format >= Format::ELEVENTH,
         affinity: Affinity::of(spec),
         has_limits: limits.iter().any(Option::is_some),
         limits_backends,

@@ -3,6 +3,7 @@
 
 use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::{BackendId, ClusterState, Listener, ListenerId};
+use holdfast_schema::config::AccessLog;
 
 /// The IDs of listeners or of backends. IDs are allocated in order and never reused, so an ID that is not in use was
 /// either removed or belongs to a configuration that this director has not received yet.
@@ -41,6 +42,8 @@ pub struct ConfiguredIds {
     /// The cluster's hash key, and the listeners with a limit per client, sorted. Each listener comes with the number
     /// of leading bits that identify a client in the 128-bit form of its address.
     client_limits: Option<(BucketKey, Vec<(ListenerId, u8)>)>,
+    /// The listeners whose sessions are written to an access log, sorted.
+    logged: Vec<ListenerId>,
 }
 
 impl ConfiguredIds {
@@ -67,7 +70,12 @@ impl ConfiguredIds {
             }
         }
         limited.sort_unstable();
+        let has_log =
+            |listener: &&Listener| listener.spec.options.http.access_log != AccessLog::Off;
+        let mut logged = Vec::from_iter(cluster.listeners.values().filter(has_log).map(|l| l.id));
+        logged.sort_unstable();
         ConfiguredIds {
+            logged,
             client_limits: (!limited.is_empty()).then_some((cluster.bucket_key, limited)),
             listeners: IdSet::new(listeners, cluster.next.listener),
             backends: IdSet::new(backends.map(|backend| backend.id.0), cluster.next.backend),
@@ -88,6 +96,11 @@ impl ConfiguredIds {
     /// The cluster's hash key and the listeners with a limit per client, if there is such a listener.
     pub(crate) fn client_limits(&self) -> Option<(&BucketKey, &[(ListenerId, u8)])> {
         self.client_limits.as_ref().map(|(key, listeners)| (key, listeners.as_slice()))
+    }
+
+    /// The listeners whose sessions are written to an access log, sorted.
+    pub(crate) fn logged(&self) -> &[ListenerId] {
+        &self.logged
     }
 
     /// Whether any listener or backend was removed since `before`.

@@ -56,7 +56,7 @@ pub(crate) enum Fence {
 /// A `drain-deadline`, or the immediate deadline of a former writer.
 struct Deadline {
     duration_ms: u32,
-    /// The drain's countdown, copied from the cluster state. `None` before format 10.
+    /// The drain's countdown, copied from the cluster state.
     stored: Option<Drain>,
     at_ms: u64,
 }

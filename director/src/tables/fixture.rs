@@ -15,7 +15,7 @@ use super::{ForwardingTables, NextHops};
 
 pub(crate) const VIP: &str = "203.0.113.10";
 
-fn member(id: u32) -> Member {
+pub(crate) fn member(id: u32) -> Member {
     Member {
         id: DirectorId(id),
         name: format!("d{id}"),

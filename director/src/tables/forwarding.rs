@@ -29,9 +29,10 @@ use super::hashed_syns::Hashing;
 use super::listener_index::ListenerIndex;
 use super::maglev::Maglev;
 use super::next_hop_ids::NextHopIds;
-use super::next_hops::{NextHop, NextHops, hop_of_flow};
+use super::next_hops::NextHops;
 use super::ports::{CLASS_PORTS, PortCursors};
 use super::quic_lb::QuicLb;
+use super::routes::Routes;
 use super::schedule::Schedule;
 use super::syn_copies::SynCopies;
 use crate::persistence::Bindings;
@@ -66,10 +67,8 @@ pub struct ListenerEntry {
     pub group: Option<GroupId>,
     /// The listener's other options.
     pub options: ListenerOptions,
-    /// Whether the backends are Holdfast's proxies.
-    pub(super) is_proxied: bool,
-    /// Whether the PROXY headers of new sessions have a MAC.
-    pub(crate) adds_header_mac: bool,
+    /// Whether the backends are Holdfast's proxies. The PROXY headers of new sessions then have a MAC.
+    pub(crate) is_proxied: bool,
     /// The persistence settings, if the listener has persistence.
     pub affinity: Option<Affinity>,
     /// Whether the listener limits its open or new sessions.
@@ -191,7 +190,6 @@ pub struct ForwardingTables {
     /// Whether the configuration has keys that only a later release supports.
     pub has_unknown_keys: bool,
     pub(super) bucket_key: BucketKey,
-    /// Present in every format, because a session may come from a director that has switched to format 11 earlier.
     pub(crate) header_key: HeaderKey,
     pub(super) shards: ShardTable,
     /// The number of times that each director in the cluster has started.
@@ -313,7 +311,7 @@ impl ForwardingTables {
     }
 
     /// The listeners and backends that the tables were built from, for
-    /// [`SessionTable::configure`](crate::session::SessionTable::configure).
+    /// [`Removal::configure`](crate::session::Removal::configure).
     pub fn configured(&self) -> &Arc<ConfiguredIds> {
         &self.configured
     }
@@ -520,56 +518,10 @@ impl ForwardingTables {
         self
     }
 
-    /// The routes for packets from this director's LIP to `dst`.
+    /// The routes and next hops.
     #[inline]
-    pub(super) fn routes_from_lip(&self, dst: &Addr) -> &NextHops {
-        self.next_hops
-            .for_source(|| self.own_lips().iter().find(|lip| lip.is_v4() == dst.is_v4()).copied())
-    }
-
-    /// The next hops from this director's LIP towards an address.
-    #[inline]
-    pub fn next_hops(&self, dst: &Addr) -> &[NextHop] {
-        self.routes_from_lip(dst).get(dst)
-    }
-
-    /// The next hops from one address towards another.
-    #[inline]
-    pub(crate) fn hops_between(&self, src: &Addr, dst: &Addr) -> &[NextHop] {
-        self.next_hops.for_source(|| Some(*src)).get(dst)
-    }
-
-    /// Whether the next hops depend on a packet's source.
-    #[inline]
-    pub(crate) fn routes_by_source(&self) -> bool {
-        self.next_hops.has_source_tables()
-    }
-
-    /// The next hop towards the sender of a flow.
-    #[inline]
-    pub(crate) fn reply_hop(&self, key: &FlowKey) -> Option<NextHop> {
-        hop_of_flow(self.hops_between(&key.dst, &key.src), key)
-    }
-
-    /// Returns the next hops towards `dst`, provided that their MAC addresses are confirmed. The fast lane must not use
-    /// an unconfirmed next hop, because it would keep using it after the neighbour has been resolved.
-    pub(crate) fn resolved_hops(&self, dst: &Addr) -> &[NextHop] {
-        self.routes_from_lip(dst).resolved(dst)
-    }
-
-    /// Like [`ForwardingTables::reply_hop`], but only with a confirmed MAC address.
-    pub(crate) fn resolved_reply_hop(&self, key: &FlowKey) -> Option<NextHop> {
-        hop_of_flow(self.next_hops.for_source(|| Some(key.dst)).resolved(&key.src), key)
-    }
-
-    /// The next hop towards an address in the director's own subnet.
-    pub fn neighbour(&self, dst: &Addr) -> Option<NextHop> {
-        self.next_hops.neighbour(dst)
-    }
-
-    /// The next-hop IDs that the fast lane uses.
-    pub(crate) fn hop_ids(&self) -> &NextHopIds {
-        &self.hop_ids
+    pub fn routes(&self) -> Routes<'_> {
+        Routes { tables: self }
     }
 
     /// Counts the free ports of this director's LIPs over all backends. This visits every port class, so it is meant

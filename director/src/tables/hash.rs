@@ -5,13 +5,12 @@ use std::hash::Hasher;
 use holdfast_schema::config::{
     ClientAddress, Keys, ListenerOptions, NewUdp, ReplicateAfter, Tunnel, UnknownSession, Value,
 };
-use holdfast_schema::format::Format;
 use holdfast_schema::session::ForwardingMode;
 use siphasher::sip::SipHasher13;
 
 use super::forwarding::ForwardingTables;
 
-/// Hashes the listener keys that format 4 or a later release has added, or returns `None` if none of them is set. A key
+/// Hashes the tagged listener keys, or returns `None` if none of them is set. A key
 /// at its default value does not affect the hash, so a release that adds a key computes the same hash as before.
 pub(super) fn newer_keys_digest(options: &ListenerOptions) -> Option<u64> {
     let mut digest: Option<u64> = None;
@@ -74,7 +73,7 @@ fn option_bytes(options: &ListenerOptions) -> String {
 
 /// Hashes everything that determines how new sessions are handled. The hash does not depend on the director or on the
 /// time. Directors of different releases compare this hash, so its input must not change for an existing configuration.
-pub(super) fn content_hash(tables: &ForwardingTables, format: Format) -> u64 {
+pub(super) fn content_hash(tables: &ForwardingTables) -> u64 {
     let mut hasher = SipHasher13::new_with_key(&tables.bucket_key.0);
     for shard in holdfast_schema::bucket::Bucket::all().map(|bucket| tables.shards.shard(bucket)) {
         hasher.write_u16(shard.0);
@@ -116,10 +115,6 @@ pub(super) fn content_hash(tables: &ForwardingTables, format: Format) -> u64 {
     groups.sort_by_key(|(id, _)| **id);
     for (id, schedule) in groups {
         hasher.write_u32(id.0);
-        if format < Format::FOURTH {
-            schedule.maglev.slots().iter().for_each(|slot| hasher.write_u16(*slot));
-            continue;
-        }
         // These values determine the Maglev table, and are much shorter than its slots.
         hasher.write_u32(schedule.maglev.size() as u32);
         for (backend, weight) in &schedule.eligible {

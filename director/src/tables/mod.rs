@@ -26,6 +26,7 @@ mod next_hops;
 mod ports;
 mod quic_lb;
 mod requests;
+mod routes;
 mod schedule;
 mod syn_copies;
 mod syn_defence;
@@ -52,5 +53,6 @@ pub use ports::{
     protocol_index,
 };
 pub use requests::NeighbourRequests;
+pub use routes::Routes;
 pub use schedule::Schedule;
 pub use syn_copies::{Refusals, SynCopies, SynCopy};

@@ -91,7 +91,11 @@ impl ForwardingTables {
 
     fn cookie_mss_for(&self, listener: &ListenerEntry, backend_mss: u16) -> u16 {
         let backend = self.hashed_nth(listener, 0, 0).map_or(listener.vip, |backend| backend.addr);
-        let mtu = self.resolved_hops(&backend).first().map_or(MAX_MTU, |hop| hop.mtu.min(MAX_MTU));
+        let mtu = self
+            .routes()
+            .resolved_hops(&backend)
+            .first()
+            .map_or(MAX_MTU, |hop| hop.mtu.min(MAX_MTU));
         let headers = header_len_of(&backend).max(header_len_of(&listener.vip)) + tcp::HEADER_LEN;
         let (for_v4, for_v6) = match listener.options.client_address {
             ClientAddress::None => (0, 0),

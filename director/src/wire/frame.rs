@@ -44,6 +44,13 @@ impl<'a> Frame<'a> {
         self.len
     }
 
+    /// Replaces the frame's bytes. Returns `None`, and changes nothing, if there is no room.
+    pub fn assign(&mut self, bytes: &[u8]) -> Option<()> {
+        self.resize(bytes.len()).then_some(())?;
+        self.packet_mut().get_mut(..bytes.len())?.copy_from_slice(bytes);
+        Some(())
+    }
+
     /// Changes the length. Added bytes keep the chunk's previous contents. Returns false, and changes nothing, if the
     /// chunk is too short.
     #[must_use]

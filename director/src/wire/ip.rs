@@ -53,9 +53,10 @@ impl<'a> Ip<'a> {
 
     /// Parses the start of a packet, as quoted by an ICMP error of the same address family.
     pub fn quoted(is_v6: bool, bytes: &'a [u8]) -> Result<Ip<'a>, WireError> {
-        match is_v6 {
-            true => Ipv6::parse_truncated(bytes).map(Ip::V6),
-            false => Ipv4::parse_truncated(bytes).map(Ip::V4),
+        if is_v6 {
+            Ipv6::parse_truncated(bytes).map(Ip::V6)
+        } else {
+            Ipv4::parse_truncated(bytes).map(Ip::V4)
         }
     }
 

@@ -125,7 +125,7 @@ impl<'a> Ipv4<'a> {
     }
 
     /// Whether the header checksum is valid.
-    #[inline]
+    #[inline(always)]
     pub fn checksum_ok(&self) -> bool {
         checksum::verifies(checksum::sum(self.header) + checksum::sum(self.options))
     }

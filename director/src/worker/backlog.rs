@@ -28,7 +28,8 @@ impl Backlog {
 
     /// Publishes the state of the rings, and returns whether the worker is behind.
     pub(super) fn measure(&mut self, channels: &mut [Channel], fast_lane: &FastLane) -> bool {
-        let (mut total, mut is_behind) = (0, false);
+        let mut total = 0;
+        let mut is_behind = false;
         for channel in channels {
             let offered = fast_lane.offered(channel.endpoint.index);
             let waiting = u64::from(channel.queue_pair.waiting());
@@ -65,7 +66,9 @@ mod tests {
     fn unread_frames_of_all_workers_add_up() {
         let fast_lane = FastLane::without_program_for(1, [7; 4]);
         let mut workers = [3_000, 2_048].map(|offered| Backlog { offered, ..Backlog::new(2_048) });
-        workers.iter_mut().for_each(|worker| worker.publish(2_048, &fast_lane));
+        for worker in workers.iter_mut() {
+            worker.publish(2_048, &fast_lane);
+        }
         assert_eq!(fast_lane.unread(), Unread { waiting: 4_096, lost: 952 });
         workers[0].count_received(2_048);
         workers[0].publish(0, &fast_lane);

@@ -167,6 +167,39 @@ impl Forwarder {
         self.core.on_verdicts()
     }
 
+    /// Passes the new registrations and queries to the consumer, and wakes it if necessary.
+    #[inline]
+    fn pass_to_consumer(&mut self, now_ns: u64) {
+        let young = &mut self.outgoing.young;
+        let mut any_young = false;
+        self.core.take_young(|slot| {
+            any_young = true;
+            young.push(slot).is_ok()
+        });
+        let consumer = &self.outgoing.consumer;
+        let counters = self.core.counters();
+        let opened =
+            counters.count(Count::SessionsOpenedTcp) + counters.count(Count::SessionsOpenedUdp);
+        let has_opened = std::mem::replace(&mut self.opened, opened) != opened;
+        if any_young && consumer.dormant.load(Ordering::Relaxed)
+            || has_opened && !consumer.opens_sessions.load(Ordering::Relaxed)
+        {
+            consumer.wake.call();
+        }
+        if self.core.parked() > 0 {
+            self.core.take_queries(now_ns, &mut self.queries);
+            // Queries always wake the consumer, because packets are waiting for the answers.
+            if !self.queries.is_empty() {
+                for query in self.queries.drain(..) {
+                    if self.outgoing.queries.push(query).is_err() {
+                        self.core.query_refused(now_ns, &query);
+                    }
+                }
+                self.outgoing.consumer.wake.call();
+            }
+        }
+    }
+
     fn count_unsent(&mut self, unsent: &[u32; DropReason::COUNT]) {
         for (reason, count) in DropReason::ALL.iter().zip(unsent) {
             for _ in 0..*count {
@@ -249,32 +282,7 @@ impl PacketCore for Forwarder {
         if parked > 0 || probes > 0 || checks > 0 {
             self.count_unsent(&unsent);
         }
-        let (young, mut any_young) = (&mut self.outgoing.young, false);
-        self.core.take_young(|slot| {
-            any_young = true;
-            young.push(slot).is_ok()
-        });
-        let (consumer, counters) = (&self.outgoing.consumer, self.core.counters());
-        let opened =
-            counters.count(Count::SessionsOpenedTcp) + counters.count(Count::SessionsOpenedUdp);
-        let has_opened = std::mem::replace(&mut self.opened, opened) != opened;
-        if any_young && consumer.dormant.load(Ordering::Relaxed)
-            || has_opened && !consumer.opens_sessions.load(Ordering::Relaxed)
-        {
-            consumer.wake.call();
-        }
-        if self.core.parked() > 0 {
-            self.core.take_queries(now_ns, &mut self.queries);
-            // Queries always wake the consumer, because packets are waiting for the answers.
-            if !self.queries.is_empty() {
-                for query in self.queries.drain(..) {
-                    if self.outgoing.queries.push(query).is_err() {
-                        self.core.query_refused(now_ns, &query);
-                    }
-                }
-                self.outgoing.consumer.wake.call();
-            }
-        }
+        self.pass_to_consumer(now_ns);
         self.core.set_query_udp(self.shared.query_udp.load(Ordering::Relaxed));
         if now_ns.saturating_sub(self.clock_read_ns) >= CLOCK_INTERVAL_NS {
             self.clock_read_ns = now_ns;

@@ -21,8 +21,8 @@ use crate::steering::attach::{
     DROP, LOOP, PairLinks, Programs, STEER, STEER_OWN, TcProgram, remove_filters,
 };
 use crate::xdp::{
-    DisabledFeatures, Interface, Keeper, MAX_QUEUES, NativeSupport, PrivatePair, Queues,
-    RedirectPath, SocketConfig, XdpError,
+    DisabledFeatures, Interface, Keeper, MAX_QUEUES, PrivatePair, Queues, RedirectPath,
+    SocketConfig, XdpError, native_obstacle,
 };
 
 /// The minimum number of UMEM chunks per socket when a worker serves several queues of a card.
@@ -70,8 +70,6 @@ pub(super) struct Port {
     pub(super) unsent: UnsentTracker,
     /// The count of `XDP_TX` frames when the driver's counters were last read.
     checked_frames: Option<u64>,
-    /// Whether the driver has failed to send the XDP program's frames.
-    loses_frames: bool,
     pub(super) fault: Option<XdpError>,
 }
 
@@ -143,7 +141,9 @@ impl Interfaces {
         // Release the stored BPF links. If that fails, the programs stay attached until the last process that holds the
         // links has exited.
         let _ = self.keeper.set(std::iter::empty());
-        ports.iter_mut().for_each(|port| self.detach(port));
+        for port in ports.iter_mut() {
+            self.detach(port);
+        }
         self.disabled.restore();
     }
 
@@ -163,11 +163,14 @@ impl Interfaces {
             Ok(interface) => interface.index() != old.interface.index(),
             Err(error) => !matches!(error, XdpError::Query { .. }),
         };
-        if port.attachment.as_ref().is_some_and(is_gone) || self.must_leave_xdp(port) {
+        self.check_transmission(port);
+        if port.attachment.as_ref().is_some_and(is_gone) {
             self.detach(port);
         }
         let interface = found?;
-        let (index, mac, mtu) = (interface.index(), interface.mac_address()?, interface.mtu()?);
+        let index = interface.index();
+        let mac = interface.mac_address()?;
+        let mtu = interface.mtu()?;
         if !self
             .fast_lane
             .set_port(port.number, PortEntry { index, mac, ..self.fast_lane.port(port.number) })
@@ -189,14 +192,8 @@ impl Interfaces {
             self.close_sockets(port, 0);
             let others = port.attachment.take().map(|old| old.others).unwrap_or_default();
             let (mode, link) = self.attach(port, &interface)?;
-            match &mode {
-                AttachedMode::Native => {
-                    tracing::info!(interface = port.name, "attached to native XDP")
-                }
-                AttachedMode::Tc { reason } => {
-                    tracing::info!(interface = port.name, reason, "attached to tc")
-                }
-            }
+            let hook = if mode == AttachedMode::Native { "native XDP" } else { "tc" };
+            tracing::info!(interface = port.name, "attached to {hook}");
             port.attachment = Some(Attachment {
                 interface: interface.clone(),
                 mode,
@@ -224,9 +221,10 @@ impl Interfaces {
         let is_native = *mode == AttachedMode::Native;
         if prepared.elapsed() >= OFFLOAD_INTERVAL {
             *prepared = Instant::now();
-            match is_native {
-                true => interface.prepare_for_xdp(&mut self.disabled),
-                false => interface.prepare_for_tc(&mut self.disabled),
+            if is_native {
+                interface.prepare_for_xdp(&mut self.disabled)
+            } else {
+                interface.prepare_for_tc(&mut self.disabled)
             }
         }
         others.retain(|(program, link)| program.is_attached(interface, link.as_ref()));
@@ -251,35 +249,19 @@ impl Interfaces {
         port: &mut Port,
         interface: &Interface,
     ) -> Result<(AttachedMode, Option<OwnedFd>), XdpError> {
-        let is_required = self.mode == XdpMode::Native;
-        let objection = match self.mode {
-            XdpMode::Tc => Some("the node file selects this hook"),
-            XdpMode::Auto if port.loses_frames => {
-                Some("the driver does not send the packets that XDP forwards")
-            }
-            _ => NativeSupport::of(interface, self.size.layout).objection(is_required),
-        };
+        if self.mode != XdpMode::Native {
+            let link = self.programs.lock().attach_tc(interface, STEER)?;
+            interface.prepare_for_tc(&mut self.disabled);
+            return Ok((AttachedMode::Tc, link));
+        }
         let too_late = (usize::from(port.number) >= port::CARDS)
             .then_some("only the first eight interfaces can use native XDP");
-        let native = match objection.or(too_late) {
-            Some(reason) => Err(XdpError::Attach {
-                interface: port.name.clone(),
-                hook: "native XDP",
-                reason: reason.to_owned(),
-            }),
-            None => self.attach_native(port, interface),
-        };
-        let reason = match native {
-            Ok(link) => return Ok((AttachedMode::Native, Some(link))),
-            Err(error) if is_required || matches!(error, XdpError::InterfaceDown { .. }) => {
-                return Err(error);
-            }
-            Err(XdpError::Attach { reason, .. }) => reason,
-            Err(error) => error.to_string(),
-        };
-        let link = self.programs.lock().attach_tc(interface, STEER)?;
-        interface.prepare_for_tc(&mut self.disabled);
-        Ok((AttachedMode::Tc { reason }, link))
+        if let Some(reason) = native_obstacle(interface).or(too_late) {
+            let interface = port.name.clone();
+            let reason = reason.to_owned();
+            return Err(XdpError::Attach { interface, hook: "native XDP", reason });
+        }
+        Ok((AttachedMode::Native, Some(self.attach_native(port, interface)?)))
     }
 
     fn attach_native(
@@ -320,7 +302,8 @@ impl Interfaces {
         let size =
             SocketConfig { chunks: share.max(MIN_CHUNKS.min(self.size.chunks)), ..self.size };
         for queue in port.sockets.len() as u32..receive.min(MAX_QUEUES) {
-            let (card, worker) = ((interface, Some(port.number)), self.worker_of(queue as usize));
+            let card = (interface, Some(port.number));
+            let worker = self.worker_of(queue as usize);
             let channel =
                 Channel::open(card, queue, size, &worker.counters, &mut self.programs.lock())?;
             port.sockets.push(channel.endpoint.clone());
@@ -341,24 +324,19 @@ impl Interfaces {
         }
     }
 
-    /// Whether the port must change to tc, because its driver fails to transmit the fast lane's packets. If the node
-    /// file requires native XDP, the fast lane is disabled instead.
-    fn must_leave_xdp(&self, port: &mut Port) -> bool {
+    /// Closes the fast lane if a driver fails to transmit the packets that XDP forwards.
+    fn check_transmission(&self, port: &mut Port) {
         let Some(Attachment { interface, mode: AttachedMode::Native, .. }) = &port.attachment
         else {
-            return false;
+            return;
         };
         let frames = self.fast_lane.sent_by(port.number);
         if port.checked_frames.replace(frames) != Some(frames)
             && self.fast_lane.closed_reason().is_none()
             && port.unsent.record(interface.unsent_frames(), frames)
         {
-            match self.mode {
-                XdpMode::Auto => port.loses_frames = true,
-                _ => self.fast_lane.close(UNSENT_REASON),
-            }
+            self.fast_lane.close(UNSENT_REASON);
         }
-        port.loses_frames
     }
 
     /// Checks whether the port's interface can transmit frames that XDP redirects to it. The XDP program redirects

@@ -89,7 +89,8 @@ impl<C: PacketCore> Worker<C> {
         }
         self.control.heartbeat.stamp(sys::monotonic_ns());
         while !self.control.stop.load(Ordering::Acquire) {
-            let (last_ns, now_ns) = (self.control.heartbeat.last_ns(), sys::monotonic_ns());
+            let last_ns = self.control.heartbeat.last_ns();
+            let now_ns = sys::monotonic_ns();
             self.control.heartbeat.stamp(now_ns);
             self.discard_stale(now_ns, last_ns);
             if let Err(error) = self.run_iteration(now_ns) {
@@ -172,7 +173,8 @@ impl<C: PacketCore> Worker<C> {
             };
         add(&self.control.counters.waits, 1);
         let sockets = self.channels.iter().map(|channel| channel.endpoint.socket.as_fd());
-        let (verdicts, wake) = (self.core.verdict_socket(), self.control.wake.as_fd());
+        let verdicts = self.core.verdict_socket();
+        let wake = self.control.wake.as_fd();
         let ready = sys::wait(&mut self.poll_entries, sockets, verdicts, wake, timeout_ms);
         if timeout_ms == LONG_WAIT_MS {
             self.control.asleep.store(false, Ordering::Release);
@@ -200,9 +202,12 @@ impl<C: PacketCore> Worker<C> {
             let (before, rest) = self.channels.split_at_mut(index);
             let Some((channel, after)) = rest.split_first_mut() else { break };
             let card = channel.egress();
-            let mut other_interface = |packet: &[u8]| match leaves_through(card, packet) {
-                true => None,
-                false => send_copy(before.iter_mut().chain(after.iter_mut()), packet),
+            let mut other_interface = |packet: &[u8]| {
+                if leaves_through(card, packet) {
+                    None
+                } else {
+                    send_copy(before.iter_mut().chain(after.iter_mut()), packet)
+                }
             };
             received +=
                 channel.queue_pair.forward(now_ns, &mut self.core, Some(&mut other_interface));

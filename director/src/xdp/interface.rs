@@ -120,7 +120,7 @@ impl Interface {
     /// more queues than there are CPUs and does not have a spare queue for each CPU.
     pub(crate) fn crashes_on_xdp_tx(&self) -> bool {
         let is_virtio = self.driver().is_some_and(|name| name == "virtio_net");
-        let cpus = aya::util::nr_cpus().unwrap_or(1) as u32;
+        let cpus = aya::util::nr_cpus().map_or(1, u32::from);
         let queues = self.query("counting its queues", Request::combined_queues);
         is_virtio && queues.is_ok_and(|(used, max)| lacks_spare_queues(used, max, cpus))
     }
@@ -153,22 +153,27 @@ impl Interface {
 
     /// Disables the offloads that modify received packets. Some drivers reject XDP programs while these are enabled.
     pub(crate) fn prepare_for_xdp(&self, disabled: &mut DisabledFeatures) {
-        Offload::AT_XDP.iter().for_each(|offload| self.turn_off(disabled, *offload));
+        for offload in Offload::AT_XDP.iter() {
+            self.turn_off(disabled, *offload);
+        }
     }
 
     /// Disables the offloads that merge packets irreversibly. The lowest interfaces are handled first, because a change
     /// to an upper interface may propagate downwards and overwrite their original settings before those are saved.
     pub(crate) fn prepare_for_tc(&self, disabled: &mut DisabledFeatures) {
         self.lower_interfaces().iter().for_each(|lower| lower.prepare_for_tc(disabled));
-        Offload::AT_TC.iter().for_each(|offload| self.turn_off(disabled, *offload));
+        for offload in Offload::AT_TC.iter() {
+            self.turn_off(disabled, *offload);
+        }
     }
 
     /// Makes the kernel finish the checksums and segmentation of the packets that it sends through this interface.
     pub(super) fn complete_checksums(&self) -> Result<(), XdpError> {
         self.query("disabling its checksum offload", |r| {
-            match r.has(Offload::TransmitChecksums)? {
-                true => r.set(Offload::TransmitChecksums, false),
-                false => Ok(()),
+            if r.has(Offload::TransmitChecksums)? {
+                r.set(Offload::TransmitChecksums, false)
+            } else {
+                Ok(())
             }
         })
     }

@@ -54,9 +54,8 @@ impl Keeper {
         self.holder.try_clone()
     }
 
-    /// Receives the descriptors that a previous process has stored in the socket `holder`. Releases up to 0.4.0 pass a
-    /// BPF link instead of a socket, so if receiving fails, `holder` itself is returned.
+    /// Receives the descriptors that a previous process has stored in the socket `holder`.
     pub(crate) fn unpack(holder: OwnedFd) -> Vec<OwnedFd> {
-        receive(&holder).unwrap_or_else(|_| vec![holder])
+        receive(&holder).unwrap_or_default()
     }
 }

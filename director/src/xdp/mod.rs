@@ -27,7 +27,7 @@ pub use ethtool::Queues;
 pub(crate) use interface::{DisabledFeatures, KERNEL_HEADROOM};
 pub use interface::{FrameLayout, Interface};
 pub(crate) use keeper::Keeper;
-pub(crate) use native::NativeSupport;
+pub(crate) use native::native_obstacle;
 pub(crate) use netlink::{has_filter, remove_unused_clsact};
 pub(crate) use pair::PrivatePair;
 pub(crate) use redirect::RedirectPath;

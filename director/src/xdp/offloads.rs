@@ -79,9 +79,10 @@ impl Offload {
         words[2 + 2 * block..][..2].copy_from_slice(&[mask, if on { mask } else { 0 }]);
         request(ethtool, &words, 0)?;
         // Read the setting back, because the kernel silently ignores a change that the device does not support.
-        match self.is_on(ethtool)? == on {
-            true => Ok(()),
-            false => Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP)),
+        if self.is_on(ethtool)? == on {
+            Ok(())
+        } else {
+            Err(io::Error::from_raw_os_error(libc::EOPNOTSUPP))
         }
     }
 }
@@ -128,7 +129,9 @@ mod tests {
             }
             Ok(())
         };
-        Offload::AT_TC.iter().for_each(|o| o.set(&mut card, false).unwrap());
+        for o in Offload::AT_TC.iter() {
+            o.set(&mut card, false).unwrap();
+        }
         assert_eq!(active, [!(1 << 15), !(1 << 3)]);
     }
 }

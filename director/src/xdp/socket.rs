@@ -108,11 +108,10 @@ impl Socket {
         socket.raise_limits();
         let rings = socket.map_rings(config, umem, chunks).map_err(failed("mapping its rings"))?;
         let multi_buffer = config.layout.is_multi_buffer();
-        let operation = match multi_buffer {
-            true => {
-                "binding it for multi-buffer packets (use Linux 6.6 or later, or lower the MTU)"
-            }
-            false => "binding it",
+        let operation = if multi_buffer {
+            "binding it for multi-buffer packets (use Linux 6.6 or later, or lower the MTU)"
+        } else {
+            "binding it"
         };
         socket.bind_with_retry(interface, multi_buffer).map_err(failed(operation))?;
         Ok((socket, rings))

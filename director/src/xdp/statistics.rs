@@ -115,9 +115,10 @@ mod tests {
             libc::read(file.as_raw_fd(), buffer.bytes().as_mut_ptr().cast(), reply.len())
         };
         assert_eq!(copied as usize, reply.len().min(buffer.bytes().len()));
-        match copied as usize == reply.len() {
-            true => Ok(()),
-            false => Err(io::Error::from_raw_os_error(libc::EFAULT)),
+        if copied as usize == reply.len() {
+            Ok(())
+        } else {
+            Err(io::Error::from_raw_os_error(libc::EFAULT))
         }
     }
 

@@ -29,14 +29,15 @@ fn deny(lab: &mut Lab, mut cluster: ClusterState, prefixes: &[Prefix]) {
     let fast_lane = lab.table.fast_lane().unwrap();
     fast_lane.prepare(&lab.tables);
     fast_lane.activate(&lab.tables);
-    lab.table.revalidate_flow_entries(&lab.tables);
+    lab.table.flow_entries().revalidate(&lab.tables);
 }
 
 #[test]
 fn denied_client_causes_no_session_and_no_query() {
     let mut lab = Lab::new();
     deny(&mut lab, cluster(), &[Prefix::host(CLIENT.into())]);
-    let (client, other) = (at(CLIENT, 20_000), at([198, 51, 100, 8].into(), 20_000));
+    let client = at(CLIENT, 20_000);
+    let other = at([198, 51, 100, 8].into(), 20_000);
     let packets = [
         Packet::tcp(client, at(VIP, WEB), SYN, 100, 0),
         Packet::tcp(other, at(VIP, WEB), SYN, 100, 0),
@@ -61,7 +62,8 @@ fn newly_denied_session_leaves_the_fast_lane() {
     // The model of the XDP program counts its packets per listener, but not in the worker's totals.
     lab.skip_counter_slot_checks();
     deny(&mut lab, cluster(), &[]);
-    let (client, vip) = (at(CLIENT, 20_000), at(VIP, WEB));
+    let client = at(CLIENT, 20_000);
+    let vip = at(VIP, WEB);
     let key = FlowKey::new(Protocol::Tcp, client.into(), vip.into());
     let (local, backend) =
         verified_endpoints(&lab.sent(&Packet::tcp(client, vip, SYN, 100, 0).bytes()));
@@ -82,7 +84,7 @@ fn newly_denied_session_leaves_the_fast_lane() {
     // The backend's packets are still forwarded, but must not add the session to the fast lane again.
     for _ in 0..3 {
         lab.sent(&reply);
-        assert!(!lab.table.is_in_fast_lane(&key));
+        assert!(!lab.table.flow_entries().is_in_fast_lane(&key));
     }
     assert_eq!(lab.process_one(&request).0, DENIED);
     // ICMP errors are not filtered, regardless of their source.
@@ -92,7 +94,7 @@ fn newly_denied_session_leaves_the_fast_lane() {
 
     deny(&mut lab, cluster(), &["10.0.0.0/8".parse().unwrap()]);
     assert_eq!(lab.sent(&request), to_backend);
-    assert!(lab.table.is_in_fast_lane(&key));
+    assert!(lab.table.flow_entries().is_in_fast_lane(&key));
 }
 
 #[test]

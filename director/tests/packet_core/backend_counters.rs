@@ -18,7 +18,7 @@ use super::support::*;
 fn listener_sums(lab: &Lab, listener: &str) -> Totals {
     let id: ListenerId = cluster().listeners[listener].id;
     let mut sums = Totals::default();
-    let counted = lab.table.counter_values().0;
+    let counted = lab.table.counters().values().0;
     counted.iter().filter(|c| c.listener == Some(id)).for_each(|c| sums += &c.totals);
     sums
 }
@@ -28,7 +28,7 @@ fn backend_sums(lab: &Lab, backend: SocketAddrV4) -> Totals {
     let name = backend.ip().to_string();
     let id = cluster().groups["web"].backends[&name].id;
     let mut sums = Totals::default();
-    let counted = lab.table.counter_values().0;
+    let counted = lab.table.counters().values().0;
     counted.iter().filter(|c| c.backend == Some(id)).for_each(|c| sums += &c.totals);
     sums
 }
@@ -57,7 +57,8 @@ fn assert_only_failure(sums: &Totals, cause: Failure, times: u64) {
 #[test]
 fn connection_is_counted_for_listener_and_backend() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 44_000), at(VIP, WEB));
+    let client = at(CLIENT, 44_000);
+    let vip = at(VIP, WEB);
     let syn = Packet::tcp(client, vip, SYN, 100, 0);
     let (local, backend) = open(&mut lab, &syn);
     let mut expected = [(1, syn.bytes().len() as u64), (0, 0)];
@@ -91,8 +92,21 @@ fn connection_is_counted_for_listener_and_backend() {
 }
 
 #[test]
-fn failures_are_counted_by_their_cause() {
+fn connection_time_ends_with_the_first_syn_ack() {
     let mut lab = Lab::new();
+    let (client, vip) = (at(CLIENT, 44_000), at(VIP, WEB));
+    let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
+    for _ in 0..2 {
+        lab.advance_ms(30);
+        lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
+    }
+    lab.sent(&Packet::tcp(client, vip, ACK, 101, 501).bytes());
+    assert_eq!(backend_sums(&lab, backend).connect_time(), (1, 30));
+}
+
+#[test]
+fn failures_are_counted_by_their_cause() {
+    let mut lab = Lab::without_retries();
     let vip = at(VIP, WEB);
     // The backend refuses the connection.
     let (local, backend) = open(&mut lab, &Packet::tcp(at(CLIENT, 1), vip, SYN, 100, 0));

@@ -220,7 +220,8 @@ fn mss_is_clamped_to_the_listener_limit() {
 /// The header that the case's listener is configured to send.
 pub(super) fn proxy_header(case: &Case) -> Vec<u8> {
     if case.cluster.listeners["modes-tcp"].spec.options.client_address == ClientAddress::ProxyV1 {
-        let (from, to) = (case.client, case.vip);
+        let from = case.client;
+        let to = case.vip;
         let family = if from.is_ipv4() { "TCP4" } else { "TCP6" };
         let addresses = format!("{} {} {} {}", from.ip(), to.ip(), from.port(), to.port());
         return format!("PROXY {family} {addresses}\r\n").into_bytes();
@@ -234,7 +235,8 @@ pub(super) fn proxy_header(case: &Case) -> Vec<u8> {
         }
         _ => panic!("both addresses must be of the same family"),
     };
-    let (from, to) = (case.client.port().to_be_bytes(), case.vip.port().to_be_bytes());
+    let from = case.client.port().to_be_bytes();
+    let to = case.vip.port().to_be_bytes();
     let len = addresses.len() as u8 + 4;
     [b"\r\n\r\n\0\r\nQUIT\n", &[0x21, family, 0, len][..], &addresses, &from, &to].concat()
 }
@@ -406,9 +408,12 @@ fn fast_lane_also_shifts_sequence_numbers() {
             assert_eq!(options(&frame)[2..], [112 + n, 122 + n].map(u32::to_be_bytes).concat());
         }
         let key = FlowKey::new(TCP, case.client, case.vip);
-        assert!(case.lab.table.is_in_fast_lane(&key), "the session is in the fast lane");
+        assert!(
+            case.lab.table.flow_entries().is_in_fast_lane(&key),
+            "the session is in the fast lane"
+        );
         // A SYN may be forged, so it does not remove the session from the fast lane.
         case.client((SYN, 70_000, 0), b"");
-        assert!(case.lab.table.is_in_fast_lane(&key));
+        assert!(case.lab.table.flow_entries().is_in_fast_lane(&key));
     }
 }

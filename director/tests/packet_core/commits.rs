@@ -40,7 +40,8 @@ fn hold(lab: &mut Lab, packet: &[u8]) {
 
 /// Returns the frames that are transmitted, and the commits that both witnesses are sent.
 pub(super) fn advance(lab: &mut Lab) -> (Vec<Vec<u8>>, Vec<Commit>) {
-    let (mut frames, mut sent) = (Vec::new(), [Vec::new(), Vec::new()]);
+    let mut frames = Vec::new();
+    let mut sent = [Vec::new(), Vec::new()];
     lab.core.advance_commits(
         &lab.tables,
         lab.now_ns,
@@ -77,7 +78,8 @@ fn complete(lab: &mut Lab, witness: &Lab) -> Vec<Vec<u8>> {
 
 #[test]
 fn syn_and_its_retransmission_wait_for_the_first_acknowledgement() {
-    let (mut lab, witness) = (director(ME), director(OTHER));
+    let mut lab = director(ME);
+    let witness = director(OTHER);
     hold(&mut lab, &syn(1));
     hold(&mut lab, &syn(1));
     let (frames, commits) = advance(&mut lab);
@@ -87,7 +89,8 @@ fn syn_and_its_retransmission_wait_for_the_first_acknowledgement() {
     assert_eq!(advance(&mut lab).0.len(), 0, "the verdict is meant for an earlier process");
     answer(&lab, &witness, &commits);
     answer(&lab, &witness, &commits);
-    let (frames, copy) = (advance(&mut lab).0, witness.table.copy(&commits[0].record.key).unwrap());
+    let frames = advance(&mut lab).0;
+    let copy = witness.table.copy(&commits[0].record.key).unwrap();
     assert_eq!(frames.len(), 2);
     assert_eq!(copy.record.reply.destination(), verified_endpoints(&frames[0]).0.into());
     assert_eq!(lab.sent(&syn(1)), frames[0]);
@@ -122,7 +125,9 @@ fn worker_that_is_behind_collects_commits_for_longer() {
 #[test]
 fn split_syn_reaches_one_backend_from_one_port() {
     for is_witness in [false, true] {
-        let (mut first, mut second, third) = (director(ME), director(OTHER), director(THIRD));
+        let mut first = director(ME);
+        let mut second = director(OTHER);
+        let third = director(THIRD);
         hold(&mut first, &syn(1));
         let original = complete(&mut first, if is_witness { &second } else { &third });
         // The second director would now choose another LIP.
@@ -144,7 +149,8 @@ fn concurrent_witness_threads_store_one_of_two_competing_commits() {
     });
     assert_eq!(competing[0].1[0].record.reply, competing[1].1[0].record.reply);
     for _ in 0..200 {
-        let (table, start) = (&director(THIRD).table, &Barrier::new(2));
+        let table = &director(THIRD).table;
+        let start = &Barrier::new(2);
         let [first, second] = std::thread::scope(|scope| {
             let threads = competing.each_ref().map(|(batch, commits)| {
                 let is_stored = move |commit| {
@@ -161,7 +167,8 @@ fn concurrent_witness_threads_store_one_of_two_competing_commits() {
 
 #[test]
 fn survivor_uses_its_own_copy_of_a_split_syn() {
-    let (mut first, mut survivor) = (director(ME), director(OTHER));
+    let mut first = director(ME);
+    let mut survivor = director(OTHER);
     hold(&mut first, &syn(1));
     let original = complete(&mut first, &survivor);
     survivor.table.set_plan(&Plan { mode: Mode::Forward, ..Plan::OFF });
@@ -172,7 +179,8 @@ fn survivor_uses_its_own_copy_of_a_split_syn() {
 
 #[test]
 fn first_datagrams_keep_their_order() {
-    let (mut lab, witness) = (director(ME), director(OTHER));
+    let mut lab = director(ME);
+    let witness = director(OTHER);
     for n in 0..3 {
         hold(&mut lab, &Packet::udp(at(CLIENT, 1), at(VIP, DNS)).payload(&[n; 900]).bytes());
     }
@@ -192,9 +200,10 @@ fn packets_from_a_pause_are_forwarded_only_if_syns_still_arrive() {
             lab.advance_ms(400);
             assert_eq!(advance(&mut lab), (vec![], vec![]));
         }
-        match still_arrive {
-            true => drop(lab.sent(&syn(2))),
-            false => lab.advance_ms(700),
+        if still_arrive {
+            drop(lab.sent(&syn(2)))
+        } else {
+            lab.advance_ms(700)
         }
         assert_eq!(advance(&mut lab).0.len(), usize::from(still_arrive));
         assert_eq!(lab.counters().count(Count::OpenedUnprotected), 2 * u64::from(still_arrive));
@@ -204,7 +213,8 @@ fn packets_from_a_pause_are_forwarded_only_if_syns_still_arrive() {
 
 #[test]
 fn full_witness_refuses_and_keeps_its_copies() {
-    let (mut lab, mut witness) = (director(ME), director(OTHER));
+    let mut lab = director(ME);
+    let mut witness = director(OTHER);
     witness.table = Arc::new(SessionTable::seeded(100, 50, OTHER, 1, 1).with_max_copies(1));
     (1..=2).for_each(|port| hold(&mut lab, &syn(port)));
     let commits = advance(&mut lab).1;
@@ -243,7 +253,7 @@ fn syns_still_wait_during_a_flood_of_datagrams() {
     for port in 1..1_200 {
         lab.process_one(&Packet::udp(at(CLIENT, port), at(VIP, DNS)).bytes());
     }
-    assert!(lab.table.is_flooded());
+    assert!(lab.table.half_open().is_flooded());
     lab.table.set_plan(&PLAN);
     hold(&mut lab, &syn(1));
 }
@@ -259,7 +269,7 @@ fn only_answered_handshakes_count_as_a_flood() {
                 lab.process_one(&Packet::tcp(backend, local, SYN | ACK, 5_000, 1_001).bytes());
             }
         }
-        assert!(lab.table.is_flooded());
+        assert!(lab.table.half_open().is_flooded());
         lab.table.set_plan(&PLAN);
         lab.process_one(&syn(1));
         assert_eq!(lab.counters().count(Count::OpenedInFlood), u64::from(is_answered));

@@ -24,7 +24,8 @@ enum Worker {
 /// first segment and the backend's first segment.
 fn after_handshake(early: &[u8], worker: Worker) -> [XdpOutcome; 2] {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 20_000), at(VIP, WEB));
+    let client = at(CLIENT, 20_000);
+    let vip = at(VIP, WEB);
     let next = 101 + early.len() as u32;
     let syn = Packet::tcp(client, vip, SYN, 100, 0).payload(early);
     let (local, backend) = verified_endpoints(&lab.sent(&syn.bytes()));
@@ -79,17 +80,19 @@ fn new_flow_entry_forwards_at_once_if_worker_is_idle() {
 #[test]
 fn replicated_session_enters_fast_lane_on_first_packet() {
     for udp in [false, true] {
-        let (f, mut lab) = (remote_session(44_000, udp), Lab::new());
+        let f = remote_session(44_000, udp);
+        let mut lab = Lab::new();
         let mut record = f.record.clone();
         record.flags = record.flags.with(SessionFlags::ESTABLISHED);
         lab.table.created(&record);
-        let packet = match udp {
-            true => Packet::udp(f.client, f.vip),
-            false => Packet::tcp(f.client, f.vip, ACK, 101, 501),
+        let packet = if udp {
+            Packet::udp(f.client, f.vip)
+        } else {
+            Packet::tcp(f.client, f.vip, ACK, 101, 501)
         };
         for _ in 0..2 {
             lab.sent(&packet.bytes());
-            assert!(lab.table.is_in_fast_lane(&record.key), "udp: {udp}");
+            assert!(lab.table.flow_entries().is_in_fast_lane(&record.key), "udp: {udp}");
         }
         assert_eq!(lab.counters().count(Count::EstablishedByWorker), 2);
     }
@@ -99,7 +102,8 @@ fn replicated_session_enters_fast_lane_on_first_packet() {
 fn moved_connection_overtakes_the_ring_only_in_an_overload() {
     use holdfast_director::core::{BATCH, MissAnswer};
     let outcomes = [BATCH - 1, BATCH].map(|frames| {
-        let (f, mut lab) = (remote_session(44_000, false), Lab::new());
+        let f = remote_session(44_000, false);
+        let mut lab = Lab::new();
         let mut record = f.record.clone();
         record.incarnation.creator = OTHER;
         lab.core.note_received(lab.now_ns, frames);

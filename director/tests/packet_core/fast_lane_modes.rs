@@ -24,7 +24,8 @@ use super::support::*;
 fn xdp(case: &mut Case, packet: &[u8]) -> Option<Vec<u8>> {
     // The model's packets would count for the listener, but not for the worker.
     case.lab.skip_counter_slot_checks();
-    let (fast_lane, now_ms) = (case.lab.table.fast_lane().unwrap(), case.lab.now_ns / MS);
+    let fast_lane = case.lab.table.fast_lane().unwrap();
+    let now_ms = case.lab.now_ns / MS;
     fast_lane.prepare(&case.lab.tables);
     fast_lane.activate(&case.lab.tables);
     let mut frame = packet.to_vec();
@@ -42,7 +43,8 @@ fn establish(case: &mut Case, mode: ForwardingMode, protocol: Protocol) -> Vec<V
     let first = case.lab.sent(&write(&case.to_vip(protocol, (SYN, 100, 0), b"")));
     let mut packets = vec![write(&case.to_vip(protocol, (ACK, 101, 901), b"request"))];
     if !mode.is_direct() {
-        let (src, dst) = (case.server, read(&first).src);
+        let src = case.server;
+        let dst = read(&first).src;
         let reply = |tcp| write(&PacketSpec { src, dst, protocol, tcp, payload: b"" });
         case.lab.sent(&reply((SYN | ACK, 900, 101)));
         packets.push(reply((ACK, 901, 101)));
@@ -60,7 +62,7 @@ fn reconfigure(case: &mut Case, change: impl FnOnce(&mut ClusterState)) {
     change(&mut case.cluster);
     case.lab.tables =
         ForwardingTables::build(&case.cluster, ME, &|_| true, next_hops(), Some(&case.lab.tables));
-    case.lab.table.revalidate_flow_entries(&case.lab.tables);
+    case.lab.table.flow_entries().revalidate(&case.lab.tables);
 }
 
 #[test]
@@ -134,7 +136,7 @@ fn worker_handles_the_opening_handshake_below_format_11() {
         let syn = case.lab.sent(&write(&case.to_vip(Tcp, (SYN, 100, 0), b"")));
         assert_eq!(read(&syn).tcp.0, SYN);
         let key = case.session(Tcp).unwrap().key;
-        assert_eq!(case.lab.table.is_in_fast_lane(&key), in_fast_lane, "{mode:?}");
+        assert_eq!(case.lab.table.flow_entries().is_in_fast_lane(&key), in_fast_lane, "{mode:?}");
     }
 }
 
@@ -152,14 +154,18 @@ fn closing_handshake_in_fast_lane_has_same_result_as_in_worker() {
                 for (side, fin, seq, ack) in steps {
                     let Some(packet) = packets.get(side) else { continue };
                     let packet = like(packet, (ACK | fin, seq, ack));
-                    frames.push(match in_fast_lane {
-                        true => xdp(&mut case, &packet).expect("passed to the worker"),
-                        false => case.lab.sent(&packet),
+                    frames.push(if in_fast_lane {
+                        xdp(&mut case, &packet).expect("passed to the worker")
+                    } else {
+                        case.lab.sent(&packet)
                     });
                     collect_notices(&mut case);
                 }
                 let session = case.session(Tcp).unwrap();
-                assert!(session.flags.closing() && !case.lab.table.is_in_fast_lane(&session.key));
+                assert!(
+                    session.flags.closing()
+                        && !case.lab.table.flow_entries().is_in_fast_lane(&session.key)
+                );
                 let mut registrations = 0;
                 case.lab.core.take_young(|_| {
                     registrations += 1;
@@ -194,7 +200,10 @@ fn stopping_worker_applies_its_notices_and_accepts_no_more() {
     assert_eq!(xdp(&mut case, &like(&packets[1], (FIN | ACK, 901, 109))), None);
     // Unlike a query, a listing shows the record as the next process finds it.
     let mut flags = Vec::new();
-    case.lab.table.for_each(case.lab.now_ns / MS, |record, _| flags.push(record.flags.ending()));
+    case.lab
+        .table
+        .inspection()
+        .for_each(case.lab.now_ns / MS, |record, _| flags.push(record.flags.ending()));
     assert_eq!(flags, [true]);
 }
 
@@ -224,9 +233,10 @@ fn order_of_fins_does_not_depend_on_order_of_their_notices() {
         collect_notices(&mut case);
         // A worker handles the client's FIN, and the notice of the backend's FIN is read last.
         for is_backend in [backend_first, !backend_first] {
-            match is_backend {
-                true => assert!(xdp(&mut case, &backend_fin).is_some()),
-                false => _ = case.lab.sent(&client_fin),
+            if is_backend {
+                assert!(xdp(&mut case, &backend_fin).is_some())
+            } else {
+                _ = case.lab.sent(&client_fin)
             }
         }
         collect_notices(&mut case);
@@ -299,7 +309,8 @@ fn tunnel_entries_follow_the_configuration() {
     reconfigure(&mut case, |cluster| options(cluster, &|options| options.tunnel = Tunnel::Gre));
     assert_eq!(ends_after_change(&mut case), [ip(OWN_LIP_V6), case.server.ip()]);
 
-    let (lip, server) = (ip("2001:db8:9::2"), ip("2001:db8:1::2"));
+    let lip = ip("2001:db8:9::2");
+    let server = ip("2001:db8:1::2");
     reconfigure(&mut case, |cluster| {
         cluster.lips.remove(&ip(OWN_LIP_V6));
         cluster.lips.insert(lip, LipAssignment { owner: Some(ME), quarantined: false });
@@ -363,7 +374,7 @@ fn new_router_removes_only_the_entries_that_use_it() {
     let other = establish(&mut case, FullNat, Tcp).remove(1);
     let new =
         ForwardingTables::build(&case.cluster, ME, &|_| true, hops.into(), Some(&case.lab.tables));
-    case.lab.table.revalidate_flow_entries(&new);
+    case.lab.table.flow_entries().revalidate(&new);
     // A worker that still uses the old tables must not restore the entry.
     assert_eq!(case.lab.sent(&moved)[..6], MAC_ROUTER);
     case.lab.tables = new;
@@ -377,7 +388,7 @@ fn finished_flows_yield_their_entries_and_busy_flows_do_not() {
     for (is_v6, capacity) in [(false, 8), (true, 4)] {
         let mut case = Case::new(FullNat, (is_v6, is_v6), ListenerOptions::default());
         let table = SessionTable::seeded(1_000, 500, ME, 1, 1);
-        table.set_fast_lane(FastLane::without_program_for(1, [7; 4]).into());
+        table.flow_entries().set_fast_lane(FastLane::without_program_for(1, [7; 4]).into());
         let config = CoreConfig::for_workers(1_000, 1);
         case.lab = Lab::with_table(table.into(), tables_of(&case.cluster), config);
         let open = |case: &mut Case, protocol| {

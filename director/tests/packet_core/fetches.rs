@@ -15,12 +15,13 @@ use super::support::*;
 /// Returns a director that stores no shard and has the default limits. Its cluster has not changed for a long time.
 fn outsider() -> Lab {
     let config = CoreConfig { unix_ms_at_zero: 1_000, ..CoreConfig::for_workers(40_000, 1) };
-    let (mut lab, mut cluster) = (Lab::with_config(40_000, config), cluster());
+    let mut lab = Lab::with_config(40_000, config);
+    let mut cluster = cluster();
     cluster.listeners.get_mut("game").unwrap().spec.new_udp = NewUdp::Schedule;
     lab.install(&cluster);
     lab.skip_counter_slot_checks();
     lab.table.set_cluster(&cluster.bucket_key, &cluster.shards);
-    lab.table.set_stored_shards(ShardSet::NONE);
+    lab.table.shards().set_stored(ShardSet::NONE);
     lab
 }
 
@@ -34,16 +35,18 @@ fn replicated(udp: bool) -> RemoteSession {
 }
 
 fn request(from: SocketAddrV4, udp: bool) -> Vec<u8> {
-    match udp {
-        true => Packet::udp(from, at(VIP, GAME)).bytes(),
-        false => Packet::tcp(from, at(VIP, WEB), ACK, 101, 501).bytes(),
+    if udp {
+        Packet::udp(from, at(VIP, GAME)).bytes()
+    } else {
+        Packet::tcp(from, at(VIP, WEB), ACK, 101, 501).bytes()
     }
 }
 
 #[test]
 fn slow_fetch_keeps_backend_and_local_port() {
     for udp in [false, true] {
-        let (mut lab, real) = (outsider(), replicated(udp));
+        let mut lab = outsider();
+        let real = replicated(udp);
         assert_eq!(lab.process_one(&request(real.client, udp)).0, Verdict::Parked);
         let query = lab.take_queries()[0];
         lab.advance_ms(200);
@@ -60,7 +63,7 @@ fn only_queries_for_other_shards_are_fetches() {
     let shard = cluster().shards.shard(real.record.bucket(&KEY));
     for (stored, fetches) in [(ShardSet::NONE.with(shard), 0), (ShardSet::ALL.without(shard), 2)] {
         let mut lab = outsider();
-        lab.table.set_stored_shards(stored);
+        lab.table.shards().set_stored(stored);
         lab.batch(&[request(real.client, false), reply.clone()]);
         assert_eq!(lab.take_queries().iter().filter(|query| query.is_fetch).count(), fetches);
     }
@@ -69,7 +72,8 @@ fn only_queries_for_other_shards_are_fetches() {
 #[test]
 fn successful_fetches_use_no_budget() {
     for udp in [false, true] {
-        let (mut lab, mut record) = (outsider(), replicated(udp).record);
+        let mut lab = outsider();
+        let mut record = replicated(udp).record;
         // If fetches counted against the query budget, this loop would exhaust it, because all flows come from one
         // address and no time passes.
         for first in (2_000..12_000).step_by(2_000) {
@@ -88,7 +92,7 @@ fn successful_fetches_use_no_budget() {
 #[test]
 fn busy_flows_leave_room_for_other_fetches() {
     let mut lab = outsider();
-    lab.table.set_shards_with_quorum(ShardSet::ALL);
+    lab.table.shards().set_with_quorum(ShardSet::ALL);
     for port in 1..=200 {
         lab.batch(&vec![request(at(CLIENT, port), true); 32]);
     }
@@ -120,14 +124,17 @@ fn floods_cause_a_bounded_number_of_fetches() {
 
 #[test]
 fn flow_keeps_its_session_during_a_flood_of_datagrams() {
-    let (mut lab, real) = (outsider(), replicated(true));
+    let mut lab = outsider();
+    let real = replicated(true);
     let mut urgent = 0;
     for ms in 0..3_000 {
         lab.advance_ms(1);
         lab.batch(&(ms * 4..ms * 4 + 4).map(|n| request(forged(n), true)).collect::<Vec<_>>());
         let queries = lab.take_queries();
         urgent += queries.iter().filter(|query| ms >= 2_000 && !query.is_bulk).count();
-        queries.iter().for_each(|query| drop(lab.answer(MissAnswer::Denied { id: query.id })));
+        for query in queries.iter() {
+            lab.answer(MissAnswer::Denied { id: query.id });
+        }
     }
     assert!(urgent <= 1, "the fetches leave in bulk, unless two keys have the same hash");
     assert_eq!(lab.process_one(&request(real.client, true)).0, Verdict::Parked);
@@ -139,8 +146,9 @@ fn flow_keeps_its_session_during_a_flood_of_datagrams() {
 
 #[test]
 fn fetch_timeouts_shed_only_the_flood() {
-    let (mut lab, real) = (outsider(), replicated(true));
-    lab.table.set_shards_with_quorum(ShardSet::ALL);
+    let mut lab = outsider();
+    let real = replicated(true);
+    lab.table.shards().set_with_quorum(ShardSet::ALL);
     let flood = |lab: &mut Lab, batches: std::ops::Range<u32>, answer_ms| {
         for first in batches.map(|batch| batch * 100) {
             lab.batch(&(first..first + 100).map(|n| request(forged(n), true)).collect::<Vec<_>>());
@@ -183,8 +191,9 @@ fn fetch_timeouts_shed_only_the_flood() {
 #[test]
 fn late_fetch_opens_a_session_only_if_the_shard_is_unreachable() {
     for (quorum, sessions) in [(ShardSet::ALL, 0), (ShardSet::NONE, 1)] {
-        let (mut lab, real) = (outsider(), replicated(true));
-        lab.table.set_shards_with_quorum(quorum);
+        let mut lab = outsider();
+        let real = replicated(true);
+        lab.table.shards().set_with_quorum(quorum);
         lab.process_one(&request(real.client, true));
         lab.time_out();
         assert_eq!((lab.core.parked(), lab.table.sessions()), (0, sessions));
@@ -206,15 +215,17 @@ fn provisional_session_yields_only_to_replicated_session() {
     for (record, by_witness, yields) in
         [(&real.record, false, true), (&real.record, true, true), (&young, true, false)]
     {
-        let (mut lab, datagram) = (outsider(), request(real.client, true));
+        let mut lab = outsider();
+        let datagram = request(real.client, true);
         lab.process_one(&datagram);
         let query = lab.take_queries()[0];
         lab.advance_ms(250);
         let (local, backend) = verified_endpoints(&lab.time_out()[0].1);
         lab.sent(&Packet::udp(backend, local).bytes());
-        match by_witness {
-            true => lab.table.duplicate_found(record),
-            false => drop(lab.answer(found(&query, record))),
+        if by_witness {
+            lab.table.duplicate_found(record)
+        } else {
+            drop(lab.answer(found(&query, record)))
         }
         let expected = if yields { (real.local, real.backend) } else { (local, backend) };
         assert_eq!(verified_endpoints(&lab.sent(&datagram)), expected);
@@ -227,7 +238,7 @@ fn spent_budget_drops_a_moved_flow_but_not_a_new_one() {
         [(false, Verdict::Drop(DropReason::AskBudgetPrefix)), (true, Verdict::Transmit)]
     {
         let mut lab = outsider();
-        lab.table.set_shards_with_quorum(ShardSet::ALL);
+        lab.table.shards().set_with_quorum(ShardSet::ALL);
         // Exhaust the query budget. If `is_new`, use UDP packets: their queries find no session, so the director infers
         // that unknown UDP flows are new. Otherwise use TCP packets, which permit no such inference.
         lab.batch(&(1..=1_500).map(|port| request(at(CLIENT, port), is_new)).collect::<Vec<_>>());
@@ -255,14 +266,15 @@ fn moved_connection_survives_a_forged_syn() {
     lab.advance_ms(200);
     let sent = lab.sent(&request(real.client, false));
     assert_eq!(verified_endpoints(&sent), (real.local, real.backend));
-    assert!(lab.table.next_reset().is_some(), "the forged handshake ends");
-    lab.table.learn(&forged, lab.now_ns / MS);
+    assert!(lab.table.duplicates().next_reset().is_some(), "the forged handshake ends");
+    lab.table.duplicates().learn(&forged, lab.now_ns / MS);
     assert_eq!(lab.table.session_of(real.client, real.vip).incarnation, real.record.incarnation);
 }
 
 #[test]
 fn dnat_upload_continues_without_the_syn_ack() {
-    let (mut lab, mut cluster) = (outsider(), cluster());
+    let mut lab = outsider();
+    let mut cluster = cluster();
     cluster.listeners.get_mut("web").unwrap().spec.mode = ForwardingMode::Dnat;
     lab.install(&cluster);
     let segment =

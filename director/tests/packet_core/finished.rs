@@ -70,9 +70,10 @@ impl Director {
 
     pub fn wait(&mut self, ms: u64) {
         self.lab.advance_ms(ms);
-        let (table, now_ms) = (&self.lab.table, self.lab.now_ns / MS);
-        let (policy, mut changes) =
-            (SweepPolicy { quorum: self.quorum, ..SweepPolicy::STEADY }, Vec::new());
+        let table = &self.lab.table;
+        let now_ms = self.lab.now_ns / MS;
+        let policy = SweepPolicy { quorum: self.quorum, ..SweepPolicy::STEADY };
+        let mut changes = Vec::new();
         self.sweeper.step(table, &self.lab.tables, now_ms, &policy, 10_000, &mut changes);
         let mut reports = Vec::new();
         for (_, change) in changes {
@@ -85,7 +86,8 @@ impl Director {
             }
         }
         self.lab.core.take_young(|slot| {
-            reports.extend(table.young_record(slot, now_ms).map(|r| (r.key, r.flags)));
+            reports
+                .extend(table.registrations().young_record(slot, now_ms).map(|r| (r.key, r.flags)));
             true
         });
         let ends = reports.iter().filter(|(_, flags)| flags.has(SessionFlags::RESET));
@@ -130,7 +132,8 @@ pub fn clients(protocol: Protocol) -> Vec<SocketAddrV4> {
 #[test]
 fn replicated_closed_connections_yield_ports_in_turn() {
     for keeps_quorum in [true, false] {
-        let (mut director, clients) = (Director::new(1_000), clients(Protocol::Tcp));
+        let mut director = Director::new(1_000);
+        let clients = clients(Protocol::Tcp);
         let mut used = Vec::new();
         for (n, client) in clients.iter().enumerate() {
             if n == PORTS / 2 && !keeps_quorum {
@@ -155,7 +158,8 @@ fn answered_dns_and_ntp_flows_yield_ports() {
     for (port, quorum) in [(53, ShardSet::ALL), (123, ShardSet::NONE)] {
         let mut director = Director { quorum, ..Director::with_udp_port(1_000, port) };
         let scripts = ["qr", "qqrr", "q", "qqr"];
-        let (clients, mut used) = (clients(Protocol::Udp), Vec::new());
+        let clients = clients(Protocol::Udp);
+        let mut used = Vec::new();
         for (client, script) in
             clients.iter().zip(scripts.into_iter().chain(std::iter::repeat("qr")))
         {
@@ -187,7 +191,8 @@ fn late_message_reaches_its_client_although_ports_ran_out() {
     // The burst exceeds the limit on young sessions that applies during a shortage of slots.
     for pause_ms in [100, 1] {
         let mut director = Director::with_udp_port(4_000, 5_683);
-        let (clients, mut used) = (clients(Protocol::Udp), Vec::new());
+        let clients = clients(Protocol::Udp);
+        let mut used = Vec::new();
         for client in &clients[..PORTS] {
             used.push(director.exchange(*client, "qr"));
             director.wait(pause_ms);
@@ -217,7 +222,8 @@ fn steady_queries_are_neither_flood_nor_replicated() {
 
 #[test]
 fn registration_displaces_earlier_flow_of_its_port() {
-    let (mut director, client) = (Director::new(1_000), at(CLIENT, 40_000));
+    let mut director = Director::new(1_000);
+    let client = at(CLIENT, 40_000);
     director.exchange(client, "qr");
     let table = &director.lab.table;
     let mut record = table.session_of(client, at(VIP, 53));
@@ -231,7 +237,8 @@ fn registration_displaces_earlier_flow_of_its_port() {
 
 #[test]
 fn stale_copy_never_forwards_data_of_next_client() {
-    let (mut owner, client) = (Director::new(1_000), at(CLIENT, 40_000));
+    let mut owner = Director::new(1_000);
+    let client = at(CLIENT, 40_000);
     let endpoints = owner.connect(client);
     owner.close(client, endpoints);
     owner.exchange(client, "qr");
@@ -246,9 +253,10 @@ fn stale_copy_never_forwards_data_of_next_client() {
             (copy.flags.with(flag), Addr::from_v4_octets(FOREIGN_LIP.octets()));
         copy.incarnation.creator = OTHER;
         let mut other = Director::new(1_000);
-        other.lab.table.install(&copy, START / MS).unwrap();
+        other.lab.table.remote().install(&copy, START / MS).unwrap();
         other.wait(2_000);
-        let (backend, local) = (endpoints.1, at(FOREIGN_LIP, copy.reply.dst_port));
+        let backend = endpoints.1;
+        let local = at(FOREIGN_LIP, copy.reply.dst_port);
         let packet = match port {
             53 => Packet::udp(backend, local),
             _ => Packet::tcp(backend, local, ACK, 0x4000_0000, 0x7000_0000),

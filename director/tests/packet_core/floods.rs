@@ -13,7 +13,8 @@ use super::support::*;
 /// Returns a lab with an established session, and the next packet of that session's client.
 fn with_session(config: CoreConfig) -> (Lab, Vec<u8>) {
     let mut lab = Lab::with_config(4_000, config);
-    let (client, vip) = (at(CLIENT, 40_000), at(VIP, WEB));
+    let client = at(CLIENT, 40_000);
+    let vip = at(VIP, WEB);
     let sent = lab.sent(&Packet::tcp(client, vip, SYN, 1, 0).bytes());
     let (local, backend) = verified_endpoints(&sent);
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, 7, 2).bytes());
@@ -54,13 +55,15 @@ fn unknown_packet_flood_is_rate_limited_and_spares_known_sessions() {
             batch_with(&mut lab, &known, |n| {
                 let number = step.wrapping_mul(BATCH as u16).wrapping_add(n);
                 let [a, b] = number.to_be_bytes();
-                let ip = match one_prefix {
-                    true => std::net::Ipv4Addr::new(198, 51, 100, b),
-                    false => std::net::Ipv4Addr::new(11, a, b, 1),
+                let ip = if one_prefix {
+                    std::net::Ipv4Addr::new(198, 51, 100, b)
+                } else {
+                    std::net::Ipv4Addr::new(11, a, b, 1)
                 };
                 // Register each key, so that only the query budget limits these queries. Unregistered keys would also
                 // be subject to a second limit, on queries that find no session.
-                let (from, mut record) = (at(ip, 1_024 + number % 60_000), record.clone());
+                let from = at(ip, 1_024 + number % 60_000);
+                let mut record = record.clone();
                 (record.key.src, record.key.src_port) =
                     (std::net::IpAddr::from(ip).into(), from.port());
                 holdfast_schema::session::SessionSink::registered(&*table, &[record]);
@@ -86,7 +89,8 @@ fn unknown_packet_flood_is_rate_limited_and_spares_known_sessions() {
 #[test]
 fn syn_flood_does_not_delay_known_sessions() {
     let (mut lab, known) = with_session(CoreConfig::for_workers(4_000, 1));
-    let (mut queued, mut room) = (0, 500);
+    let mut queued = 0;
+    let mut room = 500;
     for step in 0..200u16 {
         lab.advance_ms(1);
         let verdicts = batch_with(&mut lab, &known, |n| {

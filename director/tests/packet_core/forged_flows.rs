@@ -81,7 +81,8 @@ fn flushed(lab: &Lab) -> usize {
 }
 
 fn proposed(lab: &Lab, policy: &SweepPolicy<'_>) -> usize {
-    let (mut sweeper, mut changes) = (Sweeper::new(&lab.table), Vec::new());
+    let mut sweeper = Sweeper::new(&lab.table);
+    let mut changes = Vec::new();
     for _ in 0..2 {
         sweeper.step(&lab.table, &lab.tables, lab.now_ns / MS, policy, 10_000, &mut changes);
     }
@@ -90,7 +91,8 @@ fn proposed(lab: &Lab, policy: &SweepPolicy<'_>) -> usize {
 
 #[test]
 fn udp_flood_spares_table_witnesses_and_store() {
-    let (mut lab, client) = (replicating(ForwardingMode::FullNat), at(CLIENT, 40_000));
+    let mut lab = replicating(ForwardingMode::FullNat);
+    let client = at(CLIENT, 40_000);
     flood(&mut lab, 0..1_000);
     let endpoints = exchange(&mut lab, client);
     exchange(&mut lab, client);
@@ -115,8 +117,13 @@ fn listeners_share_the_limit_only_if_their_sum_exceeds_it() {
             lab.sent(&Packet::tcp(forged(n), at(VIP, WEB), SYN, 1, 0).bytes());
             lab.sent(&Packet::tcp(forged(n), at(VIP, WEB), ACK, 2, 1).bytes());
         }
-        let flooded =
-            || lab.tables.listeners().iter().filter(|l| lab.table.has_flood_of_flows(l.id)).count();
+        let flooded = || {
+            lab.tables
+                .listeners()
+                .iter()
+                .filter(|l| lab.table.tentative().has_flood_of_flows(l.id))
+                .count()
+        };
         assert_eq!(flooded(), 0, "each listener is below the limit until the sweep divides it");
         proposed(&lab, &SweepPolicy::STEADY);
         assert_eq!(flooded(), expected);
@@ -172,7 +179,7 @@ fn dnat_replies_at_other_director_are_not_replicated() {
         let (client, backend) = verified_endpoints(&sent);
         let mut record = None;
         owner.core.take_young(|slot| {
-            record = owner.table.young_record(slot, START / MS);
+            record = owner.table.registrations().young_record(slot, START / MS);
             true
         });
         other.process_one(&Packet::udp(backend, client).bytes());

@@ -126,16 +126,18 @@ fn spent_allowance_is_sampled_until_a_session_is_found() {
 #[test]
 fn witness_takes_over_at_once_during_flood() {
     for (packet, udp) in [ack, repeated_ack, datagram].into_iter().zip([false, false, true]) {
-        let (mut flood, real) = (Flood::start(packet), remote_session(40_000, udp));
+        let mut flood = Flood::start(packet);
+        let real = remote_session(40_000, udp);
         // Use the client's key as the reply key too. With two different keys, the second fingerprint could evict the
         // first.
         flood
             .lab
             .table
             .registered(&[SessionRecord { reply: real.record.key, ..real.record.clone() }]);
-        let next = match udp {
-            true => Packet::udp(real.client, real.vip),
-            false => Packet::tcp(real.client, real.vip, ACK, 101, 501),
+        let next = if udp {
+            Packet::udp(real.client, real.vip)
+        } else {
+            Packet::tcp(real.client, real.vip, ACK, 101, 501)
         };
         assert!(flood.takes_over(&next.bytes(), &real.record));
     }
@@ -177,7 +179,8 @@ fn keys_of_ended_connections_cause_few_queries() {
 
 #[test]
 fn sender_of_real_fragments_keeps_its_queries() {
-    let (mut flood, real) = (Flood::start(fragment), remote_session(40_000, true));
+    let mut flood = Flood::start(fragment);
+    let real = remote_session(40_000, true);
     flood.lab.process_one(&later_fragment(real.client, 0));
     flood.run(200);
     for id in 1..200 {

@@ -9,7 +9,7 @@ use holdfast_director::core::Verdict;
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_schema::session::{DirectionState, SessionFlags, SessionSink};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::support::packet::*;
 use super::support::*;

@@ -92,11 +92,9 @@ impl Reassembler {
                 "the IP checksum is wrong"
             );
             assert_eq!(header.payload_len().unwrap() as usize, payload.len());
-            let (id, offset, more) = (
-                header.identification.into(),
-                header.fragment_offset.byte_offset(),
-                header.more_fragments,
-            );
+            let id = header.identification.into();
+            let offset = header.fragment_offset.byte_offset();
+            let more = header.more_fragments;
             (header.more_fragments, header.fragment_offset) = (false, IpFragOffset::ZERO);
             let mut whole = ethernet.to_vec();
             header.write(&mut whole).unwrap();
@@ -144,7 +142,8 @@ fn forward_all(lab: &mut Lab, frames: &[Vec<u8>]) -> Vec<Vec<u8>> {
 /// Passes these fragments to the director, and returns the single packet that is reassembled from its output.
 #[track_caller]
 fn forward_and_reassemble(lab: &mut Lab, frames: &[Vec<u8>]) -> ParsedPacket {
-    let (out, mut receiver) = (forward_all(lab, frames), Reassembler::default());
+    let out = forward_all(lab, frames);
+    let mut receiver = Reassembler::default();
     assert_eq!(out.len(), frames.len(), "{:?}", lab.counters());
     let mut whole: Vec<ParsedPacket> = out.iter().filter_map(|frame| receiver.add(frame)).collect();
     assert_eq!(whole.len(), 1);
@@ -364,7 +363,8 @@ fn missing_udp_checksum_is_computed_before_fragmenting() {
     let whole = write(&case.to_vip(Protocol::Udp, (0, 0, 0), &payload[..1_472]));
     let mut whole = split(&whole, 5, 1_480);
     whole[0][40..42].fill(0);
-    let (output, mut receiver) = (forward_all(&mut case.lab, &whole), Reassembler::default());
+    let output = forward_all(&mut case.lab, &whole);
+    let mut receiver = Reassembler::default();
     let got: Vec<ParsedPacket> = output.iter().filter_map(|frame| receiver.add(frame)).collect();
     assert_eq!((output.len(), &got[0].payload[..]), (2, &payload[..1_472]));
     // If the datagram arrives in fragments, the checksum cannot be computed. The first fragment is dropped, and nothing
@@ -442,7 +442,8 @@ fn wait_for_first_fragment_is_limited_in_time_and_space() {
     let mut lab = Lab::new();
     let datagram = |client: u8, len: usize| {
         let src = ([198, 51, 100, client], 4_000).into();
-        let (dst, protocol) = ((VIP, DNS).into(), Protocol::Udp);
+        let dst = (VIP, DNS).into();
+        let protocol = Protocol::Udp;
         write(&PacketSpec { src, dst, protocol, tcp: (0, 0, 0), payload: &vec![1; len] })
     };
     let last = |client: u8, id: u32| split(&datagram(client, 2_000), id, FRAGMENT_BYTES).remove(1);
@@ -535,13 +536,15 @@ fn interleaved_fragments_of_many_flows_reassemble() {
     for ipv6 in [false, true] {
         let mut case = Case::new(ForwardingMode::FullNat, (ipv6, ipv6), ListenerOptions::default());
         for round in 0..50 {
-            let (mut expected, mut frames) = (Vec::new(), Vec::new());
+            let mut expected = Vec::new();
+            let mut frames = Vec::new();
             for flow in 1..=5 {
                 let bytes = 1_500 + random(6_000);
                 let payload: Vec<u8> = (0..bytes).map(|_| random(256) as u8).collect();
-                let client: IpAddr = match ipv6 {
-                    true => [0x2001, 0xdb8, 0x51, 0, 0, 0, 0, flow].into(),
-                    false => [198, 51, 100, flow as u8].into(),
+                let client: IpAddr = if ipv6 {
+                    [0x2001, 0xdb8, 0x51, 0, 0, 0, 0, flow].into()
+                } else {
+                    [198, 51, 100, flow as u8].into()
                 };
                 let client = SocketAddr::new(client, 10_000);
                 let sent =
@@ -575,7 +578,8 @@ fn colliding_ip_identifications_are_made_distinct() {
     let mut receiver = Reassembler::default();
     let parts: Vec<Vec<Vec<u8>>> = (1..=60)
         .map(|client| {
-            let (src, dst) = (([198, 51, 100, client], 4_000).into(), (VIP, DNS).into());
+            let src = ([198, 51, 100, client], 4_000).into();
+            let dst = (VIP, DNS).into();
             let sent =
                 PacketSpec { src, dst, protocol: Protocol::Udp, tcp: (0, 0, 0), payload: &payload };
             split(&write(&sent), 7, FRAGMENT_BYTES)

@@ -83,7 +83,7 @@ impl Director {
         change(cluster);
         lab.tables =
             ForwardingTables::build(cluster, ME, &|_| true, next_hops(), Some(&lab.tables));
-        lab.table.configure(lab.tables.configured());
+        lab.table.removal().configure(lab.tables.configured());
         self.review_after_ms(0, true);
     }
 
@@ -107,8 +107,8 @@ impl Director {
     #[track_caller]
     fn forwards_after(&mut self, frame: &[u8], answer: impl FnOnce(u64) -> MissAnswer) -> bool {
         assert_eq!(self.0.lab.process_one(frame).0, Verdict::Parked);
-        let (id, before) =
-            (self.0.lab.take_queries()[0].id, self.0.lab.counters().forwarded_packets());
+        let id = self.0.lab.take_queries()[0].id;
+        let before = self.0.lab.counters().forwarded_packets();
         assert_eq!(self.0.lab.answer(answer(id)).len(), 1);
         self.0.lab.counters().forwarded_packets() > before
     }
@@ -126,8 +126,8 @@ impl Director {
 fn ack_of_a_forwarded_syn_opens_the_session_without_a_query() {
     for (mode, is_v6) in [Dnat, DsrL2, DsrTunnel].into_iter().flat_map(|m| [(m, false), (m, true)])
     {
-        let (mut calm, mut director) =
-            (Director::new(mode, is_v6), Director::new(mode, is_v6).flooded());
+        let mut calm = Director::new(mode, is_v6);
+        let mut director = Director::new(mode, is_v6).flooded();
         for (tcp, session) in [(OPEN, None), (OPEN, None), (COMPLETE, Some((FIRST, 100)))] {
             let frame = director.request(tcp, b"");
             assert_eq!(director.0.lab.sent(&frame), calm.0.lab.sent(&frame));
@@ -294,7 +294,8 @@ fn ack_chooses_between_two_backends_that_answered() {
         let flood = &director.0.lab.tables.listener_by_id(LISTENER).unwrap().flood;
         (1..9).for_each(|s| flood.review(s * 1_000));
         director.forwards(&[OPEN]);
-        let (src, dst) = ("10.1.0.2:8080".parse().unwrap(), director.0.client);
+        let src = "10.1.0.2:8080".parse().unwrap();
+        let dst = director.0.client;
         let second =
             PacketSpec { src, dst, protocol: Tcp, tcp: (SYN | ACK, 1 << 30, 101), payload: b"" };
         for reply in [director.reply(ACCEPT, b""), write(&second)] {
@@ -361,7 +362,8 @@ fn forged_dnat_handshakes_become_tentative() {
         let frames = [OPEN, COMPLETE].map(|tcp| write(&case.to_vip(Tcp, tcp, b"")));
         case.lab.batch(&frames);
     }
-    let (table, key) = (case.lab.table.clone(), case.session(Tcp).unwrap().key);
+    let table = case.lab.table.clone();
+    let key = case.session(Tcp).unwrap().key;
     let Lookup::Found(slot, _) = table.lookup(&key) else { panic!() };
     assert!(table.session(slot).is_tentative());
     case.lab.sent(&write(&case.to_vip(Tcp, COMPLETE, b"GET")));
@@ -371,7 +373,8 @@ fn forged_dnat_handshakes_become_tentative() {
 #[test]
 fn overloaded_worker_sheds_the_first_syn_ack_in_a_confirmed_flood() {
     let mut director = Director::new(Dnat, false);
-    let (reply, lab) = (director.reply(ACCEPT, b""), &mut director.0.lab);
+    let reply = director.reply(ACCEPT, b"");
+    let lab = &mut director.0.lab;
     lab.core.note_received(lab.now_ns, BATCH);
     lab.advance_ms(100);
     let are_shed = [1_000, 2_000, 3_000].map(|now_ms| {

@@ -343,7 +343,7 @@ fn expired_ttl_gets_rate_limited_icmp_error() {
 
 #[test]
 fn missing_route_does_not_abort_a_handshake() {
-    let mut lab = Lab::new();
+    let mut lab = Lab::without_retries();
     let syn = lab.sent(&Packet::tcp(at(CLIENT, 40_000), at(VIP, WEB), SYN, 1, 0).bytes());
     let (local, backend) = verified_endpoints(&syn);
     let error = |code| {

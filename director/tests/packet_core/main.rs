@@ -4,6 +4,7 @@
 //! The packet core is the part of a worker that decides what happens to each frame; it performs no I/O.
 
 mod access_lists;
+mod access_log;
 mod admission;
 mod arbitrary_input;
 mod backend_counters;
@@ -37,6 +38,7 @@ mod misses;
 mod modes;
 mod new_udp_flows;
 mod no_allocation;
+mod outcomes;
 mod path_mtu;
 mod properties;
 mod proxy_mac;

@@ -43,7 +43,8 @@ fn open_remotely(port: u16, udp: bool, answered: bool) -> RemoteSession {
         lip.owner = Some(if *ip == std::net::IpAddr::V4(FOREIGN_LIP) { ME } else { OTHER });
     }
     other.tables = tables_of(&cluster);
-    let (client, vip) = (at(CLIENT, port), at(VIP, if udp { GAME } else { WEB }));
+    let client = at(CLIENT, port);
+    let vip = at(VIP, if udp { GAME } else { WEB });
     let first = if udp { Packet::udp(client, vip) } else { Packet::tcp(client, vip, SYN, 100, 0) };
     if udp {
         // The listener has `new-udp = "ask"`, and no other director has the flow.
@@ -121,9 +122,12 @@ fn packets_wait_for_the_answer_and_leave_in_order() {
         let released = lab.answer(found(&queries[0], &remote.record));
         let expected: Vec<_> = packets
             .iter()
-            .map(|packet| match reply {
-                true => packet.forwarded(remote.vip, remote.client).bytes(),
-                false => packet.forwarded(remote.local, remote.backend).bytes(),
+            .map(|packet| {
+                if reply {
+                    packet.forwarded(remote.vip, remote.client).bytes()
+                } else {
+                    packet.forwarded(remote.local, remote.backend).bytes()
+                }
             })
             .map(|bytes| (Verdict::Transmit, bytes))
             .collect();
@@ -159,8 +163,8 @@ fn packet_is_dropped_if_its_result_is_lost() {
 
 #[test]
 fn only_second_query_can_reset_the_client() {
-    let (mut lab, packet) =
-        (Lab::new(), Packet::tcp(at(CLIENT, 1), at(VIP, WEB), ACK, 1, 1).bytes());
+    let mut lab = Lab::new();
+    let packet = Packet::tcp(at(CLIENT, 1), at(VIP, WEB), ACK, 1, 1).bytes();
     for (kind, verdict) in [
         (MissKind::Tcp, Verdict::Drop(DropReason::DeniedOnce)),
         (MissKind::Reset, Verdict::Transmit),
@@ -284,7 +288,8 @@ pub(super) fn send_and_deny(lab: &mut Lab, packet: &[u8]) -> Vec<(Verdict, Vec<u
 /// Tests the reset for each kind of denied TCP segment (RFC 9293 section 3.10.7.1).
 #[test]
 fn second_denial_resets_the_connection() {
-    let (client, vip) = (at(CLIENT, 44_004), at(VIP, WEB));
+    let client = at(CLIENT, 44_004);
+    let vip = at(VIP, WEB);
     for (flags, seq, ack, payload, answer) in [
         (ACK, 1_000, 2_000, 0, Some((RST, 2_000, 0))),
         (ACK | PSH, 1_000, 2_000, 9, Some((RST, 2_000, 0))),
@@ -334,7 +339,8 @@ fn second_denial_resets_the_connection() {
 
 #[test]
 fn denial_is_cached_for_100_ms_or_until_session_opens() {
-    let (client, vip) = (at(CLIENT, 44_005), at(VIP, WEB));
+    let client = at(CLIENT, 44_005);
+    let vip = at(VIP, WEB);
     let packet = Packet::tcp(client, vip, ACK, 1, 1).bytes();
     let mut lab = Lab::new();
     send_and_deny(&mut lab, &packet);
@@ -410,7 +416,8 @@ fn single_denial_causes_no_reset() {
 /// denied. The two denials must not add up to a reset.
 #[test]
 fn denial_does_not_carry_over_to_the_next_connection() {
-    let (client, vip) = (at(CLIENT, 44_016), at(VIP, WEB));
+    let client = at(CLIENT, 44_016);
+    let vip = at(VIP, WEB);
     let last = Packet::tcp(client, vip, ACK, 1_000, 1 << 30).bytes();
     let next = Packet::tcp(client, vip, ACK, 2_000, 1 << 31).bytes();
     let once = Verdict::Drop(DropReason::DeniedOnce);
@@ -591,7 +598,9 @@ fn number_of_parked_packets_is_limited() {
 
 #[test]
 fn client_is_reset_once_its_session_stays_unreachable() {
-    let (mut lab, client, vip) = (Lab::new(), at(CLIENT, 44_007), at(VIP, WEB));
+    let mut lab = Lab::new();
+    let client = at(CLIENT, 44_007);
+    let vip = at(VIP, WEB);
     let packet = Packet::tcp(client, vip, ACK, 1, 9).bytes();
     let dropped = (Verdict::Drop(DropReason::MissUnknown), packet.clone());
     let reset = Packet::tcp(vip, client, RST, 9, 0).generated_by_director(true).bytes();

@@ -144,12 +144,11 @@ fn icmp_errors_are_translated_between_families() {
             (&at_backend, ipv6.1, case.client, case.vip, ipv6.0, ipv6.1),
         ] {
             let router = ip(if router { "2001:db8:ff::1" } else { "172.16.5.1" });
-            let (v4, v6) = (
+            let v4 =
                 Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::FragmentationNeeded {
                     next_hop_mtu: 1_400,
-                }),
-                Icmpv6Type::PacketTooBig { mtu: 1_400 },
-            );
+                });
+            let v6 = Icmpv6Type::PacketTooBig { mtu: 1_400 };
             let error = error_about(undelivered, router, (v4, v6));
             let got = case.lab.sent(&error);
             let sliced = SlicedPacket::from_ethernet(&got).unwrap();
@@ -169,7 +168,8 @@ fn icmp_errors_are_translated_between_families() {
                 (NetSlice::Ipv6(net), TransportSlice::Icmpv6(icmp)) => {
                     assert_eq!(IpAddr::V6(net.header().source_addr()), peer.ip());
                     assert_eq!(IpAddr::V6(net.header().destination_addr()), sender.ip());
-                    let (src, dst) = (net.header().source(), net.header().destination());
+                    let src = net.header().source();
+                    let dst = net.header().destination();
                     assert!(icmp.is_checksum_valid(src, dst));
                     let Icmpv6Type::PacketTooBig { mtu } = icmp.icmp_type() else {
                         panic!("{:?}", icmp.icmp_type())
@@ -258,13 +258,12 @@ fn ipv6_vip_answers_echo_and_resets_unknown_sessions() {
         let id = case.lab.take_queries()[0].id;
         let released = case.lab.answer(MissAnswer::Denied { id });
         assert_eq!(released.len(), 1);
-        match last {
-            false => assert_eq!(released[0].0, Verdict::Drop(DropReason::DeniedOnce)),
-            true => {
-                let reset = read(&released[0].1);
-                assert_eq!((reset.src, reset.dst), (case.vip, case.client));
-                assert_eq!(reset.tcp, (RST, 77, 0));
-            }
+        if last {
+            let reset = read(&released[0].1);
+            assert_eq!((reset.src, reset.dst), (case.vip, case.client));
+            assert_eq!(reset.tcp, (RST, 77, 0));
+        } else {
+            assert_eq!(released[0].0, Verdict::Drop(DropReason::DeniedOnce))
         }
         case.lab.advance_ms(1_200);
     }
@@ -303,7 +302,8 @@ fn dnat_client_never_gets_backend_on_its_own_host() {
         [false, true].into_iter().flat_map(|ipv6| [(ipv6, Protocol::Tcp), (ipv6, Protocol::Udp)])
     {
         let mut case = Case::new(ForwardingMode::Dnat, (ipv6, ipv6), ListenerOptions::default());
-        let (own, vip) = (case.server.ip(), case.vip);
+        let own = case.server.ip();
+        let vip = case.vip;
         let syn = |port| {
             write(&PacketSpec {
                 src: (own, port).into(),
@@ -398,7 +398,7 @@ fn client_port_is_reusable_for_another_vip_after_dnat_session_closes() {
         assert_eq!(read(&case.lab.sent(&answer)).src, second);
         assert_eq!(case.session(Protocol::Tcp), None);
         // Replication may still deliver the closed session, but it must not be installed again.
-        assert!(case.lab.table.install(&closed, case.lab.now_ns / MS).is_err());
+        assert!(case.lab.table.remote().install(&closed, case.lab.now_ns / MS).is_err());
         assert_eq!(read(&case.lab.sent(&answer)).src, second);
     }
 }
@@ -429,16 +429,19 @@ fn tunnels_over_ipv6_have_one_flow_label_per_flow() {
 /// still has the closed session for the first VIP.
 #[test]
 fn dnat_reply_uses_new_session_despite_matching_closed_session() {
-    let ((mut case, second), (mut other, _)) =
-        (dnat_with_two_vips(false), dnat_with_two_vips(false));
-    CONNECTION.into_iter().for_each(|segment| send(&mut case, segment));
+    let (mut case, second) = dnat_with_two_vips(false);
+    let (mut other, _) = dnat_with_two_vips(false);
+    for segment in CONNECTION {
+        send(&mut case, segment);
+    }
     let closed = case.session(Protocol::Tcp).unwrap();
-    other.lab.table.install(&closed, other.lab.now_ns / MS).unwrap();
+    other.lab.table.remote().install(&closed, other.lab.now_ns / MS).unwrap();
     other.vip = second;
     send(&mut other, (false, (SYN, 7_000, 0)));
     let answer = from_backend(&case, (SYN | ACK, 50_000, 7_001));
     assert_eq!(case.lab.process_one(&answer).0, Verdict::Parked);
-    let (id, record) = (case.lab.take_queries()[0].id, other.session(Protocol::Tcp).unwrap());
+    let id = case.lab.take_queries()[0].id;
+    let record = other.session(Protocol::Tcp).unwrap();
     let released = case.lab.answer(MissAnswer::Found { id, record });
     assert_eq!((released[0].0, read(&released[0].1).src), (Verdict::Transmit, second));
 }
@@ -455,13 +458,14 @@ fn dnat_outside_shard_respects_replicated_reply_key() {
         [(true, Verdict::Drop(DropReason::NoFreePort)), (false, Verdict::Transmit)]
     {
         let mut lab = dnat_with_two_vips(false).0.lab;
-        lab.table.set_stored_shards(ShardSet::NONE);
+        lab.table.shards().set_stored(ShardSet::NONE);
         assert_eq!(lab.process_one(&syn).0, Verdict::Parked);
         let query = lab.take_queries()[0];
         assert_eq!(query.key, record.reply);
-        let released = lab.answer(match is_taken {
-            true => MissAnswer::Found { id: query.id, record: record.clone() },
-            false => MissAnswer::Denied { id: query.id },
+        let released = lab.answer(if is_taken {
+            MissAnswer::Found { id: query.id, record: record.clone() }
+        } else {
+            MissAnswer::Denied { id: query.id }
         });
         assert_eq!(released[0].0, expected);
     }
@@ -470,6 +474,6 @@ fn dnat_outside_shard_respects_replicated_reply_key() {
 #[test]
 fn unambiguous_dnat_outside_shard_needs_no_query() {
     let mut case = Case::new(ForwardingMode::Dnat, (false, false), ListenerOptions::default());
-    case.lab.table.set_stored_shards(ShardSet::NONE);
+    case.lab.table.shards().set_stored(ShardSet::NONE);
     send(&mut case, CONNECTION[0]);
 }

@@ -73,7 +73,7 @@ fn remote_sessions() -> Vec<SessionRecord> {
     let ports = (0..FLOWS).flat_map(|n| [30_000 + n, 40_000 + n]);
     ports.for_each(|port| drop(other.sent(&syn(port))));
     let mut all = Vec::new();
-    other.table.for_each(other.now_ns / MS, |record, _| {
+    other.table.inspection().for_each(other.now_ns / MS, |record, _| {
         let mut record = record.clone();
         (record.incarnation.creator, record.owner) = (OTHER, OTHER);
         if record.key.src_port < 40_000 {
@@ -91,7 +91,8 @@ fn remote_sessions() -> Vec<SessionRecord> {
 
 #[test]
 fn access_lists_do_not_allocate() {
-    let (mut bench, mut cluster) = (Bench::new(), cluster());
+    let mut bench = Bench::new();
+    let mut cluster = cluster();
     let deny = vec!["198.51.100.8/29".parse().unwrap()].into();
     cluster.listeners.get_mut("web").unwrap().spec.options.deny = deny;
     bench.lab.install(&cluster);
@@ -99,6 +100,26 @@ fn access_lists_do_not_allocate() {
         |host| Packet::tcp(at([198, 51, 100, host].into(), 999), at(VIP, WEB), SYN, 1, 0).bytes();
     let sent = bench.process(&(1..=100).map(syn).collect::<Vec<_>>());
     assert_eq!((sent.iter().flatten().count(), bench.allocated), (92, 0));
+}
+
+#[test]
+fn access_log_does_not_allocate() {
+    let mut bench = Bench::new();
+    bench.lab.install(&crate::access_log::logging_cluster());
+    let from_client = |port, flags, seq, ack| {
+        Packet::tcp(at(CLIENT, port), at(VIP, WEB), flags, seq, ack).bytes()
+    };
+    let syns = bench.process(&Vec::from_iter((1..=50).map(|port| from_client(port, SYN, 1, 0))));
+    let answers = syns.iter().flatten().map(|syn| {
+        let (local, backend) = verified_endpoints(syn);
+        Packet::tcp(backend, local, SYN | ACK, 9, 2).bytes()
+    });
+    bench.process(&Vec::from_iter(answers));
+    for flags in [ACK, RST] {
+        bench.process(&Vec::from_iter((1..=50).map(|port| from_client(port, flags, 2, 10))));
+    }
+    let reports = std::iter::from_fn(|| bench.lab.table.access_log().next());
+    assert_eq!((reports.count(), bench.allocated), (50, 0));
 }
 
 struct Bench {
@@ -296,12 +317,14 @@ fn the_packet_path_allocates_nothing() {
                 std::net::SocketAddr::V4(address) => address,
                 other => panic!("{other} is not IPv4"),
             };
-            let (from, to) = (v4(record.reply.source()), v4(record.reply.destination()));
+            let from = v4(record.reply.source());
+            let to = v4(record.reply.destination());
             Packet::tcp(from, to, SYN | ACK, 9, 1 << 20).bytes()
         })
         .collect();
     for packets in [flows(&refuted), flows(&far), new_syn_acks] {
         bench.lab.advance_ms(1_000);
+        bench.poll();
         assert!(bench.process(&packets).iter().all(Option::is_none));
         assert_eq!(bench.take_queries(), usize::from(FLOWS));
         assert_eq!(bench.deny_all(), usize::from(FLOWS));
@@ -390,7 +413,8 @@ fn probing_and_resetting_expired_sessions_allocates_nothing() {
     let mut sweeper = Sweeper::new(&bench.lab.table);
     let policy = SweepPolicy::STEADY;
     let mut probed = 0;
-    for wait_ms in [900_000, 2_000] {
+    // The backends are silent for 13 rounds. The last round probes both ends, whose replies then cause resets.
+    for wait_ms in [900_000, 2_000].into_iter().chain([5_000; 13]) {
         bench.lab.advance_ms(wait_ms);
         let Lab { core, table, tables, now_ns, .. } = &mut bench.lab;
         sweeper.step(table, tables, *now_ns / MS, &policy, 10_000, &mut Vec::new());
@@ -400,17 +424,11 @@ fn probing_and_resetting_expired_sessions_allocates_nothing() {
             bench.allocated += counting::count() - before;
         }
     }
-    assert_eq!(probed, 4 * FLOWS);
+    assert_eq!(probed, 2 * 15 * FLOWS);
     let backends = ends.iter().map(|&(local, backend)| Packet::tcp(backend, local, ACK, 10, 2));
     let backends: Vec<_> = backends.map(|answer| answer.bytes()).collect();
     let clients = (0..ends.len()).map(|n| Packet::tcp(client(n), vip, ACK, 2, 10).bytes());
-    // The clients are silent until the backends have answered twice.
     bench.process(&backends);
-    bench.lab.advance_ms(1_000);
-    bench.process(&backends);
-    assert_eq!(bench.take_queries(), ends.len());
-    // Deny the queries, which means that no other director has received packets from the clients.
-    bench.deny_all();
     bench.process(&clients.collect::<Vec<_>>());
     let reset = |count| bench.lab.counters().count(count);
     let resets = (reset(Count::ExpiredClientsReset), reset(Count::ExpiredBackendsReset));

@@ -155,10 +155,11 @@ proptest! {
                 Step::Answer(known) => {
                     for query in lab.take_queries() {
                         let id = query.id;
-                        lab.answer(match known {
-                            true => MissAnswer::Denied { id },
-                            false => MissAnswer::Unknown { id },
-                        });
+                        lab.answer(if known {
+MissAnswer::Denied { id }
+} else {
+MissAnswer::Unknown { id }
+});
                     }
                 }
             }

@@ -3,7 +3,6 @@
 use holdfast_schema::cluster::{ListenerId, PROXY_GROUP};
 use holdfast_schema::config::ClientAddress;
 use holdfast_schema::flow::{FlowKey, Protocol};
-use holdfast_schema::format::Format;
 use holdfast_schema::proxy::HeaderKey;
 use holdfast_schema::session::SessionSink;
 
@@ -16,19 +15,14 @@ use super::support::packet::{ACK, SYN};
 const TCP: Protocol = Protocol::Tcp;
 const IPV4: (bool, bool) = (false, false);
 
-fn switch(case: &mut Case, format: Format) {
-    case.cluster.format = format;
-    case.lab.install(&case.cluster);
-}
-
 /// A director whose backend is a proxy.
-fn proxied(format: Format, ipv6: (bool, bool)) -> Case {
+fn proxied(ipv6: (bool, bool)) -> Case {
     let mut case = case(ClientAddress::ProxyV2, None, ipv6);
     let group = case.cluster.groups.remove("modes").unwrap();
     case.cluster.groups.insert(PROXY_GROUP.to_owned(), group);
     case.cluster.listeners.remove("modes-udp");
     case.cluster.listeners.get_mut("modes-tcp").unwrap().spec.group = PROXY_GROUP.to_owned();
-    switch(&mut case, format);
+    case.lab.install(&case.cluster);
     case
 }
 
@@ -47,7 +41,7 @@ fn header_with_mac(case: &Case) -> Vec<u8> {
 #[test]
 fn mss_and_shift_include_the_mac() {
     for ipv6 in family_pairs() {
-        let mut case = proxied(Format::ELEVENTH, ipv6);
+        let mut case = proxied(ipv6);
         let header = header_with_mac(&case);
         let len = header.len() as u32;
         case.client((SYN, 100, 0), b"");
@@ -60,7 +54,11 @@ fn mss_and_shift_include_the_mac() {
             assert_eq!(case.backend((ACK, 901 + n, 102 + len + n), b"y", &[]).0.tcp.2, 102 + n);
         }
         if ipv6 == IPV4 {
-            assert!(case.lab.table.is_in_fast_lane(&FlowKey::new(TCP, case.client, case.vip)));
+            assert!(case.lab.table.flow_entries().is_in_fast_lane(&FlowKey::new(
+                TCP,
+                case.client,
+                case.vip
+            )));
         }
     }
 }
@@ -68,22 +66,23 @@ fn mss_and_shift_include_the_mac() {
 #[test]
 fn other_backends_receive_no_mac() {
     let mut case = case(ClientAddress::ProxyV2, None, IPV4);
-    switch(&mut case, Format::ELEVENTH);
     handshake(&mut case);
     assert_eq!(case.client((ACK, 101, 901), b"").0.payload, proxy_header(&case));
 }
 
 #[test]
-fn session_keeps_its_header_across_the_switch() {
-    let mut case = proxied(Format::TENTH, IPV4);
-    handshake(&mut case);
-    switch(&mut case, Format::ELEVENTH);
-    assert_eq!(case.client((ACK, 101, 901), b"").0.payload, proxy_header(&case));
+fn session_without_a_mac_keeps_its_header() {
+    let mut first = case(ClientAddress::ProxyV2, None, IPV4);
+    handshake(&mut first);
+    let mut next = proxied(IPV4);
+    next.lab.table.created(&first.session(TCP).unwrap());
+    assert_eq!(next.client((ACK, 101, 901), b"").0.payload, proxy_header(&first));
 }
 
 #[test]
-fn lagging_director_repeats_the_same_header() {
-    let (mut first, mut next) = (proxied(Format::ELEVENTH, IPV4), proxied(Format::TENTH, IPV4));
+fn another_director_repeats_the_same_header() {
+    let mut first = proxied(IPV4);
+    let mut next = proxied(IPV4);
     handshake(&mut first);
     first.client((ACK, 101, 901), b"");
     next.lab.table.created(&first.session(TCP).unwrap());
@@ -91,21 +90,21 @@ fn lagging_director_repeats_the_same_header() {
 }
 
 #[test]
-fn cookie_leaves_room_for_mac_before_the_switch() {
+fn cookie_leaves_room_for_mac() {
     let mss = |case: Case| {
         let tables = &case.lab.tables;
         tables.cookie_mss(tables.listener_by_id(ListenerId(20)).unwrap())
     };
     for ipv6 in family_pairs() {
         let plain = mss(case(ClientAddress::ProxyV2, None, ipv6));
-        assert_eq!(mss(proxied(Format::TENTH, ipv6)), plain - 16);
+        assert_eq!(mss(proxied(ipv6)), plain - 16);
     }
 }
 
 #[test]
 fn icmp_errors_do_not_quote_the_mac() {
     for ipv6 in family_pairs() {
-        let mut case = proxied(Format::ELEVENTH, ipv6);
+        let mut case = proxied(ipv6);
         handshake(&mut case);
         let oversized = write(&case.to_vip(TCP, (ACK, 101, 901), &[7; 1_440]));
         let from_director = case.lab.sent(&oversized);

@@ -171,6 +171,8 @@ fn mismatching_segment_triggers_revalidation() {
             // The old backend would answer the segment with a reset, so the director sends that backend a probe
             // instead. When the client retransmits the segment, the director queries again.
             assert_eq!(released, [(Verdict::Transmit, stale.probe())], "{n}");
+            stale.lab.advance_ms(100);
+            assert_eq!(stale.lab.poll()[0].0, Verdict::Drop(DropReason::MissUnknown), "{n}");
             assert_eq!(stale.lab.process_one(&data.bytes()).0, Verdict::Parked);
             // A director with more recent sequence numbers confirms that the segment matches.
             let id = stale.lab.take_queries()[0].id;
@@ -221,6 +223,15 @@ fn fast_connection_continues_when_query_is_unanswered() {
             let released = stale.answer_unknown();
             let expected = reply.forwarded(stale.remote.vip, stale.remote.client).bytes();
             assert_eq!(released, [(Verdict::Transmit, expected)]);
+            stale.lab.advance_ms(1);
+            assert_eq!(
+                stale.lab.poll(),
+                [(
+                    Verdict::Transmit,
+                    data.forwarded(stale.remote.local, stale.remote.backend).bytes()
+                )],
+                "the segment has waited"
+            );
             // The director proposes the new sequence numbers for replication at once, because the client's
             // retransmission may reach another director.
             let changes = stale.updates();
@@ -278,10 +289,8 @@ fn syn_with_new_isn_is_revalidated_then_forwarded() {
         let syn = Packet::tcp(stale.remote.client, stale.remote.vip, SYN, NEW.0 - 1, 0);
         assert_eq!(stale.lab.process_one(&syn.bytes()).0, Verdict::Parked);
         let query = stale.lab.take_queries()[0];
-        let answer = match is_found {
-            true => found(&query, &stale.new),
-            false => MissAnswer::Unknown { id: query.id },
-        };
+        let answer =
+            if is_found { found(&query, &stale.new) } else { MissAnswer::Unknown { id: query.id } };
         let released = stale.lab.answer(answer);
         let local = if is_found { stale.new_local } else { stale.remote.local };
         let expected = syn.forwarded(local, stale.remote.backend).bytes();
@@ -331,7 +340,7 @@ fn new_connection_accepted_by_old_backend_gets_new_record() {
     // A late expiry of the old connection does not affect the new one.
     stale.lab.table.expired(&stale.remote.record.key, &stale.remote.record.incarnation);
     stale.assert_forwarded(&stale.data(NEW));
-    assert_eq!(stale.lab.table.class_used(&stale.remote.record.reply), 1);
+    assert_eq!(stale.lab.table.room().class_used(&stale.remote.record.reply), 1);
 }
 
 /// A backend's SYN-ACK has the addresses and ports of a session, but acknowledges a different SYN. Tests in which cases
@@ -425,7 +434,8 @@ fn stale_record_is_not_used_when_newer_record_is_rejected() {
 /// Queries are rate-limited. The last part of the budget is reserved for packets whose session is completely unknown.
 #[test]
 fn plausible_segments_are_forwarded_when_query_budget_is_low() {
-    let config = CoreConfig { query_burst: 4, ..CoreConfig::for_workers(1_000, 1) };
+    let config =
+        CoreConfig { query_burst: 4, queries_per_second: 1, ..CoreConfig::for_workers(1_000, 1) };
     let mut stale = StaleRecord::with(44_206, config);
     for port in 1..4 {
         let miss = Packet::tcp(at(CLIENT, port), stale.remote.vip, ACK, 1, 1).bytes();
@@ -433,6 +443,9 @@ fn plausible_segments_are_forwarded_when_query_budget_is_low() {
     }
     let refuted = stale.data(NEW).bytes();
     assert_eq!(stale.lab.sent(&refuted), stale.probe());
+    // The refuted segment waits for the backend's reply, which does not come.
+    stale.lab.advance_ms(200);
+    stale.lab.poll();
     stale.lab.check_counters();
     stale.assert_forwarded(&stale.data((NEW.0, OLD.1)));
     // A packet that is too large to be parked is also forwarded without a query.

@@ -25,7 +25,8 @@ fn flags(all: &[F]) -> u16 {
 #[test]
 fn state_is_tracked_from_syn_to_last_fin() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_000), at(VIP, WEB));
+    let client = at(CLIENT, 43_000);
+    let vip = at(VIP, WEB);
     let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
     let mut expected = vec![F::CLIENT_OPENED];
     let state = |lab: &Lab| lab.table.session_of(client, vip).flags.0;
@@ -61,14 +62,16 @@ fn state_is_tracked_from_syn_to_last_fin() {
 fn blind_reset_is_forwarded_but_keeps_session_open() {
     for from_backend in [false, true] {
         let mut lab = Lab::new();
-        let (client, vip) = (at(CLIENT, 43_010), at(VIP, WEB));
+        let client = at(CLIENT, 43_010);
+        let vip = at(VIP, WEB);
         let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
         lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
         lab.sent(&Packet::tcp(client, vip, ACK, 101, 501).bytes());
         let before = lab.table.session_of(client, vip);
-        let (src, dst, to_src, to_dst) = match from_backend {
-            false => (client, vip, local, backend),
-            true => (backend, local, vip, client),
+        let (src, dst, to_src, to_dst) = if from_backend {
+            (backend, local, vip, client)
+        } else {
+            (client, vip, local, backend)
         };
         lab.advance_ms(50);
         // Repeat the reset, because the first one must not update the sender's recorded sequence number.
@@ -89,7 +92,8 @@ fn blind_reset_is_forwarded_but_keeps_session_open() {
 #[test]
 fn backend_reset_for_another_connection_is_dropped() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_011), at(VIP, WEB));
+    let client = at(CLIENT, 43_011);
+    let vip = at(VIP, WEB);
     let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
     lab.sent(&Packet::tcp(client, vip, ACK, 101, 501).bytes());
@@ -103,7 +107,8 @@ fn backend_reset_for_another_connection_is_dropped() {
 fn previous_connections_fin_does_not_close_a_half_open_session() {
     for old_ack in [50, 1 << 30] {
         let mut lab = Lab::new();
-        let (client, vip) = (at(CLIENT, 43_013), at(VIP, WEB));
+        let client = at(CLIENT, 43_013);
+        let vip = at(VIP, WEB);
         let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
         lab.process_one(&Packet::tcp(backend, local, ACK | FIN, 400, old_ack).bytes());
         for query in lab.take_queries() {
@@ -121,7 +126,8 @@ fn previous_connections_fin_does_not_close_a_half_open_session() {
 #[test]
 fn retransmission_after_both_fins_prolongs_linger() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_012), at(VIP, WEB));
+    let client = at(CLIENT, 43_012);
+    let vip = at(VIP, WEB);
     let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
     lab.sent(&Packet::tcp(client, vip, ACK | FIN, 101, 501).bytes());
@@ -136,7 +142,8 @@ fn retransmission_after_both_fins_prolongs_linger() {
 #[test]
 fn udp_session_is_established_by_first_backend_reply() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_001), at(VIP, DNS));
+    let client = at(CLIENT, 43_001);
+    let vip = at(VIP, DNS);
     let (local, backend) = open(&mut lab, &Packet::udp(client, vip));
     lab.sent(&Packet::udp(client, vip).bytes());
     assert!(!lab.table.session_of(client, vip).flags.established());
@@ -146,8 +153,9 @@ fn udp_session_is_established_by_first_backend_reply() {
 
 #[test]
 fn a_retransmitted_syn_reuses_its_session() {
-    let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_002), at(VIP, WEB));
+    let mut lab = Lab::without_retries();
+    let client = at(CLIENT, 43_002);
+    let vip = at(VIP, WEB);
     let syn = Packet::tcp(client, vip, SYN, 100, 0);
     let (local, backend) = open(&mut lab, &syn);
     let again = Packet { id: 0x9999, ..syn.clone() };
@@ -162,7 +170,8 @@ fn a_retransmitted_syn_reuses_its_session() {
 #[test]
 fn a_syn_on_a_live_session_passes_through() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_003), at(VIP, WEB));
+    let client = at(CLIENT, 43_003);
+    let vip = at(VIP, WEB);
     let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
     lab.sent(&Packet::tcp(client, vip, ACK, 101, 501).bytes());
@@ -179,7 +188,8 @@ fn a_syn_on_a_live_session_passes_through() {
 #[test]
 fn resetting_an_older_backend_connection_keeps_the_new_session() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_013), at(VIP, WEB));
+    let client = at(CLIENT, 43_013);
+    let vip = at(VIP, WEB);
     let syn = Packet::tcp(client, vip, SYN, 100, 0);
     let (local, backend) = open(&mut lab, &syn);
     let challenge = Packet::tcp(backend, local, ACK, 7_000, 9_000);
@@ -200,7 +210,8 @@ fn resetting_an_older_backend_connection_keeps_the_new_session() {
 fn syn_on_closing_session_opens_new_session() {
     for reset in [false, true] {
         let mut lab = Lab::new();
-        let (client, vip) = (at(CLIENT, 43_004), at(VIP, WEB));
+        let client = at(CLIENT, 43_004);
+        let vip = at(VIP, WEB);
         let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
         lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
         lab.sent(&Packet::tcp(client, vip, ACK, 101, 501).bytes());
@@ -235,7 +246,8 @@ fn syn_on_closing_session_opens_new_session() {
 #[test]
 fn replaced_session_drops_syn_ack_of_new_connection() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_012), at(VIP, WEB));
+    let client = at(CLIENT, 43_012);
+    let vip = at(VIP, WEB);
     let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
     lab.sent(&Packet::tcp(client, vip, ACK, 101, 501).bytes());
@@ -257,7 +269,8 @@ fn replaced_session_drops_syn_ack_of_new_connection() {
 #[test]
 fn data_after_a_reopening_syn_uses_the_new_session() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_011), at(VIP, WEB));
+    let client = at(CLIENT, 43_011);
+    let vip = at(VIP, WEB);
     let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
     lab.sent(&Packet::tcp(backend, local, SYN | ACK, 500, 101).bytes());
     lab.sent(&Packet::tcp(client, vip, ACK, 101, 501).bytes());
@@ -273,7 +286,8 @@ fn data_after_a_reopening_syn_uses_the_new_session() {
 #[test]
 fn sessions_keep_their_backend_when_the_tables_change() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_005), at(VIP, WEB));
+    let client = at(CLIENT, 43_005);
+    let vip = at(VIP, WEB);
     let (local, backend) = open_answered(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0), 500);
     let name = backend.ip().to_string();
     let assert_same_backend = |lab: &mut Lab| {
@@ -316,7 +330,7 @@ fn sessions_keep_their_backend_when_the_tables_change() {
     assert_same_backend(&mut lab);
     // All backends become unhealthy, including the backend of the session.
     lab.tables = ForwardingTables::build(&cluster, ME, &|_| false, next_hops(), None);
-    lab.table.configure(lab.tables.configured());
+    lab.table.removal().configure(lab.tables.configured());
     assert_same_backend(&mut lab);
     assert_eq!(lab.table.stats().removed, 0);
     // Removing the backend ends its session.
@@ -331,7 +345,8 @@ fn sessions_keep_their_backend_when_the_tables_change() {
 #[test]
 fn sessions_of_a_removed_backend_become_unknown() {
     let mut lab = Lab::new();
-    let (web, dns) = (at(VIP, WEB), at(VIP, DNS));
+    let web = at(VIP, WEB);
+    let dns = at(VIP, DNS);
     let client = |n: u16| at(CLIENT, 43_100 + n);
     // Open UDP flows until one has the same backend as the TCP connection.
     let (local, backend) = open(&mut lab, &Packet::tcp(client(0), web, SYN, 100, 0));
@@ -388,7 +403,8 @@ fn sessions_of_a_removed_backend_become_unknown() {
 #[test]
 fn syn_for_just_removed_backend_gets_another_backend() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_012), at(VIP, WEB));
+    let client = at(CLIENT, 43_012);
+    let vip = at(VIP, WEB);
     let syn = Packet::tcp(client, vip, SYN, 100, 0);
     let first = lab.tables.listener(&(*vip.ip()).into(), WEB, Protocol::Tcp).unwrap();
     let first = lab.tables.schedule(first, &(*client.ip()).into(), client.port()).unwrap();
@@ -396,7 +412,7 @@ fn syn_for_just_removed_backend_gets_another_backend() {
     let mut cluster = cluster();
     cluster.groups.get_mut("web").unwrap().backends.retain(|_, backend| backend.id != first.id);
     let newer = tables_of(&cluster);
-    lab.table.configure(newer.configured());
+    lab.table.removal().configure(newer.configured());
     assert_eq!(lab.process_one(&syn.bytes()).0, Verdict::Parked);
     assert_eq!(lab.table.sessions(), 0);
     lab.tables = newer;
@@ -409,7 +425,7 @@ fn syn_for_just_removed_backend_gets_another_backend() {
     // If the listener is removed while the worker still has the old tables, the SYN is dropped.
     cluster.listeners.remove("web");
     let newer = tables_of(&cluster);
-    lab.table.configure(newer.configured());
+    lab.table.removal().configure(newer.configured());
     let syn = Packet::tcp(at(CLIENT, 43_013), vip, SYN, 100, 0).bytes();
     assert_eq!(lab.process_one(&syn).0, Verdict::Parked);
     lab.tables = newer;
@@ -422,7 +438,8 @@ fn session_timestamps_are_unix_time() {
     let config =
         CoreConfig { unix_ms_at_zero: 1_700_000_000_000, ..CoreConfig::for_workers(10, 1) };
     let mut lab = Lab::with_config(10, config);
-    let (client, vip) = (at(CLIENT, 43_006), at(VIP, DNS));
+    let client = at(CLIENT, 43_006);
+    let vip = at(VIP, DNS);
     open(&mut lab, &Packet::udp(client, vip));
     let stamp = lab.table.session_of(client, vip).incarnation.stamp;
     assert_eq!(stamp, 1_700_000_000_000 + START / MS);
@@ -431,13 +448,14 @@ fn session_timestamps_are_unix_time() {
 #[test]
 fn a_session_freed_by_another_thread_is_not_used_again() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_007), at(VIP, WEB));
+    let client = at(CLIENT, 43_007);
+    let vip = at(VIP, WEB);
     open(&mut lab, &Packet::tcp(client, vip, SYN, 100, 0));
     let key = FlowKey::new(Protocol::Tcp, client.into(), vip.into());
     let Lookup::Found(slot, Side::Client) = lab.table.lookup(&key) else {
         panic!("the session was not found")
     };
-    assert!(lab.table.remove(slot, &key));
+    assert!(lab.table.removal().remove(slot, &key));
     let up = Packet::tcp(client, vip, ACK, 101, 501);
     assert_eq!(lab.process_one(&up.bytes()).0, Verdict::Parked, "the session is now unknown");
 }
@@ -448,7 +466,8 @@ fn a_session_freed_by_another_thread_is_not_used_again() {
 #[test]
 fn bad_checksum_is_counted_and_opens_no_session() {
     let mut lab = Lab::new();
-    let (client, vip) = (at(CLIENT, 43_020), at(VIP, WEB));
+    let client = at(CLIENT, 43_020);
+    let vip = at(VIP, WEB);
     for (packet, checksum_at) in [
         (Packet::tcp(client, vip, SYN, 100, 0), 14 + 20 + 16),
         (Packet::udp(client, at(VIP, DNS)).payload(b"odd"), 14 + 20 + 6),

@@ -99,7 +99,8 @@ fn fins_in_the_fast_lane_need_one_update_and_no_allocation() {
         );
     }
     lab.advance_ms(2);
-    let (before, mut closes) = (counting::count(), 0);
+    let before = counting::count();
+    let mut closes = 0;
     lab.core.collect_notices(&lab.tables, lab.now_ns, 0);
     lab.core.advance_commits(&lab.tables, lab.now_ns, &mut |_, _| {}, &mut |to, _, updates| {
         closes += updates.filter(|update| to == OTHER && update.record.flags.closing()).count();
@@ -125,11 +126,13 @@ fn witness_with_another_session_of_the_flow_causes_a_registration_at_once() {
         let mut pair = Pair::new();
         pair.connect(1);
         let sent = pair.after_ms(2);
-        let (witness, mut other) = (director(OTHER), sent[0].clone());
+        let witness = director(OTHER);
+        let mut other = sent[0].clone();
         (other.record.incarnation.creator, other.is_update) = (OTHER, false);
-        match is_copy {
-            true => answer(&director(OTHER), &witness, &[other.clone()]),
-            false => witness.table.created(&other.record),
+        if is_copy {
+            answer(&director(OTHER), &witness, &[other.clone()])
+        } else {
+            witness.table.created(&other.record)
         }
         answer(&pair.lab, &witness, &sent);
         pair.after_ms(0);
@@ -141,7 +144,8 @@ fn witness_with_another_session_of_the_flow_causes_a_registration_at_once() {
 
 #[test]
 fn witness_that_missed_the_commit_stores_the_update() {
-    let (mut pair, witness) = (Pair::new(), director(OTHER));
+    let mut pair = Pair::new();
+    let witness = director(OTHER);
     pair.connect(1);
     let sent = pair.after_ms(2);
     answer(&pair.lab, &witness, &sent);

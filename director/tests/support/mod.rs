@@ -113,7 +113,8 @@ pub fn cluster() -> ClusterState {
     ]
     .into();
     let next = NextIds { listener: 8, group: 5, backend: backends + 1, ..NextIds::default() };
-    let (tcp, udp) = (Protocol::Tcp, Protocol::Udp);
+    let tcp = Protocol::Tcp;
+    let udp = Protocol::Udp;
     let specs = [
         listener("web", VIP, WEB, tcp, "web"),
         listener("quiet", VIP, DROPPING_WEB, tcp, "web"),
@@ -223,6 +224,17 @@ impl Lab {
         Lab::with_config(10_000, config)
     }
 
+    /// A director that passes the refusal of a SYN on to the client.
+    pub fn without_retries() -> Lab {
+        let mut cluster = cluster();
+        for listener in cluster.listeners.values_mut() {
+            listener.spec.options.retries = Some(0);
+        }
+        let mut lab = Lab::new();
+        lab.install(&cluster);
+        lab
+    }
+
     pub fn with_config(max_sessions: u32, config: CoreConfig) -> Lab {
         let table = Arc::new(SessionTable::seeded(max_sessions, max_sessions / 2, ME, 1, 1));
         Lab::with_table(table, tables_of(&cluster()), config)
@@ -240,7 +252,7 @@ impl Lab {
             [0x9e37_79b9, 0x7f4a_7c15, 0x85eb_ca6b, 1],
         );
         fast_lane.prepare(&tables);
-        table.set_fast_lane(Arc::new(fast_lane));
+        table.flow_entries().set_fast_lane(Arc::new(fast_lane));
         let core = Core::new(table.clone(), worker, config, 0x5eed, shared.clone());
         Lab {
             core,
@@ -296,7 +308,7 @@ impl Lab {
     /// Installs new tables, as the director does.
     pub fn install(&mut self, cluster: &ClusterState) {
         self.tables = tables_of(cluster);
-        self.table.configure(self.tables.configured());
+        self.table.removal().configure(self.tables.configured());
     }
 
     pub fn take_queries(&mut self) -> Vec<MissQuery> {
@@ -317,7 +329,8 @@ impl Lab {
     }
 
     pub fn answer(&mut self, answer: impl Into<Resolution>) -> Vec<(Verdict, Vec<u8>)> {
-        let (answer, mut released) = (answer.into(), Vec::new());
+        let answer = answer.into();
+        let mut released = Vec::new();
         self.unresolved.remove(&answer.id());
         self.core.answer(&self.tables, self.now_ns, &answer, &mut |frame, verdict| {
             released.push((verdict, frame.packet().to_vec()));
@@ -351,8 +364,10 @@ impl Lab {
 
     /// The sum of the counters of all listeners and backends.
     pub fn sums(&self) -> Totals {
-        let (counted, mut sums) = self.table.counter_values();
-        counted.iter().for_each(|counted| sums += &counted.totals);
+        let (counted, mut sums) = self.table.counters().values();
+        for counted in counted.iter() {
+            sums += &counted.totals;
+        }
         sums
     }
 

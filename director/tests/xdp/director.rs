@@ -57,7 +57,8 @@ pub fn start(link: &Link, workers: u16, tables: Arc<ForwardingTables>) -> Direct
 /// Waits for the next query from a worker.
 fn next_query(director: &Director) -> (WorkerId, MissQuery) {
     const TIMEOUT: Duration = Duration::from_secs(20);
-    let (started, mut query) = (Instant::now(), None);
+    let started = Instant::now();
+    let mut query = None;
     director.on_queries().set_unpark();
     loop {
         director.take_queries(1, |worker, taken| query = Some((worker, taken)));
@@ -193,7 +194,7 @@ fn unknown_connection_continues_if_found_and_is_reset_if_denied() {
     let (worker, query) = next_query(&second);
     assert_eq!(query.kind, MissKind::Tcp);
     let mut record = None;
-    old.for_each(0, |r, _| record = (r.key == query.key).then(|| r.clone()));
+    old.inspection().for_each(0, |r, _| record = (r.key == query.key).then(|| r.clone()));
     let record = record.expect("the first director's record");
     assert!(second.answer(worker, MissAnswer::Found { id: query.id, record }));
     accepted.read_exact(&mut received).unwrap();
@@ -266,7 +267,8 @@ fn disabled_fast_lane_advises_restart_and_works_after_restart() {
     let link = link(1);
     link.peer.ethtool("p0", ETHTOOL_SGRO, 0);
     let bind = || link.peer.run(|| UdpSocket::bind((PEER, 0)).unwrap());
-    let (client, server) = (bind(), bind());
+    let client = bind();
+    let server = bind();
     for socket in [&client, &server] {
         socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
     }

@@ -33,9 +33,10 @@ impl PacketCore for Relay {
     fn process(&mut self, _now_ns: u64, frames: &mut [Frame<'_>], verdicts: &mut [Verdict]) {
         for (frame, verdict) in frames.iter_mut().zip(verdicts) {
             let packet = frame.packet_mut();
-            let [to, from] = match packet[30..34] == VIP.octets() {
-                true => [INSIDE_MAC, alias(1)],
-                false => [PEER_MAC, alias(0)],
+            let [to, from] = if packet[30..34] == VIP.octets() {
+                [INSIDE_MAC, alias(1)]
+            } else {
+                [PEER_MAC, alias(0)]
             };
             packet[..6].copy_from_slice(&to);
             packet[6..12].copy_from_slice(&from);
@@ -95,7 +96,8 @@ fn packets_are_forwarded_between_interfaces() {
     let link = Link::new(1);
     let peer = backend_side(&link, "02:00:00:00:00:d1");
     let pool = start(&link).unwrap();
-    let (clients, backends) = (link.raw(), peer.run(|| RawSocket::open("p1")));
+    let clients = link.raw();
+    let backends = peer.run(|| RawSocket::open("p1"));
     for bytes in [20, 1_400] {
         let request = datagram(VIP, [PEER_MAC, DIRECTOR_MAC], bytes);
         clients.send(&request);
@@ -148,7 +150,8 @@ fn fast_lane_redirects_only_to_interfaces_that_send() {
             ..DirectorConfig::new("d0", ME, 1).with_max_sessions(1_024)
         };
         let director = link.director.run(|| Director::start(config, tables)).unwrap();
-        let (clients, backends) = (link.raw(), peer.run(|| RawSocket::open("p1")));
+        let clients = link.raw();
+        let backends = peer.run(|| RawSocket::open("p1"));
         // Returns whether the fast lane has forwarded packets in each direction. No packet may be lost.
         let exchange = || {
             clients.send(&datagram(VIP, [PEER_MAC, DIRECTOR_MAC], 20));
@@ -192,7 +195,8 @@ fn sixty_four_interfaces_can_share_a_mac_address() {
     )
     .unwrap();
     for n in 1..64 {
-        let (queues, peer) = (1 + n % 4, link.peer.path());
+        let queues = 1 + n % 4;
+        let peer = link.peer.path();
         link.director.ip(&format!("link add d{n} up address 02:00:00:00:00:d0 numrxqueues {queues} type veth peer name p{n} netns {peer}"));
         link.peer.ip(&format!("link set p{n} up"));
     }

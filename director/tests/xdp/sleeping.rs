@@ -23,7 +23,8 @@ use crate::reflector::{self, config, datagram};
 
 /// Supervises the worker until it has begun a new long sleep.
 fn fall_asleep(supervise: impl Fn(u64), waits: impl Fn() -> u64) {
-    let (mut last, mut since) = (waits(), None);
+    let mut last = waits();
+    let mut since = None;
     wait_for("a long sleep", || {
         supervise(monotonic_ns());
         let current = waits();
@@ -42,7 +43,8 @@ fn pool_falls_asleep(pool: &Pool) {
 fn assert_wakes<T>(director: &Director, source: &str, work: impl FnOnce() -> T) -> T {
     let io = || director.counters().unwrap().queues[0].io;
     fall_asleep(|now_ns| director.supervise(now_ns), || io().waits);
-    let (rounds, started) = (io().rounds, Instant::now());
+    let rounds = io().rounds;
+    let started = Instant::now();
     let result = work();
     wait_for(source, || io().rounds > rounds);
     assert!(started.elapsed() < Duration::from_millis(600), "{source} did not wake the worker");
@@ -57,7 +59,8 @@ fn each_source_of_work_wakes_the_worker() {
     let link = link(1);
     let server = link.peer.run(|| TcpListener::bind((PEER, 0)).unwrap());
     let director = &start(&link, 1, ready_tables(&[server.local_addr().unwrap()]));
-    let (table, tables) = (director.sessions(), director.tables());
+    let table = director.sessions();
+    let tables = director.tables();
     let (sender, first_sessions) = mpsc::channel();
     table.hooks.first_session.set(move || sender.send(()).unwrap());
 
@@ -78,7 +81,8 @@ fn each_source_of_work_wakes_the_worker() {
     assert_wakes(director, "a request to discard", || director.discard_rings());
 
     // Run the sweep as if an hour had passed, so that it probes the client and the backend of the idle connection.
-    let (mut sweeper, later_ms) = (Sweeper::new(table), monotonic_ns() / 1_000_000 + 3_600_000);
+    let mut sweeper = Sweeper::new(table);
+    let later_ms = monotonic_ns() / 1_000_000 + 3_600_000;
     let probe = (0..100).find_map(|step| {
         sweeper.step(
             table,
@@ -108,7 +112,9 @@ fn duplicate_session_wakes_worker_and_registration() {
     link.peer.run(|| TcpStream::connect_timeout(&vip, Duration::from_millis(1)).unwrap_err());
     let mut record = None;
     wait_for("the session", || {
-        table.for_each(monotonic_ns() / 1_000_000, |found, _| record = Some(found.clone()));
+        table
+            .inspection()
+            .for_each(monotonic_ns() / 1_000_000, |found, _| record = Some(found.clone()));
         record.is_some()
     });
     let half_open = record.unwrap();
@@ -116,9 +122,9 @@ fn duplicate_session_wakes_worker_and_registration() {
     established.incarnation.counter += 1;
     established.reply.dst_port ^= 64;
     established.flags = established.flags.with(SessionFlags::ESTABLISHED);
-    assert_wakes(director, "a reset", || table.handle_duplicate(&established));
+    assert_wakes(director, "a reset", || table.duplicates().handle(&established));
     wait_for("the reset", || director.count(Count::TwinsReset) == 1);
-    table.handle_duplicate(&half_open);
+    table.duplicates().handle(&half_open);
     assert_eq!(reregistrations.try_iter().count(), 1);
 }
 
@@ -159,8 +165,10 @@ fn heartbeats_of_sleeping_worker_stop_when_it_ignores_a_frame() {
     if !privileged() {
         return;
     }
-    let (link, (sender, threads)) = (Link::new(1), mpsc::channel());
-    let (config, vips) = (config(1, XdpMode::Native), [reflector::VIP.into()]);
+    let link = Link::new(1);
+    let (sender, threads) = mpsc::channel();
+    let config = config(1, XdpMode::Native);
+    let vips = [reflector::VIP.into()];
     let core = |_, _| ReportingCore(sender.clone());
     let pool = link.director.run(|| Pool::start(&config, vips, [], core)).unwrap();
     pool_falls_asleep(&pool);
@@ -205,7 +213,8 @@ fn removing_the_private_pair_of_sleeping_worker_calls_the_hook() {
     if !privileged() {
         return;
     }
-    let (link, (sender, failures)) = (Link::new(1), mpsc::channel());
+    let link = Link::new(1);
+    let (sender, failures) = mpsc::channel();
     let pool = reflector::start(&link, &config(1, XdpMode::Native)).unwrap();
     pool.on_failure().set(move || _ = sender.send(()));
     pool_falls_asleep(&pool);
@@ -220,7 +229,8 @@ fn panic_of_worker_calls_the_hook() {
     if !privileged() {
         return;
     }
-    let (link, (sender, failures)) = (Link::new(1), mpsc::channel());
+    let link = Link::new(1);
+    let (sender, failures) = mpsc::channel();
     // Drop the channel's receiver, so that the core panics at its first long sleep.
     let core = |_, _| ReportingCore(mpsc::channel().0);
     let pool =

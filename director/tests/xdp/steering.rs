@@ -145,7 +145,8 @@ fn ipv6_addresses_are_steered() {
 
 /// Builds the ICMP error that a router sends to a client about the client's datagram to port `port` of a backend.
 fn error_about_a_packet_to(port: u16, ipv6: bool) -> Vec<u8> {
-    let (mut quote, mut frame) = (Vec::new(), Vec::new());
+    let mut quote = Vec::new();
+    let mut frame = Vec::new();
     let link = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC);
     if ipv6 {
         let datagram = PacketBuilder::ipv6([9; 16], [7; 16], 60).udp(40_000, port);
@@ -175,10 +176,8 @@ fn dnat_replies_are_steered_by_their_source() {
     let raw = link.raw();
     let to = |dst, port, ipv6: bool| {
         let link = PacketBuilder::ethernet2(PEER_MAC, DIRECTOR_MAC);
-        let net = match ipv6 {
-            true => link.ipv6([7; 16], [9; 16], 64),
-            false => link.ipv4([10, 1, 0, 7], dst, 64),
-        };
+        let net =
+            if ipv6 { link.ipv6([7; 16], [9; 16], 64) } else { link.ipv4([10, 1, 0, 7], dst, 64) };
         let mut frame = Vec::new();
         net.udp(port, 40_000).write(&mut frame, &[7; 20]).unwrap();
         frame
@@ -219,11 +218,10 @@ fn dnat_replies_are_steered_by_their_source() {
         let frame = error_about_a_packet_to(port, ipv6);
         let passed = pool.counters().unwrap().steer.passed;
         raw.send(&frame);
-        match steered {
-            true => drop(raw.receive_matching("the reflected error", |f| f == reflected(&frame))),
-            false => {
-                wait_for("the kernel's error", || pool.counters().unwrap().steer.passed > passed);
-            }
+        if steered {
+            drop(raw.receive_matching("the reflected error", |f| f == reflected(&frame)))
+        } else {
+            wait_for("the kernel's error", || pool.counters().unwrap().steer.passed > passed);
         }
     }
     pool.set_sources(&Default::default()).unwrap();
@@ -250,7 +248,9 @@ fn any_number_of_workers_serves_all_queues() {
 fn assert_all_workers_reflect(link: &Link, pool: &Pool) {
     let raw = link.raw();
     let frames: Vec<Vec<u8>> = (0..64).map(|port| datagram(VIP, 3000 + port)).collect();
-    frames.iter().for_each(|frame| raw.send(frame));
+    for frame in frames.iter() {
+        raw.send(frame);
+    }
     let mut missing: Vec<Vec<u8>> = frames.iter().map(|f| reflected(f)).collect();
     wait_for("every frame to come back", || {
         while let Some(frame) = raw.receive() {

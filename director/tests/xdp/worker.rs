@@ -217,9 +217,7 @@ fn auto_mode_chooses_tc_with_a_reason() {
     let config = PoolConfig { mode: XdpMode::Auto, ..PoolConfig::new("m0") };
     let (pool, control) = start(&link, &config);
     drop(control);
-    assert!(
-        matches!(crate::reflector::mode_of(&pool), Some(AttachedMode::Tc { reason }) if reason.contains("virtual"))
-    );
+    assert_eq!(crate::reflector::mode_of(&pool), Some(AttachedMode::Tc));
     let raw = link.raw();
     let frame = datagram(MACVLAN, 1);
     raw.send(&frame);

@@ -229,7 +229,7 @@ impl Agent {
                 self.programs.attach_with_tcx(pins, link, direction, &mut self.maps)?;
             }
             if has_filter {
-                detach_from_interface(&link.name, direction);
+                detach_from_interface(link.index, direction);
             }
         } else {
             if !(is_current && has_filter) {
@@ -247,9 +247,10 @@ impl Agent {
     }
 
     async fn configure_vips(&mut self, desired: &DesiredState) -> anyhow::Result<()> {
-        let vips: BTreeSet<_> = match self.config.hold_vips {
-            true => desired.with_role(IS_VIP).collect(),
-            false => BTreeSet::new(),
+        let vips: BTreeSet<_> = if self.config.hold_vips {
+            desired.with_role(IS_VIP).collect()
+        } else {
+            BTreeSet::new()
         };
         if !vips.is_empty() {
             // Change the settings before adding the addresses, so that ARP never reveals the VIPs.
@@ -283,7 +284,7 @@ async fn detach(
 ) -> anyhow::Result<()> {
     tcx::detach(pins, link.index, direction)?;
     if machine.filters(link.index, direction).await?.has_our_filter {
-        detach_from_interface(&link.name, direction);
+        detach_from_interface(link.index, direction);
         if machine.filters(link.index, direction).await?.has_our_filter {
             bail!("cannot detach the program from `{}`; see `tc filter show dev {0}`", link.name);
         }

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use futures_util::TryStreamExt;
+use holdfast_common::netlink::{errno, whole};
 use rtnetlink::packet_route::AddressFamily;
-use rtnetlink::packet_route::address::AddressAttribute;
+use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
 use rtnetlink::packet_route::tc::{TcAttribute, TcHandle};
@@ -70,13 +71,6 @@ pub struct Filters {
 /// A netlink connection to the kernel.
 pub struct Machine(Handle);
 
-fn errno(error: &rtnetlink::Error) -> Option<i32> {
-    match error {
-        rtnetlink::Error::NetlinkError(message) => Some(-message.raw_code()),
-        _ => None,
-    }
-}
-
 /// Reads a setting under `/proc/sys/net/ipv4/conf`.
 pub fn setting(interface: &str, name: &str) -> anyhow::Result<u32> {
     let path = setting_path(interface, name);
@@ -110,8 +104,8 @@ impl Machine {
     /// All interfaces.
     pub async fn links(&self) -> anyhow::Result<Vec<Link>> {
         let mut found = Vec::new();
-        let mut dump = self.0.link().get().execute();
-        while let Some(message) = dump.try_next().await.context("cannot list interfaces")? {
+        let links = whole(|| self.0.link().dump().execute()).await;
+        for message in links.context("cannot list interfaces")? {
             let mut link = Link {
                 index: message.header.index,
                 ethernet: message.header.link_layer_type == LinkLayerType::Ether,
@@ -134,8 +128,8 @@ impl Machine {
     pub async fn interface_to(&self, address: IpAddr) -> anyhow::Result<Option<u32>> {
         let length = if address.is_ipv4() { 32 } else { 128 };
         let request =
-            RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, length)?.build();
-        let mut response = self.0.route().get(request).execute();
+            RouteMessageBuilder::<IpAddr>::new().destination_prefix(address, length).build();
+        let mut response = self.0.route().lookup(request)?.execute();
         match response.try_next().await {
             Ok(route) => Ok(route.as_ref().and_then(output_interface)),
             Err(error) if matches!(errno(&error), Some(libc::ENETUNREACH | libc::EHOSTUNREACH)) => {
@@ -151,9 +145,7 @@ impl Machine {
     pub async fn default_interfaces(&self) -> anyhow::Result<BTreeSet<u32>> {
         let mut found = BTreeSet::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let mut request = RouteMessage::default();
-            request.header.address_family = family;
-            let mut dump = self.0.route().get(request).execute();
+            let mut dump = self.0.route().dump().match_family(family).execute();
             while let Some(route) = dump.try_next().await.context("cannot list routes")? {
                 let default = route.header.destination_prefix_length == 0;
                 found
@@ -163,11 +155,19 @@ impl Machine {
         Ok(found)
     }
 
+    async fn address_messages(&self) -> anyhow::Result<Vec<AddressMessage>> {
+        whole(|| self.0.address().dump().execute()).await.context("cannot list addresses")
+    }
+
+    async fn loopback_messages(&self) -> anyhow::Result<impl Iterator<Item = AddressMessage>> {
+        let messages = self.address_messages().await?.into_iter();
+        Ok(messages.filter(|message| message.header.index == LOOPBACK))
+    }
+
     /// Returns all addresses of this machine, each with the index of its interface.
     pub async fn addresses(&self) -> anyhow::Result<BTreeMap<IpAddr, u32>> {
         let mut found = BTreeMap::new();
-        let mut dump = self.0.address().get().execute();
-        while let Some(message) = dump.try_next().await.context("cannot list addresses")? {
+        for message in self.address_messages().await? {
             let (mut local, mut address) = (None, None);
             for attribute in message.attributes {
                 match attribute {
@@ -186,7 +186,7 @@ impl Machine {
     pub async fn ingress_qdiscs(&self) -> anyhow::Result<BTreeSet<u32>> {
         let kind = TcAttribute::Kind("ingress".to_owned());
         let mut found = BTreeSet::new();
-        let mut dump = self.0.qdisc().get().execute();
+        let mut dump = self.0.qdisc().dump().execute();
         while let Some(message) = dump.try_next().await.context("cannot list qdiscs")? {
             if message.attributes.contains(&kind) {
                 found.insert(message.header.index.cast_unsigned());
@@ -198,8 +198,7 @@ impl Machine {
     /// The addresses on `lo`.
     pub async fn loopback_addresses(&self) -> anyhow::Result<BTreeSet<IpAddr>> {
         let mut found = BTreeSet::new();
-        let mut dump = self.0.address().get().set_link_index_filter(LOOPBACK).execute();
-        while let Some(message) = dump.try_next().await.context("cannot list addresses")? {
+        for message in self.loopback_messages().await? {
             found.extend(message.attributes.iter().filter_map(|attribute| match attribute {
                 AddressAttribute::Address(address) => Some(*address),
                 _ => None,
@@ -211,7 +210,7 @@ impl Machine {
     /// Adds an address to `lo` as a host address.
     pub async fn add_to_loopback(&self, address: IpAddr) -> anyhow::Result<()> {
         let length = if address.is_ipv4() { 32 } else { 128 };
-        match self.0.address().add(LOOPBACK, address, length).execute().await {
+        match self.0.address().add_ip(LOOPBACK, address, length).execute().await {
             Err(error) if errno(&error) != Some(libc::EEXIST) => {
                 Err(error).with_context(|| format!("cannot add {address} to `lo`"))
             }
@@ -221,8 +220,7 @@ impl Machine {
 
     /// Removes an address from `lo`.
     pub async fn remove_from_loopback(&self, address: IpAddr) -> anyhow::Result<()> {
-        let mut dump = self.0.address().get().set_link_index_filter(LOOPBACK).execute();
-        while let Some(message) = dump.try_next().await.context("cannot list addresses")? {
+        for message in self.loopback_messages().await? {
             if message.attributes.contains(&AddressAttribute::Address(address)) {
                 let result = self.0.address().del(message).execute().await;
                 return result.with_context(|| format!("cannot remove {address} from `lo`"));
@@ -233,10 +231,10 @@ impl Machine {
 
     /// Summarizes the tc filters on an interface in one direction.
     pub async fn filters(&self, index: u32, direction: Direction) -> anyhow::Result<Filters> {
-        let mut filters = self.0.traffic_filter(index.cast_signed()).get();
+        let mut filters = self.0.traffic_filter().dump().dev(index)?;
         filters = match direction {
-            Direction::In => filters.ingress(),
-            Direction::Out => filters.egress(),
+            Direction::In => filters.parent_ingress(),
+            Direction::Out => filters.parent_egress(),
         };
         let mut found = Filters::default();
         let mut dump = filters.execute();
@@ -249,7 +247,7 @@ impl Machine {
                         continue;
                     }
                     let is_own = priority == u32::from(FILTER_PRIORITY)
-                        && handle == TcHandle { major: 0, minor: FILTER_HANDLE };
+                        && (handle.major, handle.minor) == (0, FILTER_HANDLE);
                     found.has_our_filter |= is_own;
                     found.others += usize::from(!is_own);
                     // Packets start in chain 0, so filters in other chains cannot run first. A filter with the same
@@ -283,7 +281,7 @@ impl Machine {
                 return Ok(());
             }
         }
-        let mut request = self.0.qdisc().del(index.cast_signed());
+        let mut request = self.0.qdisc().del_ifindex(index)?;
         request.message_mut().header.parent = TcHandle::CLSACT;
         match request.execute().await {
             Err(error)

@@ -133,7 +133,7 @@ impl Maps {
 
     /// Writes the programs' settings.
     pub fn set_settings(&mut self, settings: Settings) -> anyhow::Result<()> {
-        Ok(self.settings.set(0, [settings.tunnels, settings.mtu], 0)?)
+        Ok(self.settings.set(0, &[settings.tunnels, settings.mtu], 0)?)
     }
 
     /// Reads the programs' settings.
@@ -165,7 +165,7 @@ impl Maps {
         for (address, role) in
             desired.iter().filter(|(address, role)| current.get(address) != Some(role))
         {
-            self.roles.insert(Addr::from(*address).0, *role, 0)?;
+            self.roles.insert(&Addr::from(*address).0, role, 0)?;
         }
         for address in current.keys().filter(|address| !desired.contains_key(address)) {
             self.roles.remove(&Addr::from(*address).0)?;
@@ -178,7 +178,7 @@ impl Maps {
         let current = self.lips()?;
         check_capacity(desired.len(), MAX_LIPS, "LIP prefixes")?;
         for prefix in desired.difference(&current) {
-            self.lips.insert(&trie_key(prefix), 1, 0)?;
+            self.lips.insert(&trie_key(prefix), &1, 0)?;
         }
         for prefix in current.difference(desired) {
             self.lips.remove(&trie_key(prefix))?;
@@ -200,7 +200,7 @@ impl Maps {
 
     /// Records a change. Call this before making the change, so that a crash cannot leave an unrecorded change.
     pub fn record_change(&mut self, change: Change, value: u32) -> anyhow::Result<()> {
-        Ok(self.changes.insert(change.bytes(), value, 0)?)
+        Ok(self.changes.insert(&change.bytes(), &value, 0)?)
     }
 
     /// Removes the record of a change that has been reverted or was never made.
@@ -232,7 +232,7 @@ impl DaemonMaps {
 
     /// Sets the network namespace whose UDP servers reply from VIPs. `None` selects the initial namespace.
     pub fn set_netns(&mut self, cookie: Option<u64>) -> anyhow::Result<()> {
-        Ok(self.netns_cookie.set(0, cookie.unwrap_or(0), 0)?)
+        Ok(self.netns_cookie.set(0, &cookie.unwrap_or(0), 0)?)
     }
 
     /// The roles that no packet has needed since [`DaemonMaps::mark_idle`].
@@ -250,7 +250,7 @@ impl DaemonMaps {
         // Do not write the marks in `idle` again. A packet may have removed such a mark since `idle` was read, and
         // restoring the mark would hide that packet.
         for role in roles.difference(idle) {
-            self.idle_roles.insert(pair_key(*role), 1, 0)?;
+            self.idle_roles.insert(&pair_key(*role), &1, 0)?;
         }
         for role in idle.difference(roles) {
             match self.idle_roles.remove(&pair_key(*role)) {
@@ -281,7 +281,7 @@ impl DaemonMaps {
         for (listener, mss) in
             desired.iter().filter(|(listener, mss)| current.get(listener) != Some(mss))
         {
-            self.mss_limits.insert(key(listener), u32::from(*mss), 0)?;
+            self.mss_limits.insert(&key(listener), &u32::from(*mss), 0)?;
         }
         Ok(())
     }
@@ -306,7 +306,7 @@ impl DaemonMaps {
         let current = self.mss_blocks()?;
         check_capacity(desired.len(), MAX_PORT_BLOCKS / 2, "blocks of ports with `mss`")?;
         for (block, mss) in desired.iter().filter(|(block, mss)| current.get(block) != Some(mss)) {
-            self.mss_blocks.insert(&block_key(block), u32::from(*mss), 0)?;
+            self.mss_blocks.insert(&block_key(block), &u32::from(*mss), 0)?;
         }
         for block in current.keys().filter(|block| !desired.contains_key(block)) {
             self.mss_blocks.remove(&block_key(block))?;

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, anyhow, bail};
-use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, TcError, TcHandle};
+use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttach, TcError, TcHandle};
 use aya::programs::{Program, ProgramError, SchedClassifier, TcAttachType};
 use aya::{Ebpf, EbpfLoader};
 
@@ -185,12 +185,12 @@ impl Programs {
         let program = self.program(name)?;
         let program: &mut SchedClassifier = program.try_into()?;
         maps.record_change(Change::Interface(index), 1)?;
-        match tc::qdisc_add_clsact(interface) {
+        match tc::qdisc_add_clsact(index) {
             Ok(()) => maps.record_change(Change::Qdisc(index), 1)?,
             Err(TcError::NetlinkError(e)) if e.raw_os_error() == Some(libc::EEXIST) => {}
             Err(error) => bail!("cannot add clsact to `{interface}`: {}", error_chain(&error)),
         }
-        if let Ok(link) = program.attach_to_link(our_filter(interface, attach_type)?) {
+        if let Ok(link) = program.attach_to_link(our_filter(index, attach_type)?) {
             leak_link(program, link)?;
             return Ok(());
         }
@@ -200,7 +200,7 @@ impl Programs {
             classid: None,
         };
         let link = program
-            .attach_with_options(interface, attach_type, TcAttachOptions::Netlink(options))
+            .attach(index, TcAttach::Netlink { parent: attach_type.into(), options })
             .map_err(|error| {
                 anyhow!(
                     "cannot attach the BPF program `{name}` to `{interface}` ({}). `tc filter show dev {interface}` \
@@ -219,9 +219,9 @@ fn filter(direction: Direction) -> (&'static str, TcAttachType) {
     }
 }
 
-fn our_filter(interface: &str, attach_type: TcAttachType) -> io::Result<SchedClassifierLink> {
+fn our_filter(index: u32, attach_type: TcAttachType) -> io::Result<SchedClassifierLink> {
     let handle = TcHandle::new(0, FILTER_HANDLE);
-    SchedClassifierLink::attached(interface, attach_type, FILTER_PRIORITY, handle, None)
+    SchedClassifierLink::attached(index, attach_type.into(), FILTER_PRIORITY, handle, None)
 }
 
 /// Leaks the link so that the filter outlives this process. Aya removes a filter when its link is dropped.
@@ -231,10 +231,10 @@ fn leak_link(program: &mut SchedClassifier, link: tc::SchedClassifierLinkId) -> 
 }
 
 /// Removes our tc filter for a direction from an interface, if it is attached.
-pub fn detach_from_interface(interface: &str, direction: Direction) {
+pub fn detach_from_interface(index: u32, direction: Direction) {
     // Dropping the link removes its filter but reports no errors. To verify the removal, the caller must list the
     // filters afterwards.
-    drop(our_filter(interface, filter(direction).1));
+    drop(our_filter(index, filter(direction).1));
 }
 
 /// The names of the programs that are attached to cgroups.

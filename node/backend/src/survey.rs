@@ -130,7 +130,7 @@ async fn earlier_programs(
     let mut ids = tcx::programs(link.index, direction)?;
     if let Some(ours) = tcx::position(&config.pins, link.index, direction)? {
         ids.truncate(ours);
-        return Ok(tcx::describe(&link.name, direction, &ids));
+        return Ok(tcx::describe(link.index, direction, &ids));
     }
     let filters = machine.filters(link.index, direction).await?;
     // The `run` command will attach our program with tcx ahead of all other programs, so no program will run earlier.
@@ -139,7 +139,7 @@ async fn earlier_programs(
     if use_tcx && !filters.has_our_filter {
         return Ok(Vec::new());
     }
-    let mut found = tcx::describe(&link.name, direction, &ids);
+    let mut found = tcx::describe(link.index, direction, &ids);
     found.extend(
         filters
             .earlier_priorities

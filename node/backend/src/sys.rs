@@ -235,7 +235,7 @@ pub fn features(interface: &str) -> io::Result<Vec<String>> {
     ethtool(&socket, interface, &mut bits)?;
     let bytes: Vec<u8> = names[3..].iter().flat_map(|word| word.to_ne_bytes()).collect();
     let is_on = |at: usize| bits[2 + at / 32 * 4 + 2] & 1 << (at % 32) != 0;
-    let on = bytes.chunks_exact(NAME_BYTES).enumerate().filter(|(at, _)| is_on(*at));
+    let on = bytes.as_chunks::<NAME_BYTES>().0.iter().enumerate().filter(|(at, _)| is_on(*at));
     Ok(on
         .map(|(_, name)| {
             String::from_utf8_lossy(name.split(|b| *b == 0).next().unwrap_or_default()).into_owned()

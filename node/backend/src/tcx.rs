@@ -67,13 +67,13 @@ pub fn is_attached(pins: &Path, index: u32, direction: Direction) -> anyhow::Res
 
 /// Describes the programs with the given IDs for the operator. The descriptions include the programs' names only if
 /// this process has `CAP_SYS_ADMIN`.
-pub fn describe(interface: &str, direction: Direction, ids: &[u32]) -> Vec<String> {
+pub fn describe(index: u32, direction: Direction, ids: &[u32]) -> Vec<String> {
     if ids.is_empty() {
         return Vec::new();
     }
     let hook =
         if direction == Direction::In { TcAttachType::Ingress } else { TcAttachType::Egress };
-    let (_, infos) = SchedClassifier::query_tcx(interface, hook).unwrap_or_default();
+    let (_, infos) = SchedClassifier::query_tcx(index, hook).unwrap_or_default();
     let describe = |id: &u32| match infos
         .iter()
         .find(|info| info.id() == *id)

@@ -245,11 +245,10 @@ fn check_qdisc(survey: &Survey) -> Vec<Finding> {
 /// Warns about programs that run before our programs. The daemon still starts, because those programs may pass the
 /// packets on to ours.
 fn check_program_order(survey: &Survey) -> Vec<Finding> {
-    let remedy = match survey.tcx {
-        true => "`systemctl restart holdfast-backend` attaches before all other programs",
-        false => {
-            "give the other filter a priority above 7, or use Linux 6.6 or newer with `tcx = true`"
-        }
+    let remedy = if survey.tcx {
+        "`systemctl restart holdfast-backend` attaches before all other programs"
+    } else {
+        "give the other filter a priority above 7, or use Linux 6.6 or newer with `tcx = true`"
     };
     let mut findings = Vec::new();
     for interface in &survey.interfaces {

@@ -1,17 +1,58 @@
-//! Provides the certificate verifiers for peers that are not identified by a host name.
+//! Provides the cryptography of TLS, and the certificate verifiers for backends, and for peers that are not identified by a host name.
 
 use std::fmt;
 use std::sync::Arc;
 
+use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
+};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::{
+    ClientConfig, ConfigBuilder, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    ServerConfig, SignatureScheme, WantsVerifier,
+};
+
+/// The cryptography of every TLS connection.
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum algorithms, but is the only cryptographic library; see deny.toml"
+)]
+pub fn provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
+/// Begins the configuration of a client for TLS 1.2 and 1.3.
+pub fn client_builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(provider()));
+    builder.with_safe_default_protocol_versions().expect("the provider supports both versions")
+}
+
+/// Begins the configuration of a server for TLS 1.2 and 1.3.
+pub fn server_builder() -> ConfigBuilder<ServerConfig, WantsVerifier> {
+    let builder = ServerConfig::builder_with_provider(Arc::new(provider()));
+    builder.with_safe_default_protocol_versions().expect("the provider supports both versions")
+}
 
 /// The signature algorithms that every program supports.
 pub fn algorithms() -> WebPkiSupportedAlgorithms {
-    rustls::crypto::ring::default_provider().signature_verification_algorithms
+    provider().signature_verification_algorithms
+}
+
+/// Verifies a backend's chain, its revocation status and, last, its name. If there are revocation lists, each issuer
+/// in the chain needs a current one.
+pub fn backend_verifier(
+    roots: Arc<RootCertStore>,
+    revocation_lists: &[CertificateRevocationListDer<'static>],
+) -> Result<Arc<WebPkiServerVerifier>, Error> {
+    let provider = Arc::new(provider());
+    WebPkiServerVerifier::builder_with_provider(roots, provider)
+        .with_crls(revocation_lists.iter().cloned())
+        .enforce_revocation_expiration()
+        .build()
+        .map_err(|error| Error::General(error.to_string()))
 }
 
 /// Accepts a server if it proves that it has its certificate's private key, and `check` accepts that certificate.

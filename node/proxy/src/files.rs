@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 
 use anyhow::{Result, anyhow, ensure};
 use bytes::Bytes;
-use holdfast_config::{TextError, decode};
+use holdfast_config::{TextError, decode, decode_lossy};
 use holdfast_schema::config::check_name;
 use parking_lot::Mutex;
 
@@ -131,20 +131,15 @@ impl File {
         ensure!(metadata.len() <= MAX_BYTES, "it is larger than {} MiB", MAX_BYTES >> 20);
         let mut bytes = Vec::new();
         file.take(MAX_BYTES).read_to_end(&mut bytes)?;
-        if self.kind == Kind::Passwords && !bytes.contains(&0) {
-            // Replace invalid UTF-8 instead of rejecting the file, so that a comment or a name in Latin-1 does not lock
-            // out all users.
-            bytes = String::from_utf8_lossy(&bytes).into_owned().into();
-        }
-        let text =
-            decode(bytes).map_err(|_| anyhow!("it is not UTF-8 text; {}", TextError::HINT))?;
-        let text = text.trim_start_matches('\u{feff}');
-        let (passwords, problem) = Passwords::parse(text);
+        // A comment or a name in Latin-1 must not lock out all users.
+        let text = if self.kind == Kind::Passwords { decode_lossy(&bytes) } else { decode(bytes) };
+        let text = text.map_err(|_| anyhow!("it is not UTF-8 text; {}", TextError::HINT))?;
+        let (passwords, problem) = Passwords::parse(&text);
         if self.kind == Kind::Page {
             // Error pages and password files share a folder. A user with the role `editor` must not be able to publish
             // password hashes by naming their file as an error page.
             ensure!(passwords.is_empty(), "it is a password file");
-            return Ok(Content { page: Some(text.to_owned().into()), ..Content::default() });
+            return Ok(Content { page: Some(text.into()), ..Content::default() });
         }
         let problem = problem.map(|problem| format!("{}: {problem}", self.path.display()));
         Ok(Content { passwords: Some(Arc::new(passwords)), problem, ..Content::default() })

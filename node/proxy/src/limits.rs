@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use holdfast_schema::proxy::DrainOrder;
+
 /// The limits that depend on the machine.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
@@ -13,6 +15,8 @@ pub struct Limits {
     pub max_idle_connections: usize,
     /// How long an idle connection stays open during a drain, so that one more response can carry `Connection: close`.
     pub drain_grace: Duration,
+    /// The time over which a drain without a deadline closes the endless streams.
+    pub stream_time: Duration,
     /// The time between two probes of a backend whose last request has failed.
     pub probe_interval: Duration,
 }
@@ -24,6 +28,7 @@ impl Default for Limits {
             max_requests: 50_000,
             max_idle_connections: 50_000,
             drain_grace: Duration::from_secs(5),
+            stream_time: Duration::from_millis(DrainOrder::STREAM_TIME_MS.into()),
             probe_interval: Duration::from_secs(2),
         }
     }
@@ -51,16 +56,8 @@ pub(crate) const STREAM_WINDOW: u32 = 512 << 10;
 pub(crate) const REPLAY_BYTES: usize = 64 << 10;
 /// The size up to which a buffered request body stays in memory.
 pub(crate) const BUFFER_MEMORY: usize = 64 << 10;
-/// The space that buffered bodies leave free on their disk, unless a tenth of the disk is less.
-const DISK_RESERVE: u64 = 1 << 30;
-
-/// The number of bytes that can be written to a disk while `reserves` times its reserve stays free. A director on this
-/// machine may keep its data on the same disk.
-pub(crate) fn spare_bytes(disk: &nix::sys::statvfs::Statvfs, reserves: u64) -> u64 {
-    let [size, free] = [disk.blocks(), disk.blocks_available()]
-        .map(|blocks| blocks.saturating_mul(disk.fragment_size()));
-    if size == 0 { u64::MAX } else { free.saturating_sub(reserves * DISK_RESERVE.min(size / 10)) }
-}
+/// The announced length up to which `request-body = "buffered"` applies.
+pub(crate) const BUFFERED_LENGTH: u64 = 1 << 20;
 /// The number of threads on which one worker reads and writes files, and checks passwords.
 pub(crate) const BLOCKING_THREADS: usize = 16;
 /// The default of `max-queued`.

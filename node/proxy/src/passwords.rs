@@ -137,9 +137,10 @@ fn sha_crypt(password: &[u8], hash: &str) -> Option<String> {
         None => Params::RECOMMENDED,
     };
     let is_256 = hash.starts_with("$5$");
-    let digest = match is_256 {
-        true => sha256_crypt(password, salt.as_bytes(), params).to_vec(),
-        false => sha512_crypt(password, salt.as_bytes(), params).to_vec(),
+    let digest = if is_256 {
+        sha256_crypt(password, salt.as_bytes(), params).to_vec()
+    } else {
+        sha512_crypt(password, salt.as_bytes(), params).to_vec()
     };
     // Each group of three bytes takes one from each third of the digest, in a rotating order.
     let third = digest.len() / 3;

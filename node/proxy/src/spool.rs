@@ -11,11 +11,12 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use holdfast_access_log::disk::spare_bytes;
 use nix::sys::statvfs::fstatvfs;
 use parking_lot::Mutex;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::limits::{BUFFER_MEMORY, spare_bytes};
+use crate::limits::BUFFER_MEMORY;
 use crate::metrics::Metrics;
 
 /// The time between two warnings.
@@ -24,7 +25,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct Spool {
     directory: PathBuf,
     /// The maximum size of all files together, in bytes.
-    pub limit: u64,
+    limit: u64,
     /// Counts the bytes in all files.
     metrics: Arc<Metrics>,
     last_warning: Mutex<Option<Instant>>,
@@ -48,36 +49,44 @@ impl Spool {
         Spool { directory, limit, metrics, last_warning: Mutex::default() }
     }
 
-    /// Appends data to a body, or begins a new one. After an error, the body is discarded.
+    /// Appends data to a body, or begins a new one. After an error, the body has its previous content.
     pub async fn append(
         self: &Arc<Spool>,
-        body: Option<Spooled>,
-        data: [Bytes; 2],
-    ) -> io::Result<Spooled> {
+        mut body: Option<Spooled>,
+        data: Bytes,
+    ) -> (Option<Spooled>, io::Result<()>) {
         let spool = self.clone();
-        spawn_blocking(move || spool.write(body, data)).await?
+        let writing = spawn_blocking(move || {
+            let result = spool.write(&mut body, &data);
+            (body, result)
+        });
+        // The task fails only when the runtime stops.
+        match writing.await {
+            Ok(written) => written,
+            Err(_) => std::future::pending().await,
+        }
     }
 
-    fn write(&self, body: Option<Spooled>, data: [Bytes; 2]) -> io::Result<Spooled> {
-        let mut body = match body {
+    fn write(&self, body: &mut Option<Spooled>, data: &[u8]) -> io::Result<()> {
+        let body = match body {
             Some(body) => body,
-            None => Spooled {
+            None => body.insert(Spooled {
                 file: tempfile::tempfile_in(&self.directory)?,
                 length: 0,
                 metrics: self.metrics.clone(),
-            },
+            }),
         };
-        let added = data.iter().map(|part| part.len() as u64).sum::<u64>();
-        let grow = |used: u64| used.checked_add(added).filter(|total| *total <= self.limit);
-        let reserved = self.metrics.buffered_bytes.fetch_update(Relaxed, Relaxed, grow);
-        reserved
-            .map_err(|_| io::Error::other("the buffered bodies have reached --buffer-limit"))?;
-        body.length += added;
+        let added = data.len() as u64;
         if spare_bytes(&fstatvfs(&body.file)?, 1) < added {
             return Err(io::Error::other("the disk is nearly full"));
         }
-        data.iter().try_for_each(|part| body.file.write_all(part))?;
-        Ok(body)
+        let used = &self.metrics.buffered_bytes;
+        let grow = |used: u64| used.checked_add(added).filter(|total| *total <= self.limit);
+        used.try_update(Relaxed, Relaxed, grow)
+            .map_err(|_| io::Error::other("the buffered bodies have reached --buffer-limit"))?;
+        body.file.write_all(data).inspect_err(|_| _ = used.fetch_sub(added, Relaxed))?;
+        body.length += added;
+        Ok(())
     }
 
     /// Logs a failure, at a limited rate.
@@ -85,7 +94,7 @@ impl Spool {
         let mut last = self.last_warning.lock();
         if last.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
             *last = Some(Instant::now());
-            tracing::warn!(directory = %self.directory.display(), %error, "cannot buffer a request's body");
+            tracing::warn!(directory = %self.directory.display(), %error, "cannot buffer a request's body; streaming the rest");
         }
     }
 }
@@ -100,6 +109,10 @@ pub(crate) struct Reader {
 impl Reader {
     pub fn new(body: Arc<Spooled>) -> Reader {
         Reader { body, position: 0, pending: None }
+    }
+
+    pub fn has_ended(&self) -> bool {
+        self.position == self.body.length
     }
 
     /// Returns the next fragment. The caller must stop at the body's length.

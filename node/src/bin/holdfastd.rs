@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use tracing_subscriber::EnvFilter;
 
 use anyhow::Context;
 use clap::error::ErrorKind;
@@ -75,7 +76,7 @@ enum LogFormat {
 }
 
 fn start_logging(format: LogFormat) {
-    let filter = daemon::log_filter::parse(std::env::var("HOLDFAST_LOG").ok());
+    let filter = EnvFilter::try_from_env("HOLDFAST_LOG").unwrap_or_else(|_| EnvFilter::new("info"));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
     match format {
         LogFormat::Text => log.with_ansi(false).init(),

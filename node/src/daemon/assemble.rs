@@ -157,7 +157,14 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         announcer: announcer.clone(),
         syn_cookies: syn_cookies.clone(),
     });
-    let outages = Outages::new(node.clone(), forwarder.clone(), lan.clone(), health.clone(), bird);
+    let outages = Outages::new(
+        node.clone(),
+        forwarder.clone(),
+        lan.clone(),
+        health.clone(),
+        bird,
+        proxies.reports.clone(),
+    );
     let api = Arc::new(Features {
         confirmation: Default::default(),
         sessions: Arc::new(Sessions::new(node.clone(), forwarder.clone())),

@@ -59,15 +59,16 @@ fn open(
     let first = tables::build(cluster, (me, spec), &api.health.view(true), &hops, None);
     // The cluster state may still contain the incarnation (start counter) of this director's previous run.
     first.ports().set_incarnation(incarnation);
-    sessions.configure(first.configured());
-    sessions.set_stored_shards(node.store.shards_stored());
+    sessions.removal().configure(first.configured());
+    sessions.shards().set_stored(node.store.shards_stored());
     let previous = api.announcer.fd_store.hand_over_sessions(&sessions, incarnation > 1);
     node.store.attach_sink(sessions.clone());
     // Load the stored sessions before forwarding starts. Packets can arrive even before any route is announced, and a
     // datagram whose session is not loaded yet would open a second session.
     let loaded = node.wait_until(LOAD_TIMEOUT, || !node.store.is_loading_sessions());
     tokio::runtime::Handle::current().block_on(loaded);
-    let known = previous.map(|previous| sessions.inherited_ports(&previous)).unwrap_or_default();
+    let known =
+        previous.map(|previous| sessions.restart().inherited_ports(&previous)).unwrap_or_default();
     let mut ledger = ports::start(node, cluster, me, known);
     ports::step(node, &mut ledger, &sessions, first.ports());
     let heartbeats = match &api.announcer.guard {
@@ -86,7 +87,7 @@ fn open(
     )
     // Nothing has used the inherited sessions yet, so they did not cause this failure. The next process may
     // therefore inherit them too.
-    .inspect_err(|_| sessions.mark_clean_shutdown())
+    .inspect_err(|_| sessions.restart().mark_clean_shutdown())
     .with_context(|| {
         let interfaces: Vec<&str> = spec.interfaces().collect();
         format!("starting the packet forwarder on {}", interfaces.join(" and "))

@@ -6,7 +6,6 @@ mod essential;
 mod forwarder;
 mod inbox;
 pub mod install;
-pub mod log_filter;
 pub mod peers;
 mod probes;
 mod shutdown;
@@ -127,9 +126,17 @@ impl Tasks {
         token: Option<String>,
         running: &mut Running,
     ) -> anyhow::Result<()> {
-        let node = &self.daemon.features.api.node;
+        let api = &self.daemon.features.api;
+        let node = &api.node;
         self.start_servers(running).await?;
-        self.start_features()?;
+        self.essential("the diagnosis")
+            .spawn(holdfast_node_api::admin::findings::local::run(api.clone()));
+        self.essential("the summary broadcaster").spawn(api.summary.clone().run());
+        // Start the features now if possible, so that their errors make the start fail.
+        let is_gated = format::gate_problem(node, &api.format_hold).is_some();
+        if !is_gated {
+            self.start_features()?;
+        }
         if let Some(token) = token {
             match node.store.phase() {
                 Phase::Waiting => {
@@ -147,12 +154,30 @@ impl Tasks {
         let (tasks, marker) = (self.clone(), self.essential("the announcer"));
         running.announcer = Some(tokio::spawn(async move {
             let _essential = marker;
-            if let Err(error) = tasks.forward_and_announce().await {
+            if let Err(error) = tasks.run_after_gate(is_gated).await {
                 // The receiver lives as long as the daemon.
                 let _ = tasks.fail.send(error).await;
             }
         }));
         std::future::pending().await
+    }
+
+    /// Waits until the cluster's format can be served, and then serves it.
+    async fn run_after_gate(&self, starts_features: bool) -> anyhow::Result<()> {
+        let api = &self.daemon.features.api;
+        let report = |problem: &str| {
+            tracing::warn!("this director forwards nothing: {problem}");
+            api.announcer.report_waiting(problem);
+        };
+        tokio::select! {
+            () = format::pass_gate(&api.node, &api.format_hold, report) => {}
+            _ = api.node.wait_until(Duration::MAX, || api.node.has_begun(Shutdown::Withdrawing)) => return Ok(()),
+        }
+        if starts_features {
+            api.announcer.report_waiting("just started");
+            self.start_features()?;
+        }
+        self.forward_and_announce().await
     }
 
     /// Starts the heartbeat, and the servers for operators and backends.
@@ -185,7 +210,8 @@ impl Tasks {
             let (node, api) = (api.node.clone(), api.clone());
             let was_ready = Arc::new(false.into());
             let probe = move |path: &str| probes::page(&node, &was_ready, path);
-            let scrape = move || Ok(metrics::collect::scrape(&api).text());
+            let scrape =
+                move || Ok(metrics::collect::text(&api, &admin::status::build_status(&api)));
             tokio::spawn(holdfast_common::server::serve_metrics(listener, scrape, probe));
         }
         if let Some(address) = spec.backends_address {
@@ -203,7 +229,6 @@ impl Tasks {
         let (api, node) = (&features.api, || features.api.node.clone());
         let health = api.health.clone().run(api.forwarder.clone(), api.proxies.reports.clone());
         self.essential("the health checker").spawn(health);
-        self.essential("the summary broadcaster").spawn(api.summary.clone().run());
         self.essential("the planned-change monitor").spawn(planned::run(node()));
         self.essential("the LIP quarantine task")
             .spawn(quarantine::run(node(), api.sessions.clone()));

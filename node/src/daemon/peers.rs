@@ -42,14 +42,14 @@ fn parse_addresses(list: &str) -> anyhow::Result<BTreeSet<SocketAddr>> {
 
 fn read(path: &str) -> anyhow::Result<String> {
     let bytes = std::fs::read(path).with_context(|| format!("cannot read {path}"))?;
-    let text = decode(bytes).map_err(|e| anyhow!("{}; {}", e.in_file(path), TextError::HINT))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    decode(bytes).map_err(|e| anyhow!("{}; {}", e.in_file(path), TextError::HINT))
 }
 
 /// The value of the variable `name`, or the contents of the file that `name_FILE` names.
 fn setting(name: &str) -> anyhow::Result<String> {
     match (variable(name), variable(&format!("{name}_FILE"))) {
-        (Some(value), None) => Ok(value),
+        // The variable may have been filled from a file with a byte order mark.
+        (Some(value), None) => decode(value.into()).map_err(|e| anyhow!(e.in_file(name))),
         (None, Some(path)) => read(&path),
         _ => bail!("a list of peers needs exactly one of {name} and {name}_FILE"),
     }

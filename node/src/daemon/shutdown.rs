@@ -53,7 +53,7 @@ async fn replicate_all(api: &Api, time_limit: Duration) {
     loop {
         // Each iteration scans the whole session table.
         let table = forwarder.sessions().clone();
-        let scan = tokio::task::spawn_blocking(move || table.unreplicated_before(since_ms));
+        let scan = tokio::task::spawn_blocking(move || table.flush().unreplicated_before(since_ms));
         match scan.await {
             Ok(0) => break,
             Ok(left) if left < fewest_remaining && Instant::now() < final_deadline => {
@@ -124,7 +124,7 @@ pub async fn stop(api: &Api, mut running: Running, clean: bool) {
         // After a failure, do not mark the shutdown as clean. The cause of the failure may be in the session table's
         // memory, which the next process inherits.
         if clean {
-            forwarder.sessions().mark_clean_shutdown();
+            forwarder.sessions().restart().mark_clean_shutdown();
         }
     }
     tokio::join!(saved::save(&api.persistence), drains::record(node, &api.forwarder));
@@ -138,6 +138,8 @@ pub async fn stop(api: &Api, mut running: Running, clean: bool) {
     let stop = move || forwarder.get().map(|f| if is_alone { f.hand_over() } else { f.stop() });
     // Limit the wait, so that a hung worker cannot prevent the exit.
     let _ = tokio::time::timeout(WITHDRAWAL_TIMEOUT, tokio::task::spawn_blocking(stop)).await;
+    let sessions = api.sessions.clone();
+    let _ = tokio::task::spawn_blocking(move || sessions.close_log()).await;
     if running.admin {
         // Remove the socket file, because a stale file would mislead clients and operators.
         let _ = std::fs::remove_file(&node.spec.admin_socket);

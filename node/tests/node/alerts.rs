@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use holdfast_admin::FindingKind;
 use holdfast_node_api::metrics::names;
 
 fn repository_path(path: &str) -> PathBuf {
@@ -80,7 +81,7 @@ fn alerts_use_only_exported_metrics() {
     for path in ["holdfast-rules.yml", "holdfast-rules-test.yml"] {
         let text = read_file(&format!("deploy/prometheus/{path}"));
         let found = series(&text);
-        assert!(found.len() > 20, "{path}: only {found:?}");
+        assert!(found.len() > 10, "{path}: only {found:?}");
         for (name, matchers) in found {
             let labels = exported.get(name);
             let labels = labels.unwrap_or_else(|| panic!("{path}: {name} is not exported"));
@@ -92,24 +93,26 @@ fn alerts_use_only_exported_metrics() {
                     continue;
                 }
                 assert!(labels.contains(label), "{path}: {name} has no label {label}");
-                let value = value.trim_matches(['~', '"']);
                 // The values of these labels depend on the installation, so docs/metrics.md does not list them.
-                let installation_specific_labels = [
-                    "cluster_id",
-                    "certificate",
-                    "listener",
-                    "group",
-                    "backend",
-                    "peer",
-                    "proxy",
-                    "router",
-                ];
+                let is_open = ["cluster_id", "listener", "site", "subject"].contains(&label);
+                let value = value.trim_matches('"');
                 assert!(
-                    installation_specific_labels.contains(&label) || reference.contains(value),
+                    is_open || reference.contains(&format!("`{value}`")),
                     "{path}: {name} never has {label}={value}"
                 );
             }
         }
+    }
+}
+
+#[test]
+fn rules_select_only_existing_kinds() {
+    let rules = read_file("deploy/prometheus/holdfast-rules.yml");
+    let patterns = rules.split("{kind").skip(1).filter_map(|rest| rest.split('"').nth(1));
+    let kinds = Vec::from_iter(patterns.flat_map(|pattern| pattern.split('|')));
+    assert!(kinds.contains(&"no_majority"), "{kinds:?}");
+    for kind in kinds {
+        assert!(FindingKind::ALL.iter().any(|known| known.label() == kind), "{kind}");
     }
 }
 
@@ -131,6 +134,7 @@ fn every_alert_has_severity_documentation_and_test() {
         line.unwrap_or_default().to_owned()
     };
     let alerts = alerts(&rules);
+    assert!(alerts.len() <= 12, "a new fault needs a kind of finding, not an alert");
     for (name, block) in &alerts {
         let severity = value(block, "severity:");
         assert!(["critical", "warning"].contains(&severity.as_str()), "{name}: {severity:?}");
@@ -155,26 +159,4 @@ fn every_alert_has_severity_documentation_and_test() {
         alerts.len(),
         "docs/reference/alerts.md explains an alert that no longer exists"
     );
-}
-
-#[test]
-fn existing_alert_names_are_still_defined() {
-    // Operators route and silence alerts by name, so a renamed alert would break their configuration.
-    let rules = read_file("deploy/prometheus/holdfast-rules.yml");
-    let defined: BTreeSet<&str> = alerts(&rules).into_iter().map(|(name, _)| name).collect();
-    for name in [
-        "HoldfastDirectorDown",
-        "HoldfastNotAnnounced",
-        "HoldfastLocalProblem",
-        "HoldfastQueueWithoutWorker",
-        "HoldfastGuardReleased",
-        "HoldfastNoQuorum",
-        "HoldfastUnreplicated",
-        "HoldfastCertificateEnds",
-        "HoldfastTablesDiffer",
-        "HoldfastSessionsNearLimit",
-        "HoldfastNoLocalPorts",
-    ] {
-        assert!(defined.contains(name), "alert {name} no longer exists");
-    }
 }

@@ -1,5 +1,5 @@
 //! Checks that the Prometheus consoles, Grafana dashboards and rules in deploy/ refer only to existing metrics. An
-//! end-to-end test, tests/tests/e2e/dashboards.rs, checks that their queries return data.
+//! end-to-end test, tests/e2e/dashboards.rs, checks that their queries return data.
 
 use std::path::Path;
 

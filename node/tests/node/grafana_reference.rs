@@ -7,12 +7,14 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 const COLUMNS: u32 = 24;
+const OPENING_HEIGHT: u64 = 6;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Source {
     stat: BTreeMap<String, Stat>,
     table: BTreeMap<String, Table>,
+    opening: Vec<Panel>,
     dashboard: Vec<Dashboard>,
 }
 
@@ -159,7 +161,9 @@ impl Panel {
             if self.style.is_some() {
                 (target["instant"], target["range"]) = (json!(true), json!(false));
             }
-            table.iter().for_each(|_| target["format"] = json!("table"));
+            if table.is_some() {
+                target["format"] = json!("table");
+            }
             target
         });
         panel["targets"] = targets.collect();
@@ -207,12 +211,13 @@ impl Dashboard {
             }],
         });
         let (mut x, mut y, mut row_height) = (0, 0, 0);
-        let panels = self.panel.iter().zip(1..).map(|(spec, id)| {
+        let panels = source.opening.iter().chain(&self.panel).zip(1..).map(|(spec, id)| {
             let (mut panel, width) = (spec.json(source), spec.width.unwrap_or(8));
             if x + width > COLUMNS {
                 (x, y) = (0, y + row_height);
             }
-            row_height = panel["gridPos"]["h"].as_u64().expect("every style has a height");
+            let height = panel["gridPos"]["h"].as_u64().expect("every style has a height");
+            row_height = if id <= source.opening.len() { OPENING_HEIGHT } else { height };
             (panel["id"], panel["gridPos"]) =
                 (json!(id), json!({"x": x, "y": y, "w": width, "h": row_height}));
             x += width;

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 
 use holdfast_node_os::clock::mono_ns;
 use holdfast_node_os::guard::child::Guard;
-use holdfast_node_os::shm::Command;
 use holdfast_test_support::netns::Namespace;
 use holdfast_test_support::privileged;
 
@@ -153,7 +152,6 @@ fn helper_daemon() {
                 let took_ns = page.released_ns.load(Ordering::Relaxed).saturating_sub(commanded_ns);
                 println!("\ntook={}", took_ns / 1_000_000);
             }
-            "release-stalled" => page.command.store(Command::Stalled as u64, Ordering::Release),
             "last" => guard.set_last_for(1_000),
             "end-if-frozen" => {
                 guard.kill_if_frozen();
@@ -224,24 +222,17 @@ fn routes_are_withdrawn_on_command_or_when_guard_is_killed() {
 }
 
 /// With a timeout of 5 s, the guard checks the heartbeats only every 500 ms. A command must take effect without waiting
-/// for the next check. This must also work with a daemon of release 0.3.0, which may start the new guard after a
-/// package upgrade. That daemon passes /dev/null as the standard input and does not wake the guard.
+/// for the next check.
 #[test]
 fn command_does_not_wait_for_next_check() {
     if !root() {
         return;
     }
-    let guard = env!("CARGO_BIN_EXE_holdfast-guard");
-    let without_signals = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/guard-without-signals");
-    for program in [guard, without_signals] {
-        let ns = Namespace::named("node-wake");
-        let variables =
-            [("HF_GUARD_TIMEOUT", "5000"), ("HF_GUARD_HELPER", program), ("HF_GUARD", guard)];
-        let mut daemon = Daemon::start_with(&ns, &variables);
-        daemon.send_command("release-after-check");
-        let took_ms: u64 = read_value(&mut daemon.output, "took=").parse().unwrap();
-        assert!(took_ms < 400, "{program}: {took_ms} ms");
-    }
+    let ns = Namespace::named("node-wake");
+    let mut daemon = Daemon::start_with(&ns, &[("HF_GUARD_TIMEOUT", "5000")]);
+    daemon.send_command("release-after-check");
+    let took_ms: u64 = read_value(&mut daemon.output, "took=").parse().unwrap();
+    assert!(took_ms < 400, "{took_ms} ms");
 }
 
 /// If a cluster has only one director, no other director could take over. The routes of that director therefore stay
@@ -279,20 +270,6 @@ fn last_serving_director_keeps_routes_for_a_limited_time() {
     daemon.send_command("last\nsilence-worker");
     assert_eq!(daemon.next_release_reason(), "worker-silent");
     assert!(from.elapsed() >= Duration::from_secs(1), "{:?}", from.elapsed());
-}
-
-/// The guard must still support `release-stalled`. After a package upgrade, a daemon of release 0.4.0 that is still
-/// running may start the new guard and send it this command.
-#[test]
-fn withdrawal_after_stall_is_reported_as_stalled() {
-    if !root() {
-        return;
-    }
-    let ns = Namespace::named("node-stalled");
-    let mut daemon = Daemon::start(&ns);
-    daemon.send_command("release-stalled");
-    wait_for_device_removal(&ns, RELEASE_TIMEOUT);
-    assert_eq!(daemon.next_release_reason(), "stalled");
 }
 
 #[test]

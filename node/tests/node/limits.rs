@@ -36,7 +36,7 @@ fn numbers(cell: &str) -> Vec<u64> {
 fn documented_limits_match_the_code() {
     let node = parse_node(NODE, "node.toml").expect("the smallest node file is valid");
     let core = CoreConfig::for_workers(node.max_sessions, 1);
-    let rows: [(&str, Vec<u64>); 31] = [
+    let rows: [(&str, Vec<u64>); 32] = [
         (
             "sessions of a director",
             vec![node.max_sessions.into(), (*limits::MAX_SESSIONS.end()).into()],
@@ -63,6 +63,7 @@ fn documented_limits_match_the_code() {
             "prefixes in [allow and deny lists](../how-to/access-lists.md#limits)",
             vec![limits::LIST_PREFIXES as u64, limits::ALL_LIST_PREFIXES as u64],
         ),
+        ("[sites](../how-to/sites.md)", vec![limits::SITES as u64]),
         ("groups", vec![limits::GROUPS as u64]),
         ("backends", vec![limits::BACKENDS as u64]),
         ("[discovery](../how-to/discovery.md) sources", vec![limits::SOURCES as u64]),

@@ -14,6 +14,7 @@ use holdfast_node_os::netlink::routes::{Announcements, DesiredRoutes};
 use holdfast_node_os::netlink::rules::{Rules, blackhole_prefixes};
 use holdfast_node_os::netlink::{Netlink, NetlinkError, watch};
 use holdfast_test_support::netns::{Namespace, ip};
+use holdfast_test_support::poll::until;
 use holdfast_test_support::privileged;
 
 pub fn in_namespace<F: Future<Output = ()>>(test: impl FnOnce() -> F + Send + 'static) {
@@ -58,11 +59,10 @@ fn kernel_routes_match_desired_routes() {
         ip("route del 203.0.113.10 table 4242");
         assert_eq!(routes.apply(tun.ifindex(), &desired).await.unwrap(), 1);
         drop(tun);
-        assert_eq!(
-            ip("-4 route show table all 203.0.113.10"),
-            "",
-            "the route disappears with the device"
-        );
+        // A process that another test is starting holds a copy of the descriptor until it executes its program.
+        until(Duration::from_secs(20), "the route disappears with the device", || {
+            ip("-4 route show table all 203.0.113.10").is_empty()
+        });
     });
 }
 

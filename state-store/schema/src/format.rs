@@ -45,8 +45,15 @@ impl Format {
     pub const ELEVENTH: Format = Format(11);
     /// Adds the state that the safe defaults of release 0.7.0 need. See docs/reference/compatibility.md.
     pub const TWELFTH: Format = Format(12);
+    /// The oldest format in which this release serves traffic. A daemon first switches an older cluster to it.
+    pub const OLDEST_SERVED: Format = Format::ELEVENTH;
     /// The newest format that this release reads and writes.
     pub const NEWEST: Format = Format::TWELFTH;
+
+    /// Whether this release serves traffic in this format.
+    pub fn is_served(self) -> bool {
+        self >= Format::OLDEST_SERVED
+    }
 
     /// The oldest release that can read this format.
     pub fn oldest_release(self) -> &'static str {

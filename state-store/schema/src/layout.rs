@@ -19,10 +19,7 @@ const MARKER: u64 = 0xffff_ffff_ffff_0000;
 
 /// Writes the layout marker, unless the layout is the first one.
 pub(crate) fn write_marker<E: Encoder>(layout: Format, to: &mut E) -> Result<(), EncodeError> {
-    match layout > Format::FIRST {
-        true => (MARKER | u64::from(layout.0)).encode(to),
-        false => Ok(()),
-    }
+    if layout > Format::FIRST { (MARKER | u64::from(layout.0)).encode(to) } else { Ok(()) }
 }
 
 /// Reads the layout version and the string with which the value begins. Fails if the layout is newer than `newest`.

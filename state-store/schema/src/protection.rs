@@ -18,12 +18,12 @@ use crate::witness::WITNESSES;
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SecondCopy {
-    /// A director within a round trip of 2 ms, in another failure domain if one is that near.
+    /// The nearest directors in another failure domain, at any distance.
     #[default]
     Auto,
-    /// A director in another failure domain, at any distance.
+    /// The same as `Auto`.
     OtherDomain,
-    /// Like `Auto`, but a distant director if none is near.
+    /// Like `Auto`, but a director in the same domain if only such a director is within a round trip of 2 ms.
     Nearest,
     /// None. Sessions are copied after their first packet was forwarded.
     NoWait,
@@ -42,29 +42,30 @@ crate::labels! {
 }
 
 crate::labels! {
-    /// The reason why new sessions are not fully protected.
+    /// The reason why sessions are not fully protected.
     #[derive(Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     #[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
     pub enum Shortfall {
-        OldFormat "old_format" "The cluster has not switched to format 11.";
+        OldFormat "old_format" "The cluster's format is too old.";
         SoleDirector "sole_director" "The cluster has only one director.";
         SoleDomain "sole_domain" "All directors are in one failure domain.";
-        NoWait "no_wait" "The node file sets `second-copy = \"no-wait\"`.";
-        Distance "distance" "The suitable directors are over 2 ms away, and `second-copy` does not wait for them.";
+        #[serde(alias = "distance")]
+        NoWait "no_wait" "The node file's `second-copy` does not wait for the suitable directors.";
         Silent "silent" "No suitable director responds.";
         Refused "refused" "The suitable directors are full or stopping, or do not acknowledge copies.";
-        Recovering "recovering" "A suitable director has returned, but has not been reliable for long enough.";
+        #[serde(alias = "recovering")]
+        Copying "copying" "A suitable director has returned, but lacks some of the older sessions.";
     }
 }
 
-/// The protection of a director's new sessions.
+/// The protection of a director's sessions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]
 pub struct Protection {
-    /// The failures that they survive.
+    /// The failures that new sessions survive.
     pub coverage: Coverage,
-    /// The reason, unless the coverage is complete.
+    /// The reason, unless all sessions are fully protected.
     pub shortfall: Option<Shortfall>,
     /// Whether the director has lost the majority of the voters, and therefore offers its traffic to the others.
     pub is_isolated: bool,

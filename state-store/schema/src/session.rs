@@ -21,6 +21,9 @@ use crate::protection::CommitTable;
 /// The time for which a closing session is kept if the client closed first or a reset was seen.
 pub const CLOSE_LINGER_MS: u32 = 5_000;
 
+/// The time for which the store remembers that a session has closed, after that session has expired.
+pub const TOMBSTONE_MS: u32 = 6 * CLOSE_LINGER_MS;
+
 /// The time for which a closing session is kept, with its local port reserved, if the backend closed first or it is
 /// unknown which side did. The time matches the backend's TIME_WAIT (RFC 9293 section 3.6.1; Linux: 60 s).
 pub const TIME_WAIT_LINGER_MS: u32 = 60_000;
@@ -81,21 +84,22 @@ impl SessionFlags {
     pub const BACKEND_CLOSED_FIRST: SessionFlags = SessionFlags(1 << 6);
     /// The backend has rejected the client's handshake for this connection. Ignored once the session is established.
     pub const DENIED: SessionFlags = SessionFlags(1 << 7);
-    /// A PROXY header precedes the client's data, so sequence numbers differ between the two ends. (Since format 3.)
+    /// A PROXY header precedes the client's data, so sequence numbers differ between the two ends.
     pub const PROXY_HEADER: SessionFlags = SessionFlags(1 << 8);
-    /// The backend has acknowledged the PROXY header. (Since format 3.)
+    /// The backend has acknowledged the PROXY header.
     pub const PROXY_HEADER_ACKED: SessionFlags = SessionFlags(1 << 9);
-    /// The PROXY header has version 1 instead of version 2. Set only together with `PROXY_HEADER`. (Since format 4.)
+    /// The PROXY header has version 1 instead of version 2. Set only together with `PROXY_HEADER`.
     pub const PROXY_V1: SessionFlags = SessionFlags(1 << 10);
-    /// A side has retransmitted data after both FINs, so its peer may still lack those data. Releases that do not
-    /// support this flag ignore it.
+    /// A side has retransmitted data or its FIN after both FINs, so its peer may still lack them.
     pub const LATE_DATA: SessionFlags = SessionFlags(1 << 11);
     /// A director has answered the client's SYN with a cookie, so the backend's sequence numbers must be translated for
-    /// the client. (Since format 9.)
+    /// the client.
     pub const SYN_COOKIE: SessionFlags = SessionFlags(1 << 12);
-    /// The PROXY header ends with a MAC, because the backend is a proxy. Set only with version 2. (Since format 11.)
+    /// The PROXY header ends with a MAC, because the backend is a proxy. Set only with version 2.
     pub const PROXY_MAC: SessionFlags = SessionFlags(1 << 13);
-    // Release 0.6.0 has stored UDP flows with bits 14 and 15, and with the bit of `PROXY_V1`. They have no effect.
+    /// A director has written the line of this closed session to the access log. Ignored until the session is closing.
+    pub const LOGGED: SessionFlags = SessionFlags(1 << 14);
+    // Release 0.6.0 has stored UDP flows with bits 14 and 15, and with the bit of `PROXY_V1`.
 
     /// Whether every flag of `other` is set.
     #[inline]

@@ -11,7 +11,6 @@ use bincode::enc::Encoder;
 use bincode::enc::write::Writer;
 use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
-use holdfast_schema::format::Format;
 use holdfast_schema::session::SessionRecord;
 
 use super::wire::Register;
@@ -36,12 +35,9 @@ impl Framed for CompactRegister {
 }
 
 impl Register {
-    /// Encodes this message in the most compact encoding that `format` supports.
-    pub fn into_frame(self, format: Format) -> Vec<u8> {
-        match format >= Format::NINTH {
-            true => super::encode(&CompactRegister(self)),
-            false => super::encode(&self),
-        }
+    /// Encodes this message as a [`CompactRegister`].
+    pub fn into_frame(self) -> Vec<u8> {
+        super::encode(&CompactRegister(self))
     }
 }
 
@@ -163,8 +159,7 @@ mod tests {
             });
             let records = records.collect();
             let batch = Register { epoch: 1, incarnation: 2, sequence: 3, synced_from: None, records };
-            prop_assert_eq!(decode(&batch.clone().into_frame(Format(8))), Ok(batch.clone()));
-            prop_assert_eq!(decode(&batch.clone().into_frame(Format::NINTH)), Ok(CompactRegister(batch)));
+            prop_assert_eq!(decode(&batch.clone().into_frame()), Ok(CompactRegister(batch)));
         }
     }
 }

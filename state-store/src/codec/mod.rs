@@ -209,9 +209,10 @@ pub fn decode<T: Framed>(bytes: &[u8]) -> Result<T, CodecError> {
     if !(1..=T::NEWEST).contains(&layout) {
         return Err(CodecError::Layout { kind: T::KIND, found: layout, known: T::NEWEST });
     }
-    let decoded = match T::UNAUTHENTICATED {
-        true => bincode::decode_from_slice(body, UNAUTHENTICATED_CONFIG),
-        false => bincode::decode_from_slice(body, CONFIG),
+    let decoded = if T::UNAUTHENTICATED {
+        bincode::decode_from_slice(body, UNAUTHENTICATED_CONFIG)
+    } else {
+        bincode::decode_from_slice(body, CONFIG)
     };
     let (value, used) =
         decoded.map_err(|e| CodecError::Body { kind: T::KIND, cause: e.to_string() })?;

@@ -235,7 +235,7 @@ pub enum Request {
         /// Opaque payload of the node layer.
         body: Vec<u8>,
     },
-    /// Requests the state of the control group's log. Added in format 10.
+    /// Requests the state of the control group's log.
     Log,
 }
 

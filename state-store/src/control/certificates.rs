@@ -9,6 +9,7 @@ use holdfast_schema::cluster::{
 use holdfast_schema::config::{ClusterSpec, closest};
 use holdfast_schema::format::Format;
 
+use super::past;
 use super::{CommandResult, refuse};
 use crate::codec;
 
@@ -65,7 +66,7 @@ pub(super) fn change(
     let managed = stored.items.values().filter_map(|item| item.content.acme());
     let accounts: BTreeSet<String> = managed.map(|acme| acme.settings.account()).collect();
     // A CA limits new accounts, and may accept the key of an external account binding only once.
-    let mut spare = 0..if format >= Format::ELEVENTH { MAX_UNUSED_ACCOUNTS } else { 0 };
+    let mut spare = 0..if past::keeps_unused_accounts(format) { MAX_UNUSED_ACCOUNTS } else { 0 };
     stored.accounts.retain(|account, _| accounts.contains(account) || spare.next().is_some());
     stored.version = version;
     Ok(Some(version))

@@ -10,6 +10,7 @@ use holdfast_schema::cluster::{
 use holdfast_schema::config::{ClusterSpec, GroupSpec, ListenerSpec};
 use holdfast_schema::format::Format;
 
+use super::past;
 use super::{CommandResult, discovery, lips, proxies, refuse, validate};
 
 /// Refuses a change that is based on another revision than the current one.
@@ -34,9 +35,7 @@ pub(super) fn configure(
     spec: &ClusterSpec,
 ) -> CommandResult {
     require_revision(cluster, expected)?;
-    if cluster.format == Format::FIRST {
-        // In a cluster that still uses the first version of the data format, every Raft replica validates the
-        // configuration. With later versions, only the leader validates it.
+    if past::replicas_validate(cluster.format) {
         validate::check(cluster, spec)?;
     }
     let mut groups: BTreeMap<String, Group> =

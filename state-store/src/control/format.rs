@@ -7,8 +7,55 @@ use holdfast_schema::format::Format;
 /// How long an upgrade can be undone, unless the operator or a change asks for the switch.
 const UNDO_MS: u64 = 7 * 86_400_000;
 
-/// The delay for a cluster whose format cannot store every configuration. It leaves the time to set a hold.
-const OUTDATED_MS: u64 = 60_000;
+/// What a member has reported about formats.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Report {
+    /// The newest format that the member can read.
+    pub reads: Format,
+    /// Whether an operator has set a hold on the member.
+    pub holds: bool,
+}
+
+/// The reason why a member prevents the switch to [`Format::OLDEST_SERVED`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Obstacle {
+    /// The member has not reported recently.
+    Silent,
+    /// The member cannot read the format.
+    TooOld,
+    /// An operator has set a hold on the member.
+    Hold,
+}
+
+/// Whether a daemon may serve its cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Gate {
+    /// The daemon may serve.
+    Open,
+    /// The daemon must first switch the cluster to [`Format::OLDEST_SERVED`].
+    Switch,
+    /// These members prevent that switch.
+    Closed(Vec<(DirectorId, Obstacle)>),
+}
+
+/// Decides whether a daemon may serve. Until it may, it runs only the store and the admin API, so no other code handles
+/// older formats. `report` returns `None` for a member that has not reported recently.
+pub fn gate(cluster: &ClusterState, report: impl Fn(DirectorId) -> Option<Report>) -> Gate {
+    if cluster.format.is_served() {
+        return Gate::Open;
+    }
+    let mut obstacles = Vec::new();
+    for member in cluster.control_members() {
+        let obstacle = match report(member.id) {
+            None => Obstacle::Silent,
+            Some(report) if !report.reads.is_served() => Obstacle::TooOld,
+            Some(report) if report.holds => Obstacle::Hold,
+            Some(_) => continue,
+        };
+        obstacles.push((member.id, obstacle));
+    }
+    if obstacles.is_empty() { Gate::Switch } else { Gate::Closed(obstacles) }
+}
 
 /// The newest format that all members can read, if it is newer than the cluster's. `readable_format` returns `None` for
 /// a member that has not reported recently, and the result is then an error.
@@ -38,7 +85,7 @@ pub struct FormatSwitch {
 }
 
 impl FormatSwitch {
-    /// Creates a tracker that waits for `delay_ms` before a switch, whatever the format.
+    /// Creates a tracker that waits for `delay_ms` before a switch.
     pub fn with_delay(delay_ms: u64) -> FormatSwitch {
         FormatSwitch { delay_ms: Some(delay_ms), ..FormatSwitch::default() }
     }
@@ -54,14 +101,13 @@ impl FormatSwitch {
     }
 
     /// The time until the switch, if all members keep reporting.
-    pub fn remaining_ms(&self, cluster: &ClusterState) -> u64 {
-        let usual = if cluster.format >= Format::NINTH { UNDO_MS } else { OUTDATED_MS };
-        self.delay_ms.unwrap_or(usual).saturating_sub(self.waited_ms)
+    pub fn remaining_ms(&self) -> u64 {
+        self.delay_ms.unwrap_or(UNDO_MS).saturating_sub(self.waited_ms)
     }
 
     /// The format to switch to now, if all members have been able to read it for long enough.
-    pub fn due(&self, cluster: &ClusterState) -> Option<Format> {
-        self.readable.map(|(format, _)| format).filter(|_| self.remaining_ms(cluster) == 0)
+    pub fn due(&self) -> Option<Format> {
+        self.readable.map(|(format, _)| format).filter(|_| self.remaining_ms() == 0)
     }
 }
 
@@ -76,13 +122,13 @@ mod tests {
 
     #[test]
     fn format_switches_after_seven_days_without_a_downgrade() {
-        let (cluster, mut switch) = (cluster(Format::TENTH), FormatSwitch::default());
+        let (cluster, mut switch) = (cluster(Format::OLDEST_SERVED), FormatSwitch::default());
         let mut due = |now_ms, third: Option<Format>| {
             let reports = |id: DirectorId| if id.0 == 3 { third } else { Some(Format::NEWEST) };
             switch.observe(now_ms, readable_by_all(&cluster, reports));
-            switch.due(&cluster)
+            switch.due()
         };
-        let (old, new) = (Some(Format::TENTH), Some(Format::NEWEST));
+        let (old, new) = (Some(Format::OLDEST_SERVED), Some(Format::NEWEST));
         for (now_ms, third) in
             [(0, new), (UNDO_MS - 1, new), (UNDO_MS, old), (UNDO_MS, new), (2 * UNDO_MS - 1, new)]
         {
@@ -93,19 +139,34 @@ mod tests {
     }
 
     #[test]
-    fn outdated_format_switches_after_a_minute() {
-        assert_eq!(FormatSwitch::default().remaining_ms(&cluster(Format::EIGHTH)), 60_000);
+    fn gate_switches_an_old_format_unless_a_member_prevents_it() {
+        let able = Report { reads: Format::OLDEST_SERVED, holds: false };
+        let too_old = Report { reads: Format(Format::OLDEST_SERVED.0 - 1), ..able };
+        let held = Report { holds: true, ..able };
+        let decide =
+            |format, third| gate(&cluster(format), |id| if id.0 == 3 { third } else { Some(able) });
+        for format in (1..Format::OLDEST_SERVED.0).map(Format) {
+            assert_eq!(decide(format, Some(able)), Gate::Switch);
+            for (third, obstacle) in [
+                (None, Obstacle::Silent),
+                (Some(too_old), Obstacle::TooOld),
+                (Some(held), Obstacle::Hold),
+            ] {
+                assert_eq!(decide(format, third), Gate::Closed(vec![(DirectorId(3), obstacle)]));
+                assert_eq!(decide(Format::OLDEST_SERVED, third), Gate::Open);
+            }
+        }
     }
 
     #[test]
     fn tie_breaker_must_read_the_format_too() {
-        let mut cluster = cluster(Format::TENTH);
+        let mut cluster = cluster(Format::OLDEST_SERVED);
         cluster.extensions.tie_breaker = cluster.members.remove(&DirectorId(3));
         let with_third = |third| {
             readable_by_all(&cluster, |id| Some(if id.0 == 3 { third } else { Format(99) }))
         };
         assert_eq!(
-            [with_third(Format::TENTH), with_third(Format(99))],
+            [with_third(Format::OLDEST_SERVED), with_third(Format(99))],
             [Ok(None), Ok(Some(Format::NEWEST))]
         );
     }

@@ -1,5 +1,5 @@
 //! Validates the configuration and new members of a cluster in LAN mode, in which the VIPs and local IPs (LIPs) are
-//! free addresses of the directors' subnet. Releases before format 6 do not know this mode.
+//! free addresses of the directors' subnet.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,9 +9,11 @@ use holdfast_schema::config::{ClusterSpec, ListenerSpec};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 
+use super::past;
+
 /// Whether the rules of LAN mode apply to a director with these connected prefixes.
 pub(super) fn applies(format: Format, connected: &[Prefix]) -> bool {
-    format >= Format::SIXTH && connected.iter().any(is_lan_marker)
+    past::has_lan_mode(format) && connected.iter().any(is_lan_marker)
 }
 
 fn subnets(connected: &[Prefix]) -> impl Iterator<Item = &Prefix> {
@@ -111,15 +113,13 @@ pub(super) fn join_problem(
 ) -> Option<(String, &'static str)> {
     let is_lan = connected.iter().any(is_lan_marker);
     if !cluster.members.values().any(|member| member.is_lan() == is_lan) {
-        let (message, hint) = match is_lan {
-            true => (
-                "is in LAN mode, but the cluster is not",
-                "remove `mode = \"lan\"` from its node file",
-            ),
-            false => (
+        let (message, hint) = if is_lan {
+            ("is in LAN mode, but the cluster is not", "remove `mode = \"lan\"` from its node file")
+        } else {
+            (
                 "is not in LAN mode, but the cluster is",
                 "set `mode = \"lan\"` in `[announce]` of its node file",
-            ),
+            )
         };
         return Some((format!("director {director} {message}"), hint));
     }

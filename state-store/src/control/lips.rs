@@ -13,6 +13,7 @@ use holdfast_schema::config::{ClusterSpec, ReplicateAfter};
 use holdfast_schema::format::Format;
 use holdfast_schema::session::ForwardingMode;
 
+use super::past;
 use super::{CommandResult, lan, refuse};
 
 /// The maximum number of pool addresses that are used. Any further addresses in the pool are ignored.
@@ -30,13 +31,9 @@ fn pool<'s>(
         .filter(|ip| !reserved.contains(ip))
 }
 
-/// Returns one filter per address family. Each director gets its share of LIPs from each family. The first two versions
-/// of the cluster's data format do not distinguish between IPv4 and IPv6, so they have a single filter.
+/// Returns one filter per address family. Each director gets its share of LIPs from each family.
 fn families(format: Format) -> &'static [fn(&IpAddr) -> bool] {
-    match format < Format::THIRD {
-        true => &[|_| true],
-        false => &[IpAddr::is_ipv4, IpAddr::is_ipv6],
-    }
+    if past::separates_families(format) { &[IpAddr::is_ipv4, IpAddr::is_ipv6] } else { &[|_| true] }
 }
 
 /// Returns an error message if the pool has too few addresses for this number of directors. Quarantined addresses do
@@ -62,11 +59,11 @@ pub fn shortage(
                 && !returning.contains(ip)
         };
         let quarantined = pool(spec, &reserved).filter(family).filter(taken).count();
-        let has_any = size > 0 || format < Format::THIRD;
+        let has_any = size > 0 || !past::separates_families(format);
         (has_any && needed > size - quarantined).then(|| {
             format!(
                 "the LIP pool is too small: {directors} directors x {} LIPs = {needed}, but it has {size} \
-                 addresses, {quarantined} of them in quarantine",
+                 addresses, {quarantined} of them in quarantine; enlarge it, or lower `lips-per-director`",
                 spec.lips_per_director
             )
         })
@@ -96,7 +93,7 @@ pub(super) fn inheritance(cluster: &ClusterState) -> Vec<IpAddr> {
         listener.spec.mode != ForwardingMode::FullNat
             || listener.spec.replicate_after != ReplicateAfter::Never
     };
-    if cluster.format < Format::ELEVENTH || !cluster.listeners.values().all(is_replicated) {
+    if !past::inherits_lips(cluster.format) || !cluster.listeners.values().all(is_replicated) {
         return Vec::new();
     }
     let (spec, reserved) = (&cluster.spec, lan::reserved(cluster));

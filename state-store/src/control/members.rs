@@ -7,9 +7,9 @@ use holdfast_schema::cluster::{
     ClusterState, DirectorId, FormerMember, LipAssignment, Member, MemberState, Refusal,
     RefusalCode, ReplicaId, tie_breaker_marker,
 };
-use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 
+use super::past;
 use super::{CommandResult, lips, refuse, validate};
 
 /// Maximum number of members in a cluster.
@@ -96,9 +96,10 @@ pub fn check_tie_breaker(cluster: &ClusterState, is_tie_breaker: bool) -> Result
             format!("a tie-breaker needs a cluster of two directors, not {directors}"),
             "three or more directors form a majority by themselves".to_owned(),
         ),
-        _ if is_tie_breaker && cluster.format < Format::TENTH => (
+        _ if is_tie_breaker && !past::has_extensions(cluster.format) => (
             format!(
-                "a tie-breaker needs format 10, and the cluster uses format {}",
+                "a tie-breaker needs format {}, and the cluster uses format {}",
+                past::WITH_EXTENSIONS,
                 cluster.format
             ),
             "`holdfast status` shows which directors delay the format switch".to_owned(),
@@ -139,9 +140,7 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
             "do not copy a data directory; use an empty one",
         );
     }
-    if cluster.format == Format::FIRST {
-        // In the first version of the cluster's data format, every Raft replica validates the new director. With later
-        // versions, only the leader validates it.
+    if past::replicas_validate(cluster.format) {
         validate::check_director(cluster, new.name, new.connected)?;
     }
     if cluster.members.len() >= MAX_MEMBERS {
@@ -177,13 +176,10 @@ pub(super) fn join(cluster: &mut ClusterState, new: NewMember<'_>) -> CommandRes
         key_fingerprint: new.key_fingerprint,
         connected: new.connected.to_vec(),
     };
-    match is_tie_breaker {
-        // The tie-breaker is recorded as drained, because a drained member hands over Raft leadership and can be
-        // removed.
-        true => {
-            cluster.extensions.tie_breaker = Some(Member { state: MemberState::Drained, ..member })
-        }
-        false => drop(cluster.members.insert(id, member)),
+    if is_tie_breaker {
+        cluster.extensions.tie_breaker = Some(Member { state: MemberState::Drained, ..member })
+    } else {
+        drop(cluster.members.insert(id, member))
     }
     cluster.membership_epoch += 1;
     let owned = LipAssignment { owner: Some(id), quarantined: false };
@@ -400,7 +396,7 @@ pub(super) fn remove(
             let former = &mut cluster.extensions.former;
             if reason == Some(REPLACED) {
                 former.retain(|earlier| earlier.address != address);
-            } else if cluster.format >= Format::ELEVENTH {
+            } else if past::records_former_members(cluster.format) {
                 if former.len() >= MAX_FORMER_MEMBERS {
                     former.remove(former.iter().position(|f| f.is_informed).unwrap_or(0));
                 }

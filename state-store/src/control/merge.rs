@@ -12,9 +12,9 @@ use holdfast_schema::cluster::{
     ProxyCommand, ProxyDrain, Sealed, ServiceChange, ServiceCommand, ServiceName,
 };
 use holdfast_schema::config::ClusterSpec;
-use holdfast_schema::format::Format;
 use serde::{Deserialize, Serialize};
 
+use super::past;
 use super::{certificates, configure, extensions, objection, proxies, services, validate};
 
 /// The maximum number of logical timestamps (*stamps*) to keep for each kind of item.
@@ -194,7 +194,9 @@ pub(super) fn stamp(cluster: &mut ClusterState, command: &ControlCommand) {
     let is_shared = subject.is_some() || matches!(command, ControlCommand::EndPlanned { .. });
     if let Some((kinds, name)) = subject {
         let stamp = cluster.extensions.merging.clock + 1;
-        kinds.iter().for_each(|kind| set_stamp(cluster, kind, &name, stamp));
+        for kind in kinds.iter() {
+            set_stamp(cluster, kind, &name, stamp);
+        }
     }
     if is_shared && cluster.members.values().all(|member| !member.down) {
         cluster.extensions.merging.agreed = cluster.extensions.merging.clock;
@@ -249,7 +251,7 @@ pub fn merge(
     changes: &[Change],
     configure: impl FnOnce(&mut ClusterState),
 ) {
-    if cluster.format < Format::TENTH {
+    if !past::has_extensions(cluster.format) {
         return configure(cluster);
     }
     if cluster.extensions.merging.revision != cluster.revision {

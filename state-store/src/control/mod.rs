@@ -6,8 +6,8 @@
 //!
 //! During an upgrade, members that run different software releases apply the same entries. An entry's effect must
 //! therefore depend only on the entry and the state. The effect may change only together with the state's format, and
-//! `tests/history.rs` checks that it stays the same within each format. Rules that may differ between releases, such as
-//! which configurations are valid, are checked by the leader ([`objection`]).
+//! `tests/history.rs` checks that it stays the same within each format. `past.rs` lists the rules of old formats. Rules
+//! that may differ between releases, such as which configurations are valid, are checked by the leader ([`objection`]).
 
 mod access;
 mod certificates;
@@ -22,6 +22,7 @@ mod lips;
 mod members;
 pub mod merge;
 mod migration;
+pub(crate) mod past;
 mod placement;
 pub mod proxies;
 pub mod recovery;
@@ -161,7 +162,7 @@ pub fn apply(record: &mut ControlRecord, entry: &ControlEntry) -> Applied {
                 return Applied { request: Some(proposal.request), outcome, repeated: true };
             }
             let result = command(record, proposal);
-            if result.is_ok() && record.cluster.format >= Format::TENTH {
+            if result.is_ok() && past::has_extensions(record.cluster.format) {
                 extensions::update_drains(&mut record.cluster);
                 merge::stamp(&mut record.cluster, &proposal.command);
             }

@@ -8,6 +8,7 @@ use holdfast_schema::cluster::{
 use holdfast_schema::config::{ClusterSpec, check_name};
 use holdfast_schema::format::Format;
 
+use super::past;
 use super::{CommandResult, configure, record_forced, refuse};
 use crate::codec::disk::ControlRecord;
 
@@ -51,7 +52,7 @@ pub(super) fn apply(record: &mut ControlRecord, command: &ProxyCommand) -> Comma
 
 /// Lets proxies keep accepting PROXY headers without a MAC, if the switch to format `to` introduces the MAC.
 pub(super) fn prepare_format(cluster: &mut ClusterState, to: Format) {
-    let adds_mac = cluster.format < Format::ELEVENTH && to >= Format::ELEVENTH;
+    let adds_mac = !past::authenticates_headers(cluster.format) && past::authenticates_headers(to);
     if adds_mac && cluster.groups.contains_key(PROXY_GROUP) {
         suspend_header_mac(cluster);
     }
@@ -83,9 +84,10 @@ pub(super) fn group(cluster: &mut ClusterState) -> Option<holdfast_schema::clust
 /// The refusal of a command that names no proxy of the cluster.
 pub fn unknown(cluster: &ClusterState, name: &str) -> Refusal {
     let names: Vec<&str> = cluster.proxies.enrolled.keys().map(String::as_str).collect();
-    let hint = match names.is_empty() {
-        true => "the cluster has no proxies; `holdfast proxy add NAME` adds one".to_owned(),
-        false => format!("the proxies are {}", names.join(", ")),
+    let hint = if names.is_empty() {
+        "the cluster has no proxies; `holdfast proxy add NAME` adds one".to_owned()
+    } else {
+        format!("the proxies are {}", names.join(", "))
     };
     let message = format!("there is no proxy `{}`", name.escape_debug());
     Refusal { code: RefusalCode::NotFound, message, hint }

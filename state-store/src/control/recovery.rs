@@ -12,6 +12,7 @@ use holdfast_schema::cluster::{
 use holdfast_schema::format::Format;
 use serde::{Deserialize, Serialize};
 
+use super::past;
 use super::{lips, members, record_forced, refuse};
 use crate::codec::disk::{ControlRecord, ShardGeneration};
 use crate::codec::wire::ControlEntry;
@@ -136,9 +137,10 @@ impl Survey<'_> {
         }
         for id in &ids {
             if let Some(by) = self.seen_alive_by(*id) {
-                let evidence = match by == *id {
-                    true => "it is responding".to_owned(),
-                    false => format!("director {} receives its heartbeats", self.name(by)),
+                let evidence = if by == *id {
+                    "it is responding".to_owned()
+                } else {
+                    format!("director {} receives its heartbeats", self.name(by))
                 };
                 return refuse(
                     RefusalCode::Precondition,
@@ -245,9 +247,7 @@ pub fn recover(
         }
     }
     let cluster = &mut record.cluster;
-    // The first data format cannot store the generation, so switch to at least the second format. Every director that
-    // responded can read the second format.
-    cluster.format = cluster.format.max(Format::SECOND);
+    cluster.format = cluster.format.max(past::WITH_GENERATIONS);
     cluster.control.generation += 1;
     cluster.control.first = cluster.control.replica(me);
     cluster.membership_epoch += 1;

@@ -5,8 +5,8 @@
 //! [merges](super::merge) the two states.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, Member, Refusal, RefusalCode};
-use holdfast_schema::format::Format;
 
+use super::past;
 use super::recovery::skip_ids;
 use super::{members, record_forced, refuse};
 use crate::codec::disk::{ControlRecord, ShardGeneration};
@@ -44,14 +44,14 @@ pub fn check(cluster: &ClusterState, me: DirectorId) -> Result<&Member, Refusal>
             format!("if both {name} and {} are lost, run `holdfast cluster recover`", other.name),
         );
     }
-    match cluster.format >= Format::SIXTH {
-        true => Ok(other),
-        false => refuse(
+    if !past::keeps_history(cluster.format) {
+        return refuse(
             RefusalCode::Unsupported,
-            format!("a take-over needs format 6, and the cluster uses format {}", cluster.format),
+            format!("a take-over is impossible in the cluster's format {}", cluster.format),
             format!("start {} again, or remove it with `holdfast cluster recover`", other.name),
-        ),
+        );
     }
+    Ok(other)
 }
 
 /// Builds the error that refuses a take-over because the other director is still running.
@@ -83,7 +83,7 @@ pub fn take_over(record: &mut ControlRecord, me: DirectorId) -> Result<DirectorI
     record.shards.fill(ShardGeneration { generation, first_voter });
     cluster.members.values_mut().for_each(|member| member.down = member.id != me);
     cluster.membership_epoch += 1;
-    if cluster.format >= Format::ELEVENTH {
+    if past::records_former_members(cluster.format) {
         cluster.extensions.skipped_from.get_or_insert(DirectorId(cluster.next.director));
     }
     // If both directors take over, they must allocate new IDs from different ranges. The director with the higher

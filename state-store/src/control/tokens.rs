@@ -4,9 +4,9 @@
 //! of the token's secret. The secret itself is not stored, and each token can be used once.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, JoinSlot, Refusal, RefusalCode};
-use holdfast_schema::format::Format;
 use holdfast_schema::join_token::ANY_NAME;
 
+use super::past;
 use super::{CommandResult, refuse};
 
 /// Maximum number of open slots.
@@ -55,7 +55,7 @@ pub(super) fn slot_for<'n>(
     name: &'n str,
     secret_hash: &[u8; 32],
 ) -> &'n str {
-    let open = cluster.tokens.get(ANY_NAME).filter(|_| cluster.format >= Format::ELEVENTH);
+    let open = cluster.tokens.get(ANY_NAME).filter(|_| past::admits_any_name(cluster.format));
     if open.is_some_and(|slot| slot.secret_hash == *secret_hash) { ANY_NAME } else { name }
 }
 

@@ -10,6 +10,7 @@ use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 
+use super::past;
 use super::{certificates, discovery, edits, lan, lips, proxies, revisions, services};
 
 /// Checks that a configuration is consistent and suits the cluster's members. All problems are reported at once.
@@ -17,7 +18,9 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
     // Keep each error's message and drop its hint. A hint may depend on the iteration order of a hash map, but the
     // refusal must be the same on every Raft replica.
     let (unsupported, invalid): (Vec<_>, Vec<_>) =
-        validate_for(spec, cluster.format).into_iter().partition(|e| e.unsupported);
+        validate_for(spec, cluster.format, past::restrictions(cluster.format))
+            .into_iter()
+            .partition(|e| e.unsupported);
     let texts = |list: Vec<holdfast_schema::config::SpecError>| -> Vec<String> {
         list.into_iter().map(|e| e.message).collect()
     };
@@ -46,7 +49,7 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
                 }
                 invalid.retain(|problem| !known.contains(problem));
             }
-            if cluster.format >= Format::THIRD {
+            if past::checks_neighbours(cluster.format) {
                 check_neighbours(spec, &member.name, &member.connected, &mut invalid);
             }
         }
@@ -54,15 +57,14 @@ pub fn check(cluster: &ClusterState, spec: &ClusterSpec) -> Result<(), Refusal> 
     to_result(invalid, unsupported).map_err(|refusal| suggest_lan_mode(cluster, spec, refusal))
 }
 
-/// Extends the hint if a director that is not in LAN mode has a VIP or LIP in its subnet. The hint is unchanged before
-/// format 6, because replicas of older releases must produce the same refusal.
+/// Extends the hint if a director that is not in LAN mode has a VIP or LIP in its subnet.
 fn suggest_lan_mode(cluster: &ClusterState, spec: &ClusterSpec, mut refusal: Refusal) -> Refusal {
     let routed = cluster.members.values().filter(|member| !member.is_lan());
     let is_used = |subnet: &Prefix| {
         spec.listeners.iter().any(|listener| subnet.contains(listener.vip))
             || spec.pools().any(|(_, pool)| pool.overlaps(subnet))
     };
-    if cluster.format >= Format::SIXTH && routed.flat_map(|m| &m.connected).any(is_used) {
+    if past::has_lan_mode(cluster.format) && routed.flat_map(|m| &m.connected).any(is_used) {
         refusal.hint += ", or set `mode = \"lan\"` in `[announce]` of every node file to use addresses of the \
                          directors' subnet";
     }

@@ -40,8 +40,8 @@ pub fn encode(base: &[u8], target: &[u8]) -> Vec<Fragment> {
     let suffix = equal_run(base[prefix..].iter().rev(), target[prefix..].iter().rev());
     let (base, target) = (&base[..base.len() - suffix], &target[..target.len() - suffix]);
     let mut blocks = HashMap::new();
-    for (number, block) in base[prefix..].chunks_exact(BLOCK).enumerate() {
-        blocks.entry(block).or_insert(prefix + number * BLOCK);
+    for (number, block) in base[prefix..].as_chunks::<BLOCK>().0.iter().enumerate() {
+        blocks.entry(block.as_slice()).or_insert(prefix + number * BLOCK);
     }
     let mut fragments = vec![fragment(&[], 0, prefix)];
     let (mut done, mut at) = (prefix, prefix);

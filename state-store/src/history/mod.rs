@@ -17,11 +17,11 @@ use holdfast_schema::cluster::{
     RevisionInfo,
 };
 use holdfast_schema::config::ClusterSpec;
-use holdfast_schema::format::Format;
 
 use crate::codec;
 use crate::codec::disk::{ControlRecord, StoredRevision};
 use crate::codec::wire::ControlEntry;
+use crate::control::past;
 use crate::control::{self, Applied};
 
 /// The number of revisions that are kept, including the current one.
@@ -129,7 +129,7 @@ impl History {
 
     /// Begins the history with the current configuration, once the cluster's format has a history.
     pub fn begin(&mut self, cluster: &ClusterState) {
-        if self.is_empty() && cluster.format >= Format::SIXTH {
+        if self.is_empty() && past::keeps_history(cluster.format) {
             self.push(anonymous(cluster.revision, Cause::Initial), &cluster.spec);
         }
     }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::History;
 use crate::control::merge::{self, Change};
+use crate::control::past;
 
 /// The amount by which a merge raises the generation.
 pub const MERGE_STEP: u32 = 2;
@@ -17,7 +18,7 @@ pub const MERGE_STEP: u32 = 2;
 pub enum Superseded {
     /// A revision of the configuration.
     Revision(Box<Revision>),
-    /// Any other kind of change. Requires format 10 or later.
+    /// Any other kind of change.
     Item(Box<Change>),
 }
 
@@ -109,7 +110,7 @@ fn append(cluster: &mut ClusterState, history: &mut History, mut lost: Vec<&Revi
             &spec,
         );
     }
-    if adopted > 0 && cluster.format >= holdfast_schema::format::Format::TENTH {
+    if adopted > 0 && past::has_extensions(cluster.format) {
         cluster.extensions.merging.differences.insert("the configuration".to_owned(), true);
     }
 }

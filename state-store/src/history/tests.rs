@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use holdfast_schema::cluster::{NewRevision, RequestId};
 use holdfast_schema::config::{BackendSpec, CheckType, GroupSpec, HealthCheck, Value};
+use holdfast_schema::format::Format;
 
 use super::*;
 use crate::codec::wire::Proposal;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::format::Format;
 
 use super::{Action, End, Facts, Life, Logs, PeerLog, Purpose, RETRY_DELAY, Recreation, Restart};
 use crate::codec::wire::LogState;
@@ -49,9 +48,7 @@ impl Audit {
 
 /// The other director of a pair, if the two must compare their logs after each new connection.
 pub(super) fn compared_partner(cluster: &ClusterState, me: DirectorId) -> Option<DirectorId> {
-    partner(cluster, me)
-        .filter(|_| cluster.is_bare_pair() && cluster.format >= Format::TENTH)
-        .map(|other| other.id)
+    partner(cluster, me).filter(|_| cluster.is_bare_pair()).map(|other| other.id)
 }
 
 impl Life {
@@ -83,7 +80,7 @@ impl Life {
         }
         let is_needed = !facts.is_steady || facts.leader.is_none() || facts.leader != audit.leader;
         match audit.round {
-            Round::Idle if (is_needed || audit.repeats) && cluster.format >= Format::TENTH => {
+            Round::Idle if is_needed || audit.repeats => {
                 audit.round = Round::Due(facts.now + AUDIT_INTERVAL);
             }
             Round::Due(at) if facts.now >= at => {

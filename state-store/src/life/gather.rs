@@ -5,11 +5,11 @@
 //! with each start and each attempt to join. All peers were therefore empty at one moment between the rounds, which a
 //! single round could not show while a cluster passes from one disk to another.
 
+use crate::control::past;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::format::Format;
 use serde::{Deserialize, Serialize};
 
 /// The request of a machine with an empty disk.
@@ -81,9 +81,10 @@ impl Gathering {
 
     /// The reply to another machine's request.
     pub fn reply(&self) -> Reply {
-        match self.is_attempting {
-            true => Reply::Wait("it is joining".to_owned()),
-            false => Reply::Empty { epoch: self.epoch, peers: self.peers.clone() },
+        if self.is_attempting {
+            Reply::Wait("it is joining".to_owned())
+        } else {
+            Reply::Empty { epoch: self.epoch, peers: self.peers.clone() }
         }
     }
 
@@ -156,8 +157,8 @@ pub fn welcome(cluster: &ClusterState, knowledge: Knowledge, ask: &Ask, now_s: u
     let is_invited = cluster.tokens.get(name).is_some_and(|slot| slot.expires_at_s > now_s);
     let was_removed = cluster.extensions.former.iter().any(|former| former.address == *address);
     let refusal = match cluster.control_members().find(|member| member.address == *address) {
-        _ if cluster.format < Format::ELEVENTH => {
-            "the cluster records no removals yet; run `holdfast cluster switch-format`".to_owned()
+        _ if !past::records_former_members(cluster.format) => {
+            "the cluster records no removals yet; see `holdfast status` there".to_owned()
         }
         _ if cluster.member_named(name).is_some_and(|member| member.address != *address) => {
             format!("another member has the name {name}")
@@ -184,7 +185,7 @@ pub fn welcome(cluster: &ClusterState, knowledge: Knowledge, ask: &Ask, now_s: u
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::cluster::{ControlCommand, DirectorId, ExtensionCommand};
-use holdfast_schema::format::Format;
 
 pub use self::protocol::*;
 use self::{audit::Audit, merge::Merge, start::Start, stop::Stop, take_over::TakeOver};
+use crate::control::past;
 use crate::history::superseded::Superseded;
 use crate::view::View;
 
@@ -185,15 +185,16 @@ impl Life {
             }
             // A start that is not recorded yet will be refused, and the conflict is handled then.
             Some(known) if known.incarnation > self.run.incarnation && self.is_recorded() => {
-                match known.address == self.run.address {
-                    true => self.restart_after_revert(facts, known.incarnation),
-                    false => self.finish(End::Displaced {
+                if known.address == self.run.address {
+                    self.restart_after_revert(facts, known.incarnation)
+                } else {
+                    self.finish(End::Displaced {
                         cause: format!(
                             "another machine started with the identity of this director, at {}",
                             known.address
                         ),
                         remedy: crate::error::REJOIN_HINT.to_owned(),
-                    }),
+                    })
                 }
             }
             _ => {}
@@ -210,7 +211,7 @@ impl Life {
             reason: "the data directory has returned to an older state; restarting to fetch the current one",
             boot_count: recorded,
             discards_sessions: true,
-            discards_log: !keeps_log && cluster.format >= Format::SECOND,
+            discards_log: !keeps_log && past::replaces_replicas(cluster.format),
             saved: None,
         }));
     }

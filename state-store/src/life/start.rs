@@ -5,7 +5,6 @@ use std::time::Duration;
 use holdfast_schema::cluster::{
     ControlCommand, ControlFormation, ControlOutcome, DirectorId, Refusal, RefusalCode, ReplicaId,
 };
-use holdfast_schema::format::Format;
 
 use super::{Action, End, Facts, Life, Logs, Purpose, RESPONSE_TIMEOUT};
 use crate::control::take_over::partner;
@@ -151,8 +150,7 @@ impl Life {
                 *recorded = known.incarnation;
                 self.actions.push(Action::Probe(known.clone()));
             }
-            // Older releases cannot respond.
-            None if logs.peers.is_empty() && facts.view.cluster.format >= Format::TENTH => {
+            None if logs.peers.is_empty() => {
                 *retry_at = Some(facts.now + RESPONSE_TIMEOUT);
             }
             None => {

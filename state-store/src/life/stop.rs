@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use holdfast_schema::cluster::{ControlCommand, DirectorId, ExtensionCommand, MemberState};
-use holdfast_schema::format::Format;
 
 use super::audit::compared_partner;
-use super::{Action, CONTACT_TIMEOUT, Facts, Life, Voters};
+use super::{Action, CONTACT_TIMEOUT, Facts, Life};
 use crate::control::take_over::partner;
 
 /// The time limit for moving the votes.
@@ -36,8 +35,7 @@ impl Life {
         let can_act = self.end.is_none()
             && !facts.has_failed
             && cluster.members.keys().any(is_other_director);
-        let is_recorded = compared_partner(cluster, me).is_some()
-            || cluster.format >= Format::ELEVENTH && self.is_needed(facts, |_| true);
+        let is_recorded = compared_partner(cluster, me).is_some() || self.is_needed(facts);
         self.stop = Some(Stop::Recording);
         if !can_act {
             self.end_stop(true);
@@ -56,26 +54,25 @@ impl Life {
         if serves {
             self.actions.push(Action::HandOver(cluster.is_bare_pair()));
         }
-        match serves || !cluster.is_bare_pair() && cluster.extensions.stopped.contains(&me) {
-            true => self.stop = Some(Stop::HandingOver(facts.now + HAND_OVER_TIMEOUT)),
-            false => self.end_stop(true),
+        if serves || !cluster.is_bare_pair() && cluster.extensions.stopped.contains(&me) {
+            self.stop = Some(Stop::HandingOver(facts.now + HAND_OVER_TIMEOUT))
+        } else {
+            self.end_stop(true)
         }
     }
 
     pub(super) fn advance_stop(&mut self, facts: &Facts<'_>) {
         let Some(Stop::HandingOver(until)) = self.stop else { return };
-        let cluster = &facts.view.cluster;
-        let moves_control = cluster.is_bare_pair() || cluster.format >= Format::ELEVENTH;
-        let is_needed = self.is_needed(facts, |set| moves_control || !set.is_control);
+        let is_needed = self.is_needed(facts);
         if !is_needed || facts.now >= until || self.end.is_some() {
             self.end_stop(!is_needed);
         }
     }
 
-    /// Whether one of the selected groups would have no majority without this member.
-    fn is_needed(&self, facts: &Facts<'_>, is_selected: impl Fn(&Voters) -> bool) -> bool {
+    /// Whether a group would have no majority without this member.
+    fn is_needed(&self, facts: &Facts<'_>) -> bool {
         let me = self.run.me;
-        (facts.voters)().iter().filter(|set| is_selected(set)).any(|set| {
+        (facts.voters)().iter().any(|set| {
             let others = set.members.iter().filter(|id| **id != me && (facts.is_running)(**id));
             set.members.contains(&me) && 2 * others.count() <= set.count
         })

@@ -5,7 +5,6 @@ use std::time::Duration;
 use holdfast_schema::cluster::{
     ControlCommand, ControlOutcome, ExtensionCommand, Refusal, RefusalCode,
 };
-use holdfast_schema::format::Format;
 
 use super::{Action, Facts, Life, Purpose, Recreation};
 use crate::control::take_over::{alive, check};
@@ -57,10 +56,10 @@ impl Life {
 
     pub(super) fn on_taken_over(&mut self, facts: &Facts<'_>, result: Result<(), Refusal>) {
         match result {
-            Ok(()) if facts.view.cluster.format >= Format::TENTH => {
+            Ok(()) => {
                 self.take_over = Some(TakeOver::AwaitingStart(facts.now + START_TIMEOUT));
             }
-            result => self.end_take_over(result),
+            Err(refusal) => self.end_take_over(Err(refusal)),
         }
     }
 

@@ -168,9 +168,10 @@ fn needed_voter_stops_only_after_its_vote_has_moved() {
         assert_eq!(stop, ControlCommand::Extension(ExtensionCommand::Stop(ME, 1)));
         case.cluster.expect_done(stop.clone());
         assert_eq!((case.step(done(stop, None)), case.life.state()), (Vec::new(), State::Stopping));
-        match moves {
-            true => case.voters[0] = DirectorId(4),
-            false => case.now += Duration::from_secs(3),
+        if moves {
+            case.voters[0] = DirectorId(4)
+        } else {
+            case.now += Duration::from_secs(3)
         }
         assert!(case.step(None).contains(&Action::Stopped(moves)));
     }

@@ -105,7 +105,7 @@ impl Links {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 
@@ -138,9 +138,9 @@ mod tests {
             for (a, b) in pairs(count).filter(|link| !cut.contains(link)) {
                 members[b].on_datagram(id(a), broken[a].get(&id(b)) == Some(&true), *now_ms);
             }
-            connected
-                .iter()
-                .for_each(|&(a, b)| members[b].on_report(id(a), broken[a].clone(), *now_ms));
+            for &(a, b) in connected.iter() {
+                members[b].on_report(id(a), broken[a].clone(), *now_ms);
+            }
         }
         let mut part = Vec::from_iter(0..count);
         for (a, b) in (0..count).flat_map(|_| pairs(count)) {

@@ -94,15 +94,12 @@ enum Admitted {
 /// local cluster state does not show the director's ID as allocated yet, the director may be a new member that other
 /// directors have already added.
 fn refuse_unlisted(shared: &Shared, connection: &Connection, peer: DirectorId) -> Failure {
-    let (code, text) = match shared.was_removed(peer) {
-        true => {
-            shared.handler.former_member(peer);
-            (close::GONE, format!("director {peer} was removed from the cluster"))
-        }
-        false => {
-            let text = format!("director {peer} is not in the member list of {}", shared.me);
-            (close::NOT_ALLOWED, text)
-        }
+    let (code, text) = if shared.was_removed(peer) {
+        shared.handler.former_member(peer);
+        (close::GONE, format!("director {peer} was removed from the cluster"))
+    } else {
+        let text = format!("director {peer} is not in the member list of {}", shared.me);
+        (close::NOT_ALLOWED, text)
     };
     connection.close(code, text.as_bytes());
     Failure { reason: HandshakeFailure::NotAMember, text }

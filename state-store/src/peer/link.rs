@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, VarInt};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
@@ -216,12 +216,15 @@ pub(super) async fn dial(
         let name = director_name(info.id, shared.cluster);
         let endpoint = shared.endpoint().ok_or_else(|| other(&"this director is shutting down"))?;
         let connecting = endpoint.connect_with(config, address, &name).map_err(|e| other(&e))?;
-        let connection = connecting.await.map_err(|e| match refused.load(Ordering::Relaxed) {
-            true => Failure::new(
-                HandshakeFailure::KeyNotPinned,
-                format!("the key at {address} is not the one pinned for {}", info.name),
-            ),
-            false => Failure::from_connection_error(&e),
+        let connection = connecting.await.map_err(|e| {
+            if refused.load(Ordering::Relaxed) {
+                Failure::new(
+                    HandshakeFailure::KeyNotPinned,
+                    format!("the key at {address} is not the one pinned for {}", info.name),
+                )
+            } else {
+                Failure::from_connection_error(&e)
+            }
         })?;
         has_responded.store(true, Ordering::Relaxed);
         // A stream can fail before the connection's close reason is known, so wait for that reason.

@@ -64,8 +64,6 @@ pub(super) struct Shared {
     next_director_id: AtomicU32,
     /// Whether a peer has reported that this director was removed from the cluster.
     removal_reported: AtomicBool,
-    /// Whether periodic messages may wait for other messages.
-    defers: AtomicBool,
     /// Makes the heartbeat task flush the control connections.
     pub(super) flush: Notify,
     pub(super) snapshots_out: Semaphore,
@@ -253,7 +251,6 @@ impl Network {
             incarnation: AtomicU64::new(config.incarnation),
             next_director_id: AtomicU32::new(0),
             removal_reported: AtomicBool::new(false),
-            defers: AtomicBool::new(false),
             flush: Notify::new(),
             snapshots_out: Semaphore::new(limits.snapshots_out),
             snapshots_in: Semaphore::new(limits.snapshots_in),
@@ -313,9 +310,10 @@ impl Network {
                 new.address == peer.info.address && new.key_fingerprint == peer.info.key_fingerprint
             });
             if !is_unchanged {
-                match desired.contains_key(id) || !shared.is_allocated(*id) {
-                    true => peer.stop(close::REMOVED, "the member's address or key changed"),
-                    false => peer.stop(close::GONE, "removed from the cluster"),
+                if desired.contains_key(id) || !shared.is_allocated(*id) {
+                    peer.stop(close::REMOVED, "the member's address or key changed")
+                } else {
+                    peer.stop(close::GONE, "removed from the cluster")
                 }
             }
             is_unchanged
@@ -389,8 +387,7 @@ impl Network {
         self.enqueue(to, class, message, SendQueue::push);
     }
 
-    /// Seals a frame and sends it from the calling thread, best effort. Neither allocates nor waits. The peer must
-    /// support format 11.
+    /// Seals a frame and sends it from the calling thread, best effort. Neither allocates nor waits.
     pub fn send_datagram(&self, to: DirectorId, reader: Reader, frame: &[u8]) {
         datagram::send(&self.shared, to, reader, frame);
     }
@@ -411,19 +408,15 @@ impl Network {
         datagram::receive(&self.shared, worker, take)
     }
 
-    /// Queues a periodic message for the control connection. If [`Network::allow_deferral`] permits it, the message
-    /// waits up to 100 ms, so that it can share a packet with the next message to that peer.
+    /// Queues a periodic message for the control connection. The message waits up to 100 ms, so that it can
+    /// share a packet with the next message to that peer.
     pub fn send_periodic(&self, to: DirectorId, message: Bytes) {
-        let may_wait = self.shared.defers.load(Ordering::Relaxed);
-        let push = if may_wait { SendQueue::push_deferred } else { SendQueue::push };
-        self.enqueue(to, TrafficClass::Control, message, push);
+        self.enqueue(to, TrafficClass::Control, message, SendQueue::push_deferred);
     }
 
     /// Like [`Network::send_periodic`], but on an idle connection the message waits for the next heartbeat.
     pub fn send_with_next_heartbeat(&self, to: DirectorId, message: Bytes) {
-        let may_wait = self.shared.defers.load(Ordering::Relaxed);
-        let push = if may_wait { SendQueue::push_unflushed } else { SendQueue::push };
-        self.enqueue(to, TrafficClass::Control, message, push);
+        self.enqueue(to, TrafficClass::Control, message, SendQueue::push_unflushed);
     }
 
     /// Sends messages on the control connections at once, together with the heartbeat if that is nearly due.
@@ -434,19 +427,9 @@ impl Network {
         self.shared.flush.notify_one();
     }
 
-    /// Enables relaying through other members when a direct link is broken. All members must support relaying.
-    pub fn allow_relays(&self) {
-        self.shared.relay.upgrade().inspect(|relay| relay.enable());
-    }
-
     /// See [`crate::liveness::links::Links::failing`].
     pub fn failing_links(&self) -> Vec<(DirectorId, DirectorId)> {
         self.shared.relay.upgrade().map(|relay| relay.failing()).unwrap_or_default()
-    }
-
-    /// Sets whether periodic messages may wait.
-    pub fn allow_deferral(&self, allowed: bool) {
-        self.shared.defers.store(allowed, Ordering::Relaxed);
     }
 
     fn enqueue(

@@ -99,6 +99,8 @@ fn join(address: SocketAddr) -> io::Result<UdpSocket> {
     let family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let socket: OwnedFd = socket(family, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     setsockopt(&socket, sockopt::ReusePort, &true)?;
+    // Attaching a native XDP program can reset the link, and a network manager then removes the address for a moment.
+    setsockopt(&socket, sockopt::IpFreebind, &true)?;
     // Without CAP_NET_ADMIN the buffers stay smaller, which works too.
     let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES);
     let _ = setsockopt(&socket, sockopt::SndBufForce, &BUFFER_BYTES);

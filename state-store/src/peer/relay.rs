@@ -42,8 +42,6 @@ const MAX_RELAYS: u8 = 8;
 struct State {
     links: Links,
     addresses: BTreeMap<DirectorId, SocketAddr>,
-    /// Whether all members support relays.
-    is_enabled: bool,
     /// Datagrams from the last received batch that QUIC has not read yet, without their relay headers.
     unread: VecDeque<(RecvMeta, Vec<u8>)>,
 }
@@ -90,10 +88,6 @@ impl Relay {
         self.started.elapsed().as_millis() as u64
     }
 
-    pub(super) fn enable(&self) {
-        self.state.lock().is_enabled = true;
-    }
-
     /// Updates the routes through relays, and probes the broken links. Returns those links. Call this for each
     /// heartbeat.
     pub(super) fn step(&self, addresses: BTreeMap<DirectorId, SocketAddr>) -> Broken {
@@ -101,9 +95,6 @@ impl Relay {
         if state.addresses != addresses {
             state.links.set_peers(addresses.keys().copied());
             state.addresses = addresses;
-        }
-        if !state.is_enabled {
-            return Broken::new();
         }
         let (address, broken) = (|id| state.addresses[&id], state.links.broken(now_ms));
         let detours = state.links.detours(now_ms).into_iter();
@@ -160,9 +151,10 @@ impl Relay {
 
     /// Queues a datagram that has reached its recipient.
     fn deliver(&self, state: &mut State, meta: RecvMeta, datagram: &[u8]) {
-        match is_beside_quic(datagram) {
-            true => self.channels.receive(datagram),
-            false => state.unread.push_back((meta, datagram.to_vec())),
+        if is_beside_quic(datagram) {
+            self.channels.receive(datagram)
+        } else {
+            state.unread.push_back((meta, datagram.to_vec()))
         }
     }
 

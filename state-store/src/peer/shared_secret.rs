@@ -28,9 +28,9 @@ const MAX_MESSAGE_BYTES: u64 = 64 << 10;
 pub struct SharedSecret(String);
 
 impl SharedSecret {
-    /// Reads a secret. White space and a byte order mark around it are ignored.
+    /// Reads a secret. White space around it is ignored.
     pub fn parse(text: &str) -> Result<SharedSecret, String> {
-        let text = text.trim_start_matches('\u{feff}').trim();
+        let text = text.trim();
         let bytes = text.as_bytes();
         let repeats = (1..=bytes.len() / 2).any(|period| bytes.starts_with(&bytes[period..]));
         if bytes.len() < MIN_CHARACTERS
@@ -148,7 +148,7 @@ mod tests {
         ] {
             assert!(SharedSecret::parse(weak).is_err(), "{weak}");
         }
-        assert_eq!(SharedSecret::parse(&format!("\u{feff}{SECRET}\r\n")).unwrap().0, SECRET);
+        assert_eq!(SharedSecret::parse(&format!(" {SECRET}\r\n")).unwrap().0, SECRET);
     }
 
     #[tokio::test]

@@ -31,7 +31,7 @@ const IDLE_OTHER: Duration = Duration::from_millis(3_000);
 const INITIAL_RTT: Duration = Duration::from_millis(30);
 
 pub(crate) fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(holdfast_common::tls::provider())
 }
 
 /// The TLS and QUIC settings derived from a director's key and certificate.

@@ -32,7 +32,7 @@ pub fn server(
     let chain = vec![der(&issued.certificate)?, der(&issued.authority)?];
     let key =
         PrivateKeyDer::from_pem_slice(issued.key.as_bytes()).map_err(|e| parse_error("key", e))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(holdfast_common::tls::provider());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))

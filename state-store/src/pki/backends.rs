@@ -60,7 +60,7 @@ pub fn server(
     };
     let mut roots = RootCertStore::empty();
     roots.add(certificate(&credentials.authority)?).map_err(|e| create_error(item, e))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(holdfast_common::tls::provider());
     let clients = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone())
         .build()
         .map_err(|e| create_error(item, e))?;

@@ -200,7 +200,7 @@ impl Identity {
         let invalid = |e: rustls::Error| PkiError::Invalid(e.to_string());
         let now = UnixTime::since_unix_epoch(now.duration_since(UNIX_EPOCH).unwrap_or_default());
         let leaf = ParsedCertificate::try_from(&self.chain[0]).map_err(invalid)?;
-        let provider = rustls::crypto::ring::default_provider();
+        let provider = holdfast_common::tls::provider();
         verify_server_cert_signed_by_trust_anchor(
             &leaf,
             &self.roots()?,

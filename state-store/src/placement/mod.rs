@@ -13,7 +13,6 @@ use std::time::Duration;
 pub use groups::{ShardProgress, has_majority, progress, stored_shards};
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, DirectorId, Member, MemberState, PlacementCommand};
-use holdfast_schema::format::Format;
 
 /// The interval between two steps.
 pub const STEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -66,7 +65,7 @@ impl Planner {
         let lost = self.down_since.iter().filter(|(_, since)| now >= **since + REPLACE_AFTER);
         let lost = lost.map(|(director, _)| *director).collect();
         let replicas = Draft::new(cluster, lost).plan(progress);
-        (cluster.format >= Format::NINTH && replicas != cluster.placement.replicas)
+        (replicas != cluster.placement.replicas)
             .then_some(PlacementCommand::Assign { expected: cluster.placement.version, replicas })
     }
 }

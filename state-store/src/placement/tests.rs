@@ -58,10 +58,8 @@ fn replicas_and_leaders_are_spread_evenly() {
 }
 
 #[test]
-fn small_or_old_clusters_keep_every_shard_everywhere() {
+fn small_clusters_keep_every_shard_everywhere() {
     let mut placed = Placed::new(5, SessionCopies::Five);
-    placed.0.join(6).unwrap();
-    placed.state().format = Format::EIGHTH;
     placed.settle(0);
     assert_eq!(placed.state().placement.version, 0);
 }

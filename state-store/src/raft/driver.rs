@@ -255,10 +255,13 @@ impl<M: Machine> Driver<M> {
                 let answer = match self.group(group) {
                     None => Err(0),
                     Some(g) if !g.is_leader() => Err(g.leader()),
-                    Some(g) => match g.propose(data, now) {
-                        true => Ok(()),
-                        false => Err(g.replica_key.replica),
-                    },
+                    Some(g) => {
+                        if g.propose(data, now) {
+                            Ok(())
+                        } else {
+                            Err(g.replica_key.replica)
+                        }
+                    }
                 };
                 // The caller may have stopped waiting.
                 let _ = reply.send(answer);

@@ -231,6 +231,7 @@ impl<M: Machine> Group<M> {
         let raw = RawNode::new(&config, log, &logger::logger(&replica_key.name()))
             .map_err(|e| db.corrupt(format!("{}: {e}", replica_key.name())))?;
         state.set_conf(raw.store().conf().clone());
+        machine.set_voters(&raw.store().conf().voters);
         state.set_replica(replica_key.replica);
         let seed = mix(
             mix(mix(driver.seed, replica_key.group.into()), replica_key.replica),
@@ -524,6 +525,7 @@ impl<M: Machine> Group<M> {
             "configuration changed"
         );
         self.state.set_conf(conf.clone());
+        self.machine.set_voters(&conf.voters);
         self.raw.mut_store().set_conf(conf);
         Ok(())
     }
@@ -548,6 +550,7 @@ impl<M: Machine> Group<M> {
         self.raw.mut_store().restart_at(batch, snapshot);
         let meta: &SnapshotMetadata = snapshot.get_metadata();
         self.state.set_conf(meta.get_conf_state().clone());
+        self.machine.set_voters(&meta.get_conf_state().voters);
         self.put_checkpoint(batch)?;
         count(&self.metrics.snapshots_installed);
         tracing::info!(group = self.replica_key.name(), index = meta.index, "snapshot installed");

@@ -198,7 +198,9 @@ impl<M: Machine> Driver<M> {
                     .collect();
                 let addresses: Vec<Address> =
                     timed_out.iter().map(|to| group.address(*to)).collect();
-                addresses.into_iter().for_each(|a| self.snapshot_sent(a, false));
+                for a in addresses {
+                    self.snapshot_sent(a, false);
+                }
             } else {
                 if group.is_sole_voter()
                     && group.raw.raft.state == StateRole::Follower
@@ -273,12 +275,11 @@ impl<M: Machine> Driver<M> {
         let keep_from = keep_from(group, index);
         let mut batch = Batch::default();
         group.raw.mut_store().truncate(&mut batch, keep_from).map_err(|e| e.to_string())?;
-        match batch.is_empty() {
-            true => Ok(()),
-            false => {
-                let sync = self.config.sync_entries;
-                self.disk.submit(Job { batch, sync, ..Job::default() })
-            }
+        if batch.is_empty() {
+            Ok(())
+        } else {
+            let sync = self.config.sync_entries;
+            self.disk.submit(Job { batch, sync, ..Job::default() })
         }
     }
 

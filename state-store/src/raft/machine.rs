@@ -98,6 +98,9 @@ pub trait Machine: Send + 'static {
         false
     }
 
+    /// Reports the group's voters, at the start and after each change.
+    fn set_voters(&self, _voters: &[u64]) {}
+
     /// The replica that should lead the group, if the placement determines one.
     fn preferred_leader(&self) -> Option<u64> {
         None

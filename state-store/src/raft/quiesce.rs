@@ -5,7 +5,7 @@
 //! of its groups had work. The leaders of an idle driver offer quiescence by putting their last index into their
 //! heartbeats, in a field that raft-rs does not use. A follower accepts if its own driver is idle and its log ends at
 //! that index. It returns the index in its response and stops ticking. The leader stops once every follower has
-//! accepted, so a lost message only causes another heartbeat. Older releases neither offer nor accept.
+//! accepted, so a lost message only causes another heartbeat.
 //!
 //! A heartbeat or response without the index wakes its recipient's replica. Any other work wakes the whole driver. A
 //! follower that is awake and lacks heartbeats sends a *wake-up request* to its leader before it starts an election.
@@ -43,9 +43,10 @@ impl<M: Machine> Driver<M> {
         let has_work = self.disk.awaited_job().is_some()
             || self.feed.as_ref().is_some_and(|feed| feed.waiting() > 0)
             || !self.groups.iter().all(Group::is_settled);
-        match self.steady && !has_work {
-            true => self.idle_ticks = self.idle_ticks.saturating_add(1),
-            false => self.wake(),
+        if self.steady && !has_work {
+            self.idle_ticks = self.idle_ticks.saturating_add(1)
+        } else {
+            self.wake()
         }
     }
 
@@ -85,9 +86,10 @@ impl<M: Machine> Group<M> {
     pub(super) fn is_quiescent(&self) -> bool {
         let raft = &self.raw.raft;
         let agrees = |replica: &u64| *replica == raft.id || self.quiescent_with.contains(replica);
-        match self.is_leader() {
-            true => raft.prs().iter().all(|(replica, _)| agrees(replica)),
-            false => agrees(&raft.leader_id),
+        if self.is_leader() {
+            raft.prs().iter().all(|(replica, _)| agrees(replica))
+        } else {
+            agrees(&raft.leader_id)
         }
     }
 

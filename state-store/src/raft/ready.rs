@@ -49,7 +49,9 @@ impl<M: Machine> Driver<M> {
             }
             if self.disk.is_full() {
                 count(&self.config.metrics.write_queue_full);
-                busy.iter().for_each(|at| self.groups[*at].update_status());
+                for at in busy.iter() {
+                    self.groups[*at].update_status();
+                }
                 break;
             }
             self.process_round(&busy, now)?;
@@ -96,9 +98,10 @@ impl<M: Machine> Driver<M> {
         for &at in busy {
             let ready = self.groups[at].raw.ready();
             let mut group_ready = GroupReady { at, ready, unwritten: false, changes_vote: false };
-            let result = match group_ready.ready.snapshot().is_empty() {
-                true => self.write(&mut group_ready, &mut job),
-                false => self.install(&mut group_ready),
+            let result = if group_ready.ready.snapshot().is_empty() {
+                self.write(&mut group_ready, &mut job)
+            } else {
+                self.install(&mut group_ready)
             };
             match result {
                 Ok(()) => all.push(group_ready),
@@ -108,7 +111,9 @@ impl<M: Machine> Driver<M> {
         if !job.batch.is_empty() {
             self.disk.submit(job)?;
         }
-        all.into_iter().for_each(|group_ready| self.advance_ready(group_ready, now));
+        for group_ready in all {
+            self.advance_ready(group_ready, now);
+        }
         Ok(())
     }
 

@@ -151,11 +151,10 @@ impl<M: Machine> Group<M> {
         }
         let entries = self.unapplied_entries(log.last_index())?;
         let rebuilt = rebuild(self.machine.image(), entries)?;
-        match rebuilt.generation > self.replica_key.generation {
-            true => Ok(rebuilt),
-            false => {
-                Err(format!("the group is already in generation {}", self.replica_key.generation))
-            }
+        if rebuilt.generation > self.replica_key.generation {
+            Ok(rebuilt)
+        } else {
+            Err(format!("the group is already in generation {}", self.replica_key.generation))
         }
     }
 }

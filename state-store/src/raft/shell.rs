@@ -301,7 +301,9 @@ pub fn start<M: Machine>(
             Err(panic) => panic_text(panic.as_ref()),
         };
         tracing::error!(driver = name, reason, "the Raft driver failed");
-        published.iter().for_each(|s| s.halt(&reason));
+        for s in published.iter() {
+            s.halt(&reason);
+        }
         driver_loop.changes.send_replace(());
     })?;
     Ok(DriverThread { handle, states, thread: Some(thread) })

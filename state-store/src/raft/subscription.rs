@@ -184,7 +184,9 @@ impl<M: Machine> Group<M> {
         own.position = match reply.content {
             Content::Events(events) => {
                 if let Some(sink) = sink {
-                    events.iter().for_each(|event| event.deliver(sink));
+                    for event in events.iter() {
+                        event.deliver(sink);
+                    }
                 }
                 Position::After(applied)
             }
@@ -231,7 +233,9 @@ impl<M: Machine> Driver<M> {
                 batches.entry(*to).or_default().polls.push(group.next_poll());
             }
         }
-        batches.into_iter().for_each(|(to, batch)| self.send_subscriptions(to, &batch, true));
+        for (to, batch) in batches {
+            self.send_subscriptions(to, &batch, true);
+        }
     }
 
     /// Sends a batch of polls and replies. It uses the same connection as Raft's acknowledgements, so that a poll
@@ -244,9 +248,10 @@ impl<M: Machine> Driver<M> {
             return;
         }
         let message = Bytes::from(codec::encode(batch));
-        match is_periodic && class == TrafficClass::Control {
-            true => self.peers.send_with_next_heartbeat(to, message),
-            false => self.peers.send(to, class, message),
+        if is_periodic && class == TrafficClass::Control {
+            self.peers.send_with_next_heartbeat(to, message)
+        } else {
+            self.peers.send(to, class, message)
         }
     }
 

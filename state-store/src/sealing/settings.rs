@@ -20,6 +20,7 @@ fn may_be_secret(key: &Key) -> bool {
 
 impl Sealing {
     pub(super) fn spec(&self, spec: &mut ClusterSpec) -> Result<(), String> {
+        spec.sites.iter_mut().try_for_each(|site| self.item(site))?;
         spec.listeners.iter_mut().try_for_each(|listener| self.item(listener))?;
         spec.groups.iter_mut().try_for_each(|group| self.item(group))
     }

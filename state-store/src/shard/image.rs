@@ -103,9 +103,9 @@ impl Shard {
                 shard.table.insert(&codec::decode::<StoredSession>(value)?);
             }
         }
-        tombstones
-            .into_iter()
-            .for_each(|(second, tombstones)| shard.tombstones.load(second, tombstones));
+        for (second, tombstones) in tombstones {
+            shard.tombstones.load(second, tombstones);
+        }
         shard.table.set_all_changed(false);
         Ok(shard)
     }

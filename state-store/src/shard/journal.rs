@@ -121,8 +121,8 @@ impl Shard {
     /// Returns what a subscriber needs to catch up: either the recent events or the next page of its sessions.
     /// `applied` is the index of the last applied entry.
     ///
-    /// A subscriber must be recorded as holding every session on its LIPs, which `is_on_own_lip` selects. Sessions from
-    /// before format 9 lack that record. If the page contains such sessions, returns `Err` with the `Hold` changes to
+    /// A subscriber must be recorded as holding every session on its LIPs, which `is_on_own_lip` selects. Stored
+    /// sessions may lack that record. If the page contains such sessions, returns `Err` with the `Hold` changes to
     /// apply first.
     pub fn content_for(
         &self,

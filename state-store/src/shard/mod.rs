@@ -320,8 +320,7 @@ fn merge_direction(
 ) -> bool {
     let new_ms = clock_ms as i64 - i64::from(new.age_ms);
     let later = new_ms >= *existing_ms;
-    // A replica of an older release may keep zeros here. That is safe, because no change to the shard depends on the
-    // sequence numbers.
+    // No change to the shard depends on the sequence numbers.
     *existing = if later { new.or_numbers_of(*existing) } else { existing.or_numbers_of(new) };
     *existing_ms = new_ms.max(*existing_ms);
     later

@@ -179,7 +179,9 @@ impl Table {
 
     /// Reports each key that was inserted or removed since the last call, with its session if it has one.
     pub fn take_changed(&mut self, mut report: impl FnMut(&FlowKey, Option<&StoredSession>)) {
-        std::mem::take(&mut self.removed).iter().for_each(|key| report(key, None));
+        for key in std::mem::take(&mut self.removed).iter() {
+            report(key, None);
+        }
         for chunk in self.chunks.iter_mut().filter(|chunk| chunk.changed != 0) {
             let changed = std::mem::take(&mut chunk.changed);
             let slots = chunk.slots.iter().enumerate().filter(|(at, _)| changed & (1 << at) != 0);

@@ -7,12 +7,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use holdfast_schema::session::{CLOSE_LINGER_MS, Incarnation, SessionFlags};
+use holdfast_schema::session::{Incarnation, SessionFlags, TOMBSTONE_MS};
 
 use crate::codec::disk::Tombstone;
 
 /// How long a tombstone is kept, on the shard's clock.
-const RETENTION_MS: u64 = 6 * CLOSE_LINGER_MS as u64;
+const RETENTION_MS: u64 = TOMBSTONE_MS as u64;
 
 /// Maximum number of tombstones. It must be the same on every replica.
 const MAX_TOMBSTONES: usize = 1 << 17;
@@ -86,7 +86,9 @@ impl Tombstones {
 
     /// Loads the tombstones of one second. Seconds must be loaded in ascending order.
     pub fn load(&mut self, second: u64, tombstones: Vec<Tombstone>) {
-        tombstones.into_iter().for_each(|tombstone| self.put(second, tombstone));
+        for tombstone in tombstones {
+            self.put(second, tombstone);
+        }
     }
 }
 

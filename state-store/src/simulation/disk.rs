@@ -49,9 +49,9 @@ fn apply(content: &mut Content, batch: &Batch) {
             Step::DeleteRange(from, to) if from < to => {
                 let removed: Vec<Vec<u8>> =
                     content.range(from.clone()..to.clone()).map(|(key, _)| key.clone()).collect();
-                removed.iter().for_each(|key| {
+                for key in removed.iter() {
                     content.remove(key);
-                });
+                }
             }
             Step::DeleteRange(..) => {}
         }
@@ -201,9 +201,10 @@ impl Backend for SimulatedDisk {
 
     fn range(&self, from: &[u8], to: &[u8]) -> Rows<'_> {
         let inner = self.inner.lock();
-        let rows: Vec<_> = match from < to {
-            true => inner.written.range(from.to_vec()..to.to_vec()).collect(),
-            false => Vec::new(),
+        let rows: Vec<_> = if from < to {
+            inner.written.range(from.to_vec()..to.to_vec()).collect()
+        } else {
+            Vec::new()
         };
         let rows: Vec<_> = rows.into_iter().map(|(k, v)| Ok((k.clone(), v.clone()))).collect();
         Box::new(rows.into_iter())

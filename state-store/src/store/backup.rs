@@ -15,8 +15,8 @@ use crate::peer::PeerInfo;
 use crate::pki::{Authority, DirectorKey, PkiError};
 
 impl Store {
-    /// Returns the configuration's history as this director has applied it. The history is empty before format 6, and
-    /// until this director has caught up after a start.
+    /// Returns the configuration's history as this director has applied it. The history is empty until this director
+    /// has caught up after a start.
     pub fn history(&self) -> History {
         self.shared.published.view().map(|view| view.history.clone()).unwrap_or_default()
     }

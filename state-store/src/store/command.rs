@@ -10,7 +10,6 @@ use holdfast_schema::cluster::{
     ClusterState, ControlCommand, ControlOutcome, DirectorId, ExtensionCommand, JoinSlot, Refusal,
     RefusalCode, RequestId, RevisionCommand,
 };
-use holdfast_schema::format::Format;
 use tokio::sync::oneshot;
 
 use super::member::Member;
@@ -310,8 +309,6 @@ impl Store {
         let mut token = JoinToken::new(cluster, authority(&view.cluster)?, name, addresses)
             .map_err(|e| StoreError::Join(e.to_string()))?;
         let now = unix_time();
-        // The leader may run a release that knows only the tokens of directors.
-        let role = if view.cluster.format >= Format::ELEVENTH { role } else { Role::Director };
         let secret_hash = role.token_hash(&token.secret);
         let slot = JoinSlot { secret_hash, expires_at_s: (now + ttl).as_secs() };
         let command = ControlCommand::IssueToken { name: name.to_owned(), slot, now_s: 0 };

@@ -5,19 +5,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use holdfast_schema::cluster::{ClusterState, ControlFormation, DirectorId};
-use holdfast_schema::format::Format;
 use holdfast_schema::protection::{
-    Commit, CommitLink, CommitVerdict, Datagram, Origin, Protection, SecondCopy, Shortfall,
+    Commit, CommitLink, CommitVerdict, Datagram, Origin, Protection, Shortfall,
 };
 use holdfast_schema::session::SessionSink;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use super::Store;
 use super::member::Member;
+use super::sync::ATTEMPT_TIMEOUT;
 use crate::codec;
 use crate::codec::datagram::{DatagramFrame, decode_verdicts, encode_commits, encode_frames};
 use crate::metrics::count;
 use crate::peer::{Reader, Reply};
+use crate::raft::Input;
 use crate::transport::Transport;
 use crate::witness::Surroundings;
 
@@ -77,18 +81,36 @@ impl Store {
     }
 
     /// Probes the peers and updates the workers' plan. Call this again after the returned time, or else within 100 ms.
-    pub fn protect(&self, second_copy: SecondCopy) -> Option<Duration> {
+    /// The store supplies the voters and the convergence time.
+    pub fn protect(&self, surroundings: Surroundings) -> Option<Duration> {
         let member = self.shared.member()?;
         let sink = self.shared.sink.read().clone()?;
         let convergence_ms = self.shared.convergence_ms.load(Ordering::Relaxed);
         let surroundings =
-            Surroundings { second_copy, voters: member.control_voters(), convergence_ms };
+            Surroundings { voters: member.control_voters(), convergence_ms, ..surroundings };
         let young = &member.young;
         for (to, probe) in young.roles.protect(young.now_us(), &surroundings, sink.commits()?) {
             member.send_datagram(to, probe);
         }
         member.publish_protection();
         young.roles.protect_in_us().map(Duration::from_micros)
+    }
+
+    /// Confirms that this director has a copy of every session that it should have: first the young sessions, and then
+    /// those that were replicated meanwhile. Returns the membership epoch in which that was true.
+    pub async fn confirm_copies(&self) -> Option<u64> {
+        self.caught_up().ok()?;
+        let member = self.shared.member()?;
+        let epoch = member.young.roles.resynced_epoch()?;
+        let sessions = member.sessions.get()?;
+        let stored = (0..).zip(&sessions.states).filter(|(_, state)| !state.is_subscriber());
+        let rounds = stored.map(|(shard, _)| {
+            let (reply, confirmed) = oneshot::channel();
+            sessions.handle.send(Input::CatchUp(shard, reply));
+            confirmed
+        });
+        timeout(ATTEMPT_TIMEOUT, try_join_all(rounds)).await.ok()?.ok()?;
+        Some(epoch)
     }
 
     /// Handles a datagram whatever the local format, because its sender may have applied the switch first.
@@ -146,9 +168,8 @@ impl Member {
     /// Refuses further commits, and notifies the other directors, whose new sessions would otherwise wait for this one.
     pub(super) fn stop_accepting_commits(&self, cluster: &ClusterState) {
         self.young.roles.stop_accepting();
-        if cluster.format >= Format::ELEVENTH {
-            let others = cluster.members.keys().filter(|id| **id != self.me);
-            others.for_each(|id| self.send_datagram(*id, Datagram::Stopping));
+        for id in cluster.members.keys().filter(|id| **id != self.me) {
+            self.send_datagram(*id, Datagram::Stopping);
         }
     }
 }

@@ -10,13 +10,13 @@ use std::path::Path;
 use std::sync::Arc;
 
 use holdfast_schema::cluster::{ControlFormation, DirectorId};
-use holdfast_schema::format::Format;
 
 use super::Store;
 use super::machines::ControlMachine;
 use super::published::Published;
 use crate::codec::disk::Identity;
 use crate::codec::wire::Address;
+use crate::control::past;
 use crate::error::StoreError;
 use crate::limits::Limits;
 use crate::pki::files;
@@ -139,12 +139,12 @@ fn recovery_identity(
                 data_dir.display()
             ),
         ),
-        Some(cluster) if cluster.format >= Format::SECOND => {
+        Some(cluster) if past::replaces_replicas(cluster.format) => {
             return spare.ok_or(StoreError::Closed);
         }
         known => (
             match known {
-                Some(_) => "a cluster in format 1 cannot restore its vote",
+                Some(_) => "the cluster's format is too old to restore its vote",
                 None => "there is no copy of its identity",
             },
             format!(
@@ -200,6 +200,8 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_schema::format::Format;
+
     use super::*;
     use crate::control::tests::Cluster;
 
@@ -215,7 +217,7 @@ mod tests {
             |spare| recovery_identity(spare, Path::new("/data"), "d2", "checksum mismatch");
         assert!(recover(identity(3, Format::SECOND)).is_ok());
         for (spare, reason, remedy) in [
-            (identity(3, Format::FIRST), "format 1", "`holdfast node remove d2 --force REASON`"),
+            (identity(3, Format::FIRST), "too old", "`holdfast node remove d2 --force REASON`"),
             (
                 identity(1, Format::SECOND),
                 "no other director",

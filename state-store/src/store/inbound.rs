@@ -15,8 +15,8 @@ use crate::codec;
 use crate::codec::compact::CompactRegister;
 use crate::codec::subscription::Subscriptions;
 use crate::codec::wire::{
-    Address, Forward, JoinAsk, Lookups, NodeMessage, RaftBatch, Register, Registration,
-    ReplicaConfig, Replies, Request, Response,
+    Address, Forward, JoinAsk, Lookups, NodeMessage, RaftBatch, Registration, ReplicaConfig,
+    Replies, Request, Response,
 };
 use crate::life::Event;
 use crate::metrics::count;
@@ -62,7 +62,6 @@ impl Receiver for Inbox {
             || codec::is::<Forward>(message)
             || codec::is::<Subscriptions>(message)
             || codec::is::<Replies>(message)
-            || codec::is::<Register>(message)
             || codec::is::<CompactRegister>(message)
             || codec::is::<Lookups>(message);
         if is_quick {
@@ -223,8 +222,6 @@ impl Store {
             {
                 sessions.handle.send(input);
             }
-        } else if codec::is::<Register>(message) {
-            self.handle_registrations(member, from, codec::decode(message)?);
         } else if codec::is::<CompactRegister>(message) {
             self.handle_registrations(member, from, codec::decode::<CompactRegister>(message)?.0);
         } else if codec::is::<Registration>(message) {

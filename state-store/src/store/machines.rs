@@ -7,7 +7,6 @@ use holdfast_schema::bucket::ShardId;
 #[cfg(any(test, feature = "simulation"))]
 use holdfast_schema::cluster::ControlCommand;
 use holdfast_schema::cluster::{DirectorId, Member};
-use holdfast_schema::format::Format;
 use holdfast_schema::session::{SessionChange, SessionRecord, SessionSink};
 use parking_lot::RwLock;
 
@@ -98,10 +97,8 @@ impl ControlMachine {
             #[cfg(any(test, feature = "simulation"))]
             without_replica_ids: false,
         };
-        let stored = match records.is_empty() {
-            true => History::default(),
-            false => machine.replace(&records)?,
-        };
+        let stored =
+            if records.is_empty() { History::default() } else { machine.replace(&records)? };
         machine.stored_history = Some(stored);
         machine.dirty = false;
         Ok(machine)
@@ -220,6 +217,10 @@ impl Machine for ControlMachine {
         self.published.view().map(|v| v.control_members()).unwrap_or_default()
     }
 
+    fn set_voters(&self, voters: &[u64]) {
+        voters.clone_into(&mut self.published.control_voters.lock());
+    }
+
     fn requests(&self) -> Vec<holdfast_schema::cluster::RequestId> {
         self.record.iter().flat_map(|record| &record.cluster.requests).map(|(id, _)| *id).collect()
     }
@@ -286,11 +287,9 @@ impl ShardMachine {
     }
 }
 
-/// The director that allocates the ports of the session's LIP. Returns `None` before format 9, which added the `Hold`
-/// change.
+/// The director that allocates the ports of the session's LIP.
 fn lip_owner(view: Option<&View>, record: &SessionRecord) -> Option<DirectorId> {
-    let cluster = &view.filter(|view| view.cluster.format >= Format::NINTH)?.cluster;
-    cluster.lips.get(&record.reply.dst.to_ip())?.owner
+    view?.cluster.lips.get(&record.reply.dst.to_ip())?.owner
 }
 
 impl Machine for ShardMachine {
@@ -441,7 +440,9 @@ impl Machine for ShardMachine {
     }
 
     fn members(&self) -> Vec<MemberView> {
-        self.context.published.view().map(|v| v.session_members(self.id)).unwrap_or_default()
+        let published = &self.context.published;
+        let Some(view) = published.view() else { return Vec::new() };
+        view.session_members(self.id, &published.control_voters.lock())
     }
 
     fn preferred_leader(&self) -> Option<u64> {
@@ -534,7 +535,6 @@ mod tests {
     /// of `record`.
     fn placed_machine() -> ShardMachine {
         let mut control = Cluster::of(4).record;
-        control.cluster.format = Format::NINTH;
         control.cluster.placement.replicas = vec![[1, 2, 3].map(DirectorId).to_vec()];
         let lip = LipAssignment { owner: Some(DirectorId(4)), quarantined: false };
         control.cluster.lips.insert(record(1, 1, 0).reply.dst.to_ip(), lip);

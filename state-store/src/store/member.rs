@@ -7,7 +7,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use holdfast_schema::cluster::{ControlFormation, DirectorId, ReplicaId};
-use holdfast_schema::format::Format;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -411,11 +410,6 @@ impl Member {
         self.transport.set_members(&members);
         self.transport.set_next_director_id(view.cluster.first_unknown_director());
         drop(ended);
-        // A leader of an older release considers a follower inactive until its delayed heartbeat response arrives.
-        self.transport.allow_deferral(view.cluster.format >= Format::SIXTH);
-        if view.cluster.format >= Format::TENTH {
-            self.transport.allow_relays();
-        }
         self.young.set_membership(&view.cluster);
         self.control.handle.set_members(|| control_routes(&self.deps.published));
         if let Some(sessions) = self.sessions.get() {

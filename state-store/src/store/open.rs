@@ -204,10 +204,7 @@ impl Store {
                     return Err(e);
                 }
             };
-            let sessions = match waits_for_replica {
-                true => Ok(()),
-                false => member.start_sessions(),
-            };
+            let sessions = if waits_for_replica { Ok(()) } else { member.start_sessions() };
             let sessions = match sessions {
                 // Only a restarted member discards damaged sessions and fetches them again. A new member has none to fetch.
                 Err(StoreError::Damaged { cause, .. }) if member.incarnation > 1 => {

@@ -25,9 +25,12 @@ pub(super) fn read_superseded(data_dir: &Path) -> Vec<Superseded> {
 
 pub(super) fn write_superseded(data_dir: &Path, lost: &[Superseded]) {
     let path = data_dir.join(SUPERSEDED_FILE);
-    let write = || match lost.is_empty() {
-        true => std::fs::remove_file(&path),
-        false => holdfast_common::file::replace(&path, 0o600, &serde_json::to_vec(lost)?),
+    let write = || {
+        if lost.is_empty() {
+            std::fs::remove_file(&path)
+        } else {
+            holdfast_common::file::replace(&path, 0o600, &serde_json::to_vec(lost)?)
+        }
     };
     if let Err(error) = write() {
         tracing::warn!(%error, "cannot update {SUPERSEDED_FILE}");

@@ -5,7 +5,6 @@ use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use holdfast_schema::cluster::{ControlCommand, PlacementCommand};
-use holdfast_schema::format::Format;
 use tokio::sync::watch;
 
 use super::Shared;
@@ -24,7 +23,7 @@ pub(super) async fn run(
     while std::mem::take(&mut is_busy) || changes.changed().await.is_ok() {
         tokio::time::sleep(STEP_INTERVAL).await;
         let Some((store, me)) = upgrade_both(&shared, &member) else { return };
-        let view = store.shared.published.view().filter(|v| v.cluster.format >= Format::NINTH);
+        let view = store.shared.published.view();
         let (Some(view), Some(sessions)) = (view, me.sessions.get()) else { continue };
         let (cluster, domain) = (&view.cluster, &store.shared.config.failure_domain);
         let now = started.elapsed();

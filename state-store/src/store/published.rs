@@ -18,6 +18,8 @@ pub struct Published {
     view: RwLock<Option<Arc<View>>>,
     cluster: watch::Sender<Option<Arc<ClusterState>>>,
     waiters: Mutex<Waiters>,
+    /// The replicas that vote in the control group.
+    pub(super) control_voters: Mutex<Vec<u64>>,
     /// The sender behind [`super::Store::changes`].
     pub changes: watch::Sender<()>,
 }

@@ -80,7 +80,7 @@ impl Store {
         *self.shared.answers.write() = Some(receive);
     }
 
-    /// Sends lookups in one message. Sending them to another director requires format 9.
+    /// Sends lookups in one message.
     pub fn send_lookups(&self, to: DirectorId, lookups: Vec<Lookup>) {
         match self.shared.member() {
             Some(member) if to == member.me => {
@@ -114,9 +114,10 @@ impl Store {
     }
 
     fn reply(&self, member: &Member, to: DirectorId, replies: Vec<(u64, Response)>) {
-        match to == member.me {
-            true => self.deliver(to, Replies { replies }),
-            false => send_batch(member, to, &Replies { replies }),
+        if to == member.me {
+            self.deliver(to, Replies { replies })
+        } else {
+            send_batch(member, to, &Replies { replies })
         }
     }
 
@@ -133,9 +134,10 @@ impl Store {
         let mut unconfirmed: BTreeMap<u16, Vec<Lookup>> = BTreeMap::new();
         for lookup in batch.lookups {
             let answer = self.current_answer(member, &lookup, false);
-            match needs_confirmation(member, &lookup, &answer) {
-                true => unconfirmed.entry(lookup.shard).or_default().push(lookup),
-                false => replies.push((lookup.id, response_from_answer(answer))),
+            if needs_confirmation(member, &lookup, &answer) {
+                unconfirmed.entry(lookup.shard).or_default().push(lookup)
+            } else {
+                replies.push((lookup.id, response_from_answer(answer)))
             }
         }
         if !replies.is_empty() {

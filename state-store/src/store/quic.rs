@@ -103,14 +103,6 @@ impl Transport for Network {
         Network::send_with_heartbeat(self, messages);
     }
 
-    fn allow_deferral(&self, allowed: bool) {
-        Network::allow_deferral(self, allowed);
-    }
-
-    fn allow_relays(&self) {
-        Network::allow_relays(self);
-    }
-
     fn failing_links(&self) -> Vec<(DirectorId, DirectorId)> {
         Network::failing_links(self)
     }

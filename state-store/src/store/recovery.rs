@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use holdfast_schema::cluster::{ControlFormation, DirectorId, Refusal, RefusalCode};
-use holdfast_schema::format::Format;
 use tokio::sync::oneshot;
 
 use super::Store;
@@ -14,6 +13,7 @@ use super::member::Member;
 use crate::codec;
 use crate::codec::disk::ControlRecord;
 use crate::codec::wire::{Address, LogState};
+use crate::control::past;
 use crate::control::recovery::{self, RecoveryReport, Survey};
 use crate::error::StoreError;
 use crate::history::History;
@@ -115,7 +115,7 @@ impl Store {
         let member = self.member()?;
         let view = self.shared.published.view().ok_or(StoreError::NotMember)?;
         let lost = self.check_recovery(lost, others, Some(member.me)).await?;
-        let format = view.cluster.format.max(Format::SECOND);
+        let format = view.cluster.format.max(past::WITH_GENERATIONS);
         storage::format::record(&self.shared.config.data_dir, format)?;
         let (me, reason) = (member.me, reason.to_owned());
         let change = rebuild(move |record, _| {

@@ -96,11 +96,10 @@ impl Store {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let left = until.saturating_duration_since(Instant::now());
-            let outcome = match left.is_zero() {
-                true => Ok(first.clone()),
-                false => {
-                    self.accept_own_removal(director, self.control(remove.clone(), left).await)
-                }
+            let outcome = if left.is_zero() {
+                Ok(first.clone())
+            } else {
+                self.accept_own_removal(director, self.control(remove.clone(), left).await)
             };
             match outcome {
                 Ok(ControlOutcome::Refused(_)) if !left.is_zero() => {}

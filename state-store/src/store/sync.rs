@@ -13,7 +13,7 @@ use crate::error::StoreError;
 use crate::raft::Input;
 
 /// Timeout of one attempt to reach a leader.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between attempts and between polls.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 

@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::format::Format;
 use holdfast_schema::protection::Protection;
 use holdfast_schema::session::{SessionRecord, SessionSink};
 use parking_lot::Mutex;
@@ -57,7 +56,6 @@ impl YoungSessions {
 /// A handle to the registrar, which sends this director's young sessions to their witnesses. It is meant to be used by
 /// a single thread of the daemon.
 pub struct RegistrarHandle {
-    store: Store,
     member: Arc<Member>,
     sink: Option<Arc<dyn SessionSink>>,
 }
@@ -111,15 +109,14 @@ impl RegistrarHandle {
         // heartbeats, and those are more urgent than registrations.
         let congested =
             |witness| self.member.transport.is_congested(witness, TrafficClass::Control);
-        let format =
-            self.store.shared.published.view().map_or(Format(1), |view| view.cluster.format);
         let mut heartbeats = Vec::new();
         for (witness, batch) in roles.batches(now_ms, behind, congested) {
             let is_empty = batch.records.is_empty();
-            let message = Bytes::from(batch.into_frame(format));
-            match is_empty {
-                true => heartbeats.push((witness, message)),
-                false => self.member.transport.send(witness, TrafficClass::Control, message),
+            let message = Bytes::from(batch.into_frame());
+            if is_empty {
+                heartbeats.push((witness, message))
+            } else {
+                self.member.transport.send(witness, TrafficClass::Control, message)
             }
         }
         if !heartbeats.is_empty() {
@@ -138,8 +135,8 @@ impl RegistrarHandle {
 impl Store {
     /// The handle for registering new sessions with witnesses. `None` until this director is a member.
     pub fn registrar(&self) -> Option<RegistrarHandle> {
-        let (store, sink) = (self.clone(), self.shared.sink.read().clone());
-        Some(RegistrarHandle { store, member: self.shared.member()?, sink })
+        let sink = self.shared.sink.read().clone();
+        Some(RegistrarHandle { member: self.shared.member()?, sink })
     }
 
     /// Registration statistics of this director as an owner and as a witness.

@@ -85,11 +85,7 @@ impl Roles {
                 }
                 table?.deliver(origin, verdicts);
             }
-            Datagram::Stopping => {
-                let protector = &mut self.protector.lock();
-                protector.on_stop(now_us, from);
-                self.publish_plan(now_us, protector, table?);
-            }
+            Datagram::Stopping => self.on_refusal(now_us, from, table?),
         }
         None
     }

@@ -101,6 +101,15 @@ impl Witness {
         owners.live.iter().map(|(id, boot)| owners.sync.last_resync(*id, *boot)).collect()
     }
 
+    /// Returns the membership epoch, if every other live director has sent all its young sessions in that epoch.
+    pub(super) fn resynced_epoch(&self) -> Option<u64> {
+        let owners = self.owners.lock();
+        let mut others = owners.live.iter().filter(|(id, _)| **id != self.me);
+        let is_complete =
+            others.all(|(id, boot)| owners.sync.has_resynced(*id, *boot, owners.epoch));
+        (is_complete && owners.live.contains_key(&self.me)).then_some(owners.epoch)
+    }
+
     /// Counts commits, and returns the batch that their copies belong to. Only a later resync can end them.
     pub(super) fn on_commits(&self, director: DirectorId, boot: u64, count: usize) -> BatchId {
         self.received.fetch_add(count as u64, Ordering::Relaxed);
@@ -281,9 +290,10 @@ fn is_hidden_by(local_session: &SessionRecord, record: &SessionRecord) -> bool {
 
 /// Whether this director's own session wins against a registered duplicate.
 fn own_session_wins(local_session: &SessionRecord, record: &SessionRecord) -> bool {
-    match record.incarnation.is_duplicate_of(&local_session.incarnation) {
-        true => !record.supersedes(local_session),
-        false => local_session.flags.established() || !record.flags.established(),
+    if record.incarnation.is_duplicate_of(&local_session.incarnation) {
+        !record.supersedes(local_session)
+    } else {
+        local_session.flags.established() || !record.flags.established()
     }
 }
 

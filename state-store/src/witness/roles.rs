@@ -113,10 +113,14 @@ impl Roles {
         let duplicate = |local| self.witness.duplicate_of(table?.copies()?, local);
         let duplicates: Vec<SessionRecord> = records.iter().filter_map(duplicate).collect();
         if let Some(table) = table {
-            duplicates.iter().for_each(|first| table.duplicate_found(first));
+            for first in duplicates.iter() {
+                table.duplicate_found(first);
+            }
         }
         let mut registrar = self.registrar.lock();
-        records.iter().for_each(|record| registrar.on_opened(now_ms, record));
+        for record in records.iter() {
+            registrar.on_opened(now_ms, record);
+        }
         duplicates
     }
 
@@ -139,7 +143,9 @@ impl Roles {
     /// Queues the sessions that the walk has found. `complete` marks the end of the walk.
     pub fn on_walked(&self, now_ms: u64, records: &[SessionRecord], complete: bool) {
         let mut registrar = self.registrar.lock();
-        records.iter().for_each(|record| registrar.queue_walked(now_ms, record));
+        for record in records.iter() {
+            registrar.queue_walked(now_ms, record);
+        }
         if complete {
             registrar.end_walk();
         }
@@ -157,6 +163,11 @@ impl Roles {
         registrar.set_behind(behind);
         registrar.pause_congested(now_ms, congested);
         registrar.tick(now_ms)
+    }
+
+    /// Returns the membership epoch, if this director has received the young sessions of all others in that epoch.
+    pub fn resynced_epoch(&self) -> Option<u64> {
+        self.witness.resynced_epoch()
     }
 
     /// Passes the live owners and their completed resyncs to the session table, which ends or inherits copies accordingly.

@@ -46,6 +46,8 @@ struct OwnerState {
     synced: Option<(u64, u64)>,
     /// The first batch of the last resync that was received completely.
     resynced_from: u64,
+    /// The epoch of that resync.
+    resynced_epoch: u64,
     last_batch_ms: u64,
 }
 
@@ -82,6 +84,7 @@ impl SyncTracker {
         match header.synced_since {
             Some(since) if since >= state.contiguous_from => {
                 state.resynced_from = since;
+                state.resynced_epoch = header.epoch;
                 if state.synced.is_none_or(|(epoch, _)| epoch != header.epoch) {
                     state.synced = Some((header.epoch, now_ms));
                 }
@@ -115,6 +118,12 @@ impl SyncTracker {
                     })
             })
         })
+    }
+
+    /// Whether a resync from this boot of an owner has been completed in `epoch` or later.
+    pub fn has_resynced(&self, owner: DirectorId, boot: u64, epoch: u64) -> bool {
+        let state = self.owners.get(&owner);
+        state.is_some_and(|state| state.incarnation >= boot && state.resynced_epoch >= epoch)
     }
 
     /// The first batch of the owner's last completed resync. `boot` is the committed boot count, which lags behind the

@@ -1,15 +1,14 @@
 //! Tests commits and probes between real stores. The in-memory network delivers a datagram before its sender continues.
 
-use holdfast_schema::protection::{
-    Commit, CommitVerdict, Coverage, Mode, Origin, SecondCopy, Shortfall,
-};
+use holdfast_schema::protection::{Commit, CommitVerdict, Coverage, Mode, Origin, Shortfall};
+use holdfast_state_store::witness::Surroundings;
 
 use crate::lab::{Lab, record};
 
 /// Lets the first director probe until its workers have this mode.
 async fn reach(lab: &Lab, mode: Mode) {
     lab.until("the mode", || {
-        lab.nodes[0].store.protect(SecondCopy::Nearest);
+        lab.nodes[0].store.protect(Surroundings::default());
         *lab.nodes[0].table.commits.mode.lock() == Some(mode)
     })
     .await;
@@ -52,5 +51,5 @@ async fn isolated_director_pauses_and_reports_it() {
     lab.network.isolate(lab.nodes[0].id());
     reach(&lab, Mode::Pause).await;
     assert!(store.protection().unwrap().is_isolated);
-    assert!(store.protect(SecondCopy::Nearest).is_some(), "a pause needs earlier calls");
+    assert!(store.protect(Surroundings::default()).is_some(), "a pause needs earlier calls");
 }

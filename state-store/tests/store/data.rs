@@ -262,6 +262,7 @@ fn table_files_keep_the_format_of_release_0_6_0() {
 
 fn spec(lips_per_director: u16) -> ClusterSpec {
     ClusterSpec {
+        sites: Default::default(),
         lip_pool: vec!["10.99.0.0/28".parse().unwrap()],
         lips_per_director,
         owners: Vec::new(),

@@ -37,8 +37,9 @@ pub async fn look_up(store: &Store, key: FlowKey, ack: Option<u32>) -> Verdict {
     }));
     let all: BTreeSet<_> =
         recipients.witnesses.iter().chain(&recipients.leader).chain(&recipients.others).collect();
-    all.iter()
-        .for_each(|to| store.send_lookups(**to, vec![Lookup { id, key, shard, confirm: true }]));
+    for to in all.iter() {
+        store.send_lookups(**to, vec![Lookup { id, key, shard, confirm: true }]);
+    }
     let mut answers = BTreeMap::<DirectorId, Answer>::new();
     while answers.len() < all.len()
         && let Ok(answer) = tokio::time::timeout(Duration::from_millis(500), received.recv()).await

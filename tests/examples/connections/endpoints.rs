@@ -72,6 +72,7 @@ fn attach(source: &str, port: &str) -> Result<Ebpf> {
         let program: &mut SchedClassifier = program.try_into()?;
         program.load()?;
         if name == "answer" {
+            let port = &std::ffi::CString::new(port)?;
             // Only kernels before 6.6 need the qdisc, and it may exist already.
             tc::qdisc_add_clsact(port).ok();
             program.attach(port, TcAttachType::Ingress)?;

@@ -45,7 +45,9 @@ impl Machine {
     pub fn kill(&self) -> Result<()> {
         until("the programs exit", TIMEOUT, || {
             let processes = self.processes()?;
-            processes.iter().for_each(|pid| _ = kill(*pid, Signal::SIGKILL));
+            for pid in processes.iter() {
+                _ = kill(*pid, Signal::SIGKILL);
+            }
             Ok(processes.is_empty())
         })
     }

@@ -105,7 +105,9 @@ fn main() -> Result<()> {
             costs.push(cost);
         }
     }
-    all.iter().for_each(|series| print(series, &options));
+    for series in all.iter() {
+        print(series, &options);
+    }
     print_rows(&all);
     Ok(())
 }

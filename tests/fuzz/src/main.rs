@@ -8,7 +8,9 @@ use holdfast_fuzz::{TARGETS, Target};
 
 static TARGET: LazyLock<&Target> = LazyLock::new(|| {
     let Ok(name) = std::env::var("HOLDFAST_FUZZ") else {
-        TARGETS.iter().for_each(|target| println!("{}", target.name));
+        for target in TARGETS {
+            println!("{}", target.name);
+        }
         std::process::exit(0)
     };
     TARGETS.iter().find(|target| target.name == name).expect("no target has this name")

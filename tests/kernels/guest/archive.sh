@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs a director without packages, as releases up to 0.2.0 were installed.
+# Installs a director without packages, from the archive.
 set -euo pipefail
 cd /test
 apt-get install -qq bird2
@@ -9,7 +9,7 @@ for package in packages/holdfast{,-director,-proxy}_*.deb; do
         tar -x -C target/release --transform 's|.*/||' --wildcards './usr/*bin/holdfast*'
 done
 deploy/install.sh
-# The units of those releases named BIRD's group themselves.
+# A unit from an earlier installation may name BIRD's group itself.
 rm -r /etc/systemd/system/holdfastd.service.d
 sed -i 's/^Type=notify/&\nSupplementaryGroups=bird/' /etc/systemd/system/holdfastd.service
 systemctl daemon-reload

@@ -42,9 +42,10 @@ fn is_ipv6(packet: &[u8]) -> bool {
 /// The transport protocol of an IP packet and the offset of the transport header. No simulated host sends IPv6
 /// extension headers.
 pub fn transport(packet: &[u8]) -> Option<(u8, usize)> {
-    match is_ipv6(packet) {
-        true => Some((*packet.get(6)?, 40)),
-        false => Some((*packet.get(9)?, usize::from(packet[0] & 0xf) * 4)),
+    if is_ipv6(packet) {
+        Some((*packet.get(6)?, 40))
+    } else {
+        Some((*packet.get(9)?, usize::from(packet[0] & 0xf) * 4))
     }
 }
 
@@ -78,15 +79,12 @@ pub fn parse_outgoing(frame: &[u8]) -> (Option<Vec<u8>>, Option<u32>) {
 /// The source, destination and protocol of an IP packet. The ports are 0 if the protocol is neither TCP nor UDP.
 pub fn sockets(packet: &[u8]) -> Option<(SocketAddr, SocketAddr, u8)> {
     let (protocol, offset) = transport(packet)?;
-    let (src, dst): (IpAddr, IpAddr) = match is_ipv6(packet) {
-        true => {
-            let addr = |at: usize| Some(Ipv6Addr::from(*packet.get(at..)?.first_chunk::<16>()?));
-            (addr(8)?.into(), addr(24)?.into())
-        }
-        false => {
-            let addr = |at: usize| Some(Ipv4Addr::from(*packet.get(at..)?.first_chunk::<4>()?));
-            (addr(12)?.into(), addr(16)?.into())
-        }
+    let (src, dst): (IpAddr, IpAddr) = if is_ipv6(packet) {
+        let addr = |at: usize| Some(Ipv6Addr::from(*packet.get(at..)?.first_chunk::<16>()?));
+        (addr(8)?.into(), addr(24)?.into())
+    } else {
+        let addr = |at: usize| Some(Ipv4Addr::from(*packet.get(at..)?.first_chunk::<4>()?));
+        (addr(12)?.into(), addr(16)?.into())
     };
     let port = |at: usize| match protocol {
         6 | 17 => packet.get(at..at + 2).map_or(0, |p| u16::from_be_bytes([p[0], p[1]])),

@@ -19,6 +19,7 @@ use holdfast_state_store::witness::Answer;
 use super::process::SchedulingMessage;
 use super::store::StoreMessage;
 use crate::plan::Stream;
+use crate::plan::upgrade::PREVIOUS;
 
 /// A message from one director to another.
 #[derive(Clone, Debug)]
@@ -101,7 +102,6 @@ impl Message {
     /// The newest format that the recipient must be able to read.
     pub fn required_format(&self) -> Format {
         match self {
-            Message::Datagram(_) => Format::ELEVENTH,
             Message::Register(batch) => Format(batch.layout()),
             Message::Registration(answer) => Format(answer.layout()),
             Message::Store(StoreMessage::Message(_, bytes)) => newest_in_message(bytes),
@@ -111,15 +111,8 @@ impl Message {
             Message::Store(StoreMessage::Command(proposal)) => {
                 proposal.command.min_encoding_format()
             }
-            Message::Scheduling(_) | Message::Request(Request::Binding(..)) => Format::FOURTH,
-            Message::Request(Request::Cookies(_) | Request::Lookups(_)) | Message::Vote(..) => {
-                Format::NINTH
-            }
-            Message::GetLedger | Message::Ledger(_) | Message::Request(Request::Withdrawal(..)) => {
-                Format::TENTH
-            }
-            // The other messages are JSON, or are requests and answers that have not changed since the first format.
-            _ => Format::FIRST,
+            // The other messages have not changed since the previous release.
+            _ => PREVIOUS,
         }
     }
 
@@ -128,7 +121,7 @@ impl Message {
         match self {
             Message::Store(StoreMessage::Message(_, bytes)) => bytes.len(),
             Message::Store(StoreMessage::Snapshot(_, header, image)) => header.len() + image.len(),
-            Message::Register(batch) => batch.clone().into_frame(Format::NEWEST).len(),
+            Message::Register(batch) => batch.clone().into_frame().len(),
             Message::Registration(reply) => codec::encode(reply).len(),
             Message::Datagram(datagram) if !self.is_probe() => {
                 codec::encode(&DatagramFrame(datagram.clone())).len()

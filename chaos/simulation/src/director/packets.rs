@@ -143,7 +143,7 @@ impl PacketPath {
     /// Enables the fast lane for the session table.
     pub fn enable_fast_lane(&mut self) {
         self.is_fast_lane_enabled = true;
-        self.table.set_fast_lane(self.fast_lane.clone());
+        self.table.flow_entries().set_fast_lane(self.fast_lane.clone());
     }
 
     /// The fast lane.

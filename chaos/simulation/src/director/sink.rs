@@ -61,7 +61,7 @@ impl CountingSink {
     /// Whether the table has a live, replicated session of this shard that is missing from `records`.
     fn lacks(&self, shard: ShardId, records: &[SessionRecord]) -> bool {
         let mut lacks = false;
-        self.table.for_each(0, |table_record, acknowledged| {
+        self.table.inspection().for_each(0, |table_record, acknowledged| {
             let same = |record: &SessionRecord| {
                 record.key == table_record.key && record.incarnation == table_record.incarnation
             };
@@ -133,11 +133,11 @@ impl SessionSink for CountingSink {
     }
 
     fn copies(&self) -> Option<&dyn CopyTable> {
-        self.table.copies()
+        SessionSink::copies(&*self.table)
     }
 
     fn commits(&self) -> Option<&dyn CommitTable> {
-        self.table.commits()
+        SessionSink::commits(&*self.table)
     }
 
     fn find(&self, key: &FlowKey) -> SessionLookup {
@@ -236,7 +236,9 @@ mod tests {
         let own_shard = sink.shards.shard(live.bucket(&sink.key));
         let other = ShardId(1 - own_shard.0);
         let events = || (load(&sink.events.snapshots), load(&sink.events.missing_live));
-        [own_shard, other].into_iter().for_each(|shard| sink.installed(shard, &[]));
+        for shard in [own_shard, other] {
+            sink.installed(shard, &[]);
+        }
         assert_eq!(events(), (0, 0), "the initial load does not count");
         sink.created(&live);
         sink.installed(other, &[]);

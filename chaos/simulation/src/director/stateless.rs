@@ -40,7 +40,7 @@ impl StatelessSyns {
         })?;
         let (table, path) = self.core.get_or_insert_with(|| {
             let table = Arc::new(SessionTable::seeded(64, 16, DirectorId(1), 1, 0));
-            table.set_fast_lane(notes.clone());
+            table.flow_entries().set_fast_lane(notes.clone());
             let path = PacketPath::new(&table, 1, 0, 0);
             (table, path)
         });

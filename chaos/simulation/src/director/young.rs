@@ -79,7 +79,7 @@ impl YoungSessions {
 
     /// Registers a session that this director has opened.
     pub fn register_opened(&mut self, now_ms: u64, slot: Slot) {
-        let Some(record) = self.table.young_record(slot, now_ms) else { return };
+        let Some(record) = self.table.registrations().young_record(slot, now_ms) else { return };
         for first in self.state.on_opened(now_ms, &[record], Some(&*self.table)) {
             self.expired_duplicates += u64::from(first.idle_ms() >= first.idle_limit_ms());
         }
@@ -89,7 +89,7 @@ impl YoungSessions {
     /// witness again.
     pub fn turn(&mut self, now_ms: u64, out: &mut Vec<(DirectorId, Message)>) {
         for count in 0.. {
-            let Some(slot) = self.table.next_reregistration() else { break };
+            let Some(slot) = self.table.duplicates().next_reregistration() else { break };
             assert!(count < 100_000, "a session is registered again in an endless loop");
             self.register_opened(now_ms, slot);
         }
@@ -168,7 +168,8 @@ impl YoungSessions {
     /// This witness's copies, each with the director and incarnation that registered it.
     pub fn records(&self) -> Vec<(SessionRecord, (DirectorId, u64))> {
         self.table
-            .all_copies()
+            .copies()
+            .all()
             .map(|copy| (copy.record, (copy.batch.director, copy.batch.boot)))
             .collect()
     }

@@ -423,9 +423,10 @@ impl Backend {
                 }
                 Signal::Reset | Signal::Refused if counted => None, // The connection was in TIME_WAIT.
                 Signal::Reset | Signal::Refused => {
-                    note(match id.is_none() {
-                        true => EventKind::HalfOpenEnded,
-                        false => EventKind::Reset { living: had_outstanding_work },
+                    note(if id.is_none() {
+                        EventKind::HalfOpenEnded
+                    } else {
+                        EventKind::Reset { living: had_outstanding_work }
                     });
                     Some(if had_outstanding_work {
                         &mut summary.reset
@@ -451,9 +452,10 @@ impl Backend {
                 }
                 Signal::WrongAck(seq, ack) => {
                     let stray = Stray { flags: Flags::ACK, seq, ack, data: 0 };
-                    note(match self.history.is_near(&sockets, &stray) {
-                        true => EventKind::Late(stray),
-                        false => EventKind::Misrouted(stray),
+                    note(if self.history.is_near(&sockets, &stray) {
+                        EventKind::Late(stray)
+                    } else {
+                        EventKind::Misrouted(stray)
                     });
                     None
                 }

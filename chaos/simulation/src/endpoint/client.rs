@@ -144,9 +144,10 @@ impl Client {
         if flow.finished {
             return;
         }
-        let pause_us = match self.finishing {
-            true => 0,
-            false => self.rng.between(flow.plan.pause_us.0, flow.plan.pause_us.1),
+        let pause_us = if self.finishing {
+            0
+        } else {
+            self.rng.between(flow.plan.pause_us.0, flow.plan.pause_us.1)
         };
         let (log, summary) = (&mut self.log, &mut self.summary);
         let first = !flow.answered();

@@ -95,9 +95,10 @@ impl Service {
             && !bytes.is_empty()
             && !self.broken
         {
-            let left = match self.all_received() {
-                true => 0,
-                false => self.begin + dialogue.request_len(self.received) as u64 - self.offset,
+            let left = if self.all_received() {
+                0
+            } else {
+                self.begin + dialogue.request_len(self.received) as u64 - self.offset
             };
             let (chunk, rest) = bytes.split_at((left as usize).min(bytes.len()));
             let wrong = match payload::verify(dialogue.id.0, Direction::Up, self.offset, chunk) {

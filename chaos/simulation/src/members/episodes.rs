@@ -113,9 +113,10 @@ impl World {
     }
 
     fn stop(&mut self, id: DirectorId) -> Step {
-        match self.without == Some(Without::HandOver) {
-            true => self.kill(id, "stops at once").has_handed_over = Some(true),
-            false => self.tell(id, Event::Stop),
+        if self.without == Some(Without::HandOver) {
+            self.kill(id, "stops at once").has_handed_over = Some(true)
+        } else {
+            self.tell(id, Event::Stop)
         }
         self.until(CONVERGE_US, Rule::Liveness, |world| {
             world.process(id).map(|_| format!("member {id} does not stop"))

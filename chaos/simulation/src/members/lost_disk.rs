@@ -28,7 +28,9 @@ impl World {
         let restarted = self.rng.chance(1, 2).then_some(directors[0].id);
         self.crash(lost.id);
         self.machine(lost.id).is_removed = true;
-        restarted.into_iter().for_each(|id| self.crash(id));
+        if let Some(id) = restarted {
+            self.crash(id);
+        }
 
         let ask = Ask { name: format!("d{}", self.machines.len() + 1), address: lost.address };
         let peers = BTreeSet::from_iter(cluster.members.values().map(|member| member.address));

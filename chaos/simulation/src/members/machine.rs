@@ -103,7 +103,7 @@ impl Process {
     /// Runs the work that is due.
     pub fn turn(&mut self, now_us: u64) {
         let (now_ms, mut messages) = (now_us / 1_000, Vec::new());
-        self.store.send_heartbeats(now_us, true, &mut messages);
+        self.store.send_heartbeats(now_us, &mut messages);
         if !messages.is_empty() || !self.store.is_start_recorded() {
             self.links.set_peers(self.store.peers());
             if self.without != Some(Without::Relays) {

@@ -240,9 +240,10 @@ impl World {
         }
         let active: BTreeSet<BackendId> =
             self.processes().filter_map(|(_, p)| p.active(now_us / 1_000)).collect();
-        match active.len() > 1 && !self.is_misled {
-            true => self.fail(Rule::OneActive, format!("{active:?} are active")),
-            false => Ok(()),
+        if active.len() > 1 && !self.is_misled {
+            self.fail(Rule::OneActive, format!("{active:?} are active"))
+        } else {
+            Ok(())
         }
     }
 

@@ -13,7 +13,6 @@ use holdfast_schema::config::{
     ListenerOptions, ListenerSpec, NewUdp, ReplicateAfter, SynCookies, UnknownSession,
 };
 use holdfast_schema::flow::Protocol;
-use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::session::ForwardingMode;
 use holdfast_state_store::codec::disk::ControlRecord;
@@ -57,9 +56,10 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
         group: "backends".to_owned(),
         replicate_after: ReplicateAfter::Millis(plan.replicate_after_ms),
         idle_timeout_ms,
-        unknown_session: match plan.resets_unknown {
-            true => UnknownSession::Reset,
-            false => UnknownSession::Drop,
+        unknown_session: if plan.resets_unknown {
+            UnknownSession::Reset
+        } else {
+            UnknownSession::Drop
         },
         new_udp: if plan.udp_queries { NewUdp::Ask } else { NewUdp::Schedule },
         options: ListenerOptions {
@@ -71,6 +71,7 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
                 Protocol::Tcp => plan.syn_cookies,
                 Protocol::Udp => SynCookies::default(),
             },
+            retries: plan.retries.filter(|_| protocol == Protocol::Tcp),
             tunnel: plan.forwarding.tunnel,
             scheduler: plan.scheduling.scheduler(protocol),
             persistence_ms: persistence.map(|p| p.timeout_ms),
@@ -89,6 +90,7 @@ pub fn spec(plan: &Plan, draining: &[u32]) -> ClusterSpec {
         ..Default::default()
     });
     ClusterSpec {
+        sites: Default::default(),
         lip_pool: vec![subnet(plan.forwarding.backends, Ipv4Addr::new(10, 9, 0, 0), 26)],
         lips_per_director: plan.lips,
         owners: Vec::new(),
@@ -140,7 +142,7 @@ pub fn token_name(number: u32) -> String {
 
 /// The names of the cluster's initial tokens.
 pub fn tokens(plan: &Plan) -> impl Iterator<Item = String> + use<> {
-    (0..if plan.lan.is_some() && plan.format >= Format::TENTH { TOKENS } else { 0 }).map(token_name)
+    (0..if plan.lan.is_some() { TOKENS } else { 0 }).map(token_name)
 }
 
 /// Applies a command to an initial cluster state.

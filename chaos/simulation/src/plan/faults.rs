@@ -202,9 +202,10 @@ pub fn draw_disks(plan: &Plan, rng: &mut Rng) -> Vec<PlannedFault> {
     // Like a crash, a failed write loses a director's sessions. At most one director may lose its sessions, so a plan
     // never has both faults.
     let crashes = plan.faults.iter().any(|planned| matches!(planned.fault, Fault::Crash(_)));
-    let fault = match rng.chance(1, 2) && plan.directors > 2 && !crashes {
-        true => Fault::FailedWrite(director),
-        false => Fault::FullDisk(director),
+    let fault = if rng.chance(1, 2) && plan.directors > 2 && !crashes {
+        Fault::FailedWrite(director)
+    } else {
+        Fault::FullDisk(director)
     };
     vec![PlannedFault { at_us, until_us, fault }]
 }

@@ -53,10 +53,8 @@ fn pair(plan: &Plan, rng: &mut Rng) -> (u32, u32) {
 /// Either partitions a group of directors from the rest, or cuts only the link between two directors.
 fn cut(plan: &Plan, rng: &mut Rng) -> (Fault, u64) {
     // The fault is either so short that connections only stall, or long enough for the other directors to react.
-    let duration_us = match rng.chance(1, 4) {
-        true => rng.between(50 * MS, 2 * S),
-        false => rng.between(2 * S, 20 * S),
-    };
+    let duration_us =
+        if rng.chance(1, 4) { rng.between(50 * MS, 2 * S) } else { rng.between(2 * S, 20 * S) };
     if plan.directors > 2 && rng.chance(1, 2) {
         let (a, b) = pair(plan, rng);
         return (Fault::CutLink(a, b), duration_us);

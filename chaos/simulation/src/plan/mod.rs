@@ -172,8 +172,7 @@ pub struct Plan {
     pub loses_updates: bool,
     /// Whether the plan was drawn without the harsher faults ([`Plan::mild`]).
     pub mild: bool,
-    /// The cluster's initial format. If the format is not the newest, the directors start with the software release
-    /// that introduced that format.
+    /// The cluster's initial format. If it is [`upgrade::PREVIOUS`], the directors start with the previous release.
     pub format: Format,
     /// The wiring, if the cluster uses LAN mode instead of BGP.
     pub lan: Option<lan::Wiring>,
@@ -189,6 +188,8 @@ pub struct Plan {
     pub keeps_memory: bool,
     /// Every director's `second-copy` setting.
     pub second_copy: SecondCopy,
+    /// Whether an isolated director lowers its routes, so that the router sends its traffic to the others.
+    pub yields_traffic: bool,
     /// Number of session groups, the Raft groups that store sessions.
     pub shards: u16,
     /// The placement of the shards. `None` if every director stores every shard throughout the run.
@@ -215,6 +216,8 @@ pub struct Plan {
     pub scheduling: Scheduling,
     /// The TCP listener's `syn-cookies` setting.
     pub syn_cookies: SynCookies,
+    /// The TCP listener's `retries` setting. `None` keeps the default.
+    pub retries: Option<u8>,
     /// Whether the network delivers late copies of the segments that carry a SYN cookie.
     pub replays: bool,
     /// Whether the servers send data first. A client then waits after its handshake, and has nothing to retransmit.
@@ -387,6 +390,7 @@ impl Plan {
             founding,
             fast_lane: true,
             second_copy: SecondCopy::OtherDomain,
+            yields_traffic: true,
             keeps_memory: Rng::new(seed, "memory").chance(1, 2),
             workers: rng.between(1, 2) as u16,
             shards: [2, 2, 4][rng.below(3) as usize],
@@ -405,6 +409,7 @@ impl Plan {
             forwarding: Forwarding::default(),
             scheduling: Scheduling::default(),
             syn_cookies: SynCookies::Auto,
+            retries: None,
             replays: false,
             greetings: false,
             resilient: rng.chance(1, 2),

@@ -1,6 +1,5 @@
 //! Chooses how the directors protect new sessions.
 
-use holdfast_schema::format::Format;
 use holdfast_schema::protection::SecondCopy;
 
 use super::Plan;
@@ -24,9 +23,10 @@ impl Plan {
         Plan { second_copy: SecondCopy::NoWait, ..self }
     }
 
-    /// Starts with format 10 or older. There are then no commits, and an isolated director keeps its traffic for seconds.
+    /// Like [`Plan::no_wait`], and an isolated director also keeps its traffic, as it does behind a router that ignores
+    /// the routes' metrics. Both sides of a partition then open and forward sessions that the other side lacks.
     #[must_use]
-    pub fn before_commits(self) -> Plan {
-        Plan { format: self.format.min(Format::TENTH), ..self }
+    pub fn split_traffic(self) -> Plan {
+        Plan { yields_traffic: false, ..self.no_wait() }
     }
 }

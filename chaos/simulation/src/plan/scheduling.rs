@@ -92,9 +92,10 @@ impl Plan {
         }
         for _ in 0..rng.below(4) {
             let at_us = rng.between(3 * S, self.heal_us - S);
-            let fault = match rng.chance(1, 2) {
-                true => Fault::Reschedule(scheduler(rng), scheduler(rng)),
-                false => Fault::Reweight(rng.below(self.backends.into()) as u32, weight(rng)),
+            let fault = if rng.chance(1, 2) {
+                Fault::Reschedule(scheduler(rng), scheduler(rng))
+            } else {
+                Fault::Reweight(rng.below(self.backends.into()) as u32, weight(rng))
             };
             self.faults.push(PlannedFault { at_us, until_us: at_us, fault });
         }

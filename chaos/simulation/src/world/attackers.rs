@@ -159,7 +159,8 @@ impl World {
 
     /// Records that a client has connected.
     pub(super) fn note_served(&mut self) {
-        let flooded = |d: &Director| d.process.as_deref().is_some_and(|p| p.table.is_flooded());
+        let flooded =
+            |d: &Director| d.process.as_deref().is_some_and(|p| p.table.half_open().is_flooded());
         let flooded = self.attackers.floods > 0 && self.directors.iter().any(flooded);
         self.coverage.reach(CoveragePoint::ServedInFlood, u64::from(flooded));
         let mut processes = self.directors.iter().filter_map(|d| d.process.as_deref());

@@ -125,8 +125,6 @@ pub enum CoveragePoint {
     /// A director began to attract clients although it lacked a record that another director had. The record belonged
     /// to a connection that had already ended.
     LackedOnlyEndedSessions,
-    /// A backend's parked packet was answered with a reset.
-    BackendResetInPlace,
     /// A young session was lost when its director failed, because a stalled message stream had kept the session's copy
     /// from reaching the witnesses.
     WitnessesStalled,
@@ -236,7 +234,7 @@ pub enum CoveragePoint {
 
 impl CoveragePoint {
     /// All coverage points.
-    pub const ALL: [CoveragePoint; 106] = [
+    pub const ALL: [CoveragePoint; 105] = [
         CoveragePoint::MissFound,
         CoveragePoint::MissDenied,
         CoveragePoint::AuthorityWithheld,
@@ -290,7 +288,6 @@ impl CoveragePoint {
         CoveragePoint::ResumedAfterIdleProbe,
         CoveragePoint::ResumedAfterDenial,
         CoveragePoint::LackedOnlyEndedSessions,
-        CoveragePoint::BackendResetInPlace,
         CoveragePoint::WitnessesStalled,
         CoveragePoint::NewFormat,
         CoveragePoint::FastLane,
@@ -371,7 +368,6 @@ impl CoveragePoint {
     /// Coverage points that barely one seed in ten thousand reaches. Regression or unit tests must cover them.
     pub const TEST_ONLY: &[CoveragePoint] = &[
         CoveragePoint::LackedOnlyEndedSessions,
-        CoveragePoint::BackendResetInPlace,
         CoveragePoint::WitnessesStalled,
         CoveragePoint::ResumedAfterDenial,
         CoveragePoint::Past4Gib,
@@ -484,18 +480,18 @@ impl Coverage {
     /// Describes whether all coverage points were reached that a run of `seeds` seeds must reach.
     pub fn verdict(&self, seeds: u64) -> String {
         let (missed, required) = (self.missed(seeds), CoveragePoint::required(seeds).count());
-        let rare = match seeds < RARE_SEEDS {
-            true => format!("; {:?} are required from {RARE_SEEDS} seeds on", CoveragePoint::RARE),
-            false => String::new(),
+        let rare = if seeds < RARE_SEEDS {
+            format!("; {:?} are required from {RARE_SEEDS} seeds on", CoveragePoint::RARE)
+        } else {
+            String::new()
         };
-        match missed.is_empty() {
-            true => format!(
+        if missed.is_empty() {
+            format!(
                 "all coverage points reached ({required} of {} are required{rare})",
                 CoveragePoint::ALL.len()
-            ),
-            false => {
-                format!("coverage points not reached: {missed:?} ({required} are required{rare})")
-            }
+            )
+        } else {
+            format!("coverage points not reached: {missed:?} ({required} are required{rare})")
         }
     }
 }
@@ -512,7 +508,9 @@ mod tests {
         assert!(coverage.verdict(RARE_SEEDS - 1).starts_with("all coverage points reached"));
         assert_eq!(coverage.missed(RARE_SEEDS), CoveragePoint::RARE);
         assert!(coverage.verdict(RARE_SEEDS).starts_with("coverage points not reached: ["));
-        CoveragePoint::RARE.iter().for_each(|point| coverage.reach(*point, 1));
+        for point in CoveragePoint::RARE.iter() {
+            coverage.reach(*point, 1);
+        }
         assert!(coverage.verdict(RARE_SEEDS).starts_with("all coverage points reached"));
         let others = CoveragePoint::RARE.len() + CoveragePoint::TEST_ONLY.len();
         assert_eq!(Coverage::default().missed(1).len(), CoveragePoint::ALL.len() - others);

@@ -36,9 +36,10 @@ impl World {
     pub(super) fn stall_disk(&mut self, id: u32, stall: bool) {
         let now_us = self.queue.now_us();
         let director = self.director(id);
-        match stall {
-            true => director.disk_stalls += 1,
-            false => director.disk_stalls -= 1,
+        if stall {
+            director.disk_stalls += 1
+        } else {
+            director.disk_stalls -= 1
         }
         let stalls = director.disk_stalls > 0;
         director.disks.stalled.set(stalls);
@@ -90,12 +91,11 @@ impl World {
         let director = self.director(id);
         director.dead = false;
         let (boot_count, full) = (director.boot_count, director.disk_full);
-        match full || director.disk_stalls > 0 {
-            true => {
-                self.coverage.reach(CoveragePoint::StartOnFullDisk, u64::from(full));
-                self.queue.after(RESTART_US, Event::Restart(id, boot_count));
-            }
-            false => self.start(id),
+        if full || director.disk_stalls > 0 {
+            self.coverage.reach(CoveragePoint::StartOnFullDisk, u64::from(full));
+            self.queue.after(RESTART_US, Event::Restart(id, boot_count));
+        } else {
+            self.start(id)
         }
     }
 
@@ -106,9 +106,10 @@ impl World {
         if director.boot_count != boot_count || director.process.is_some() || director.dead {
             return;
         }
-        match director.disk_full || director.disk_stalls > 0 {
-            true => self.queue.after(RESTART_US, Event::Restart(id, boot_count)),
-            false => self.start(id),
+        if director.disk_full || director.disk_stalls > 0 {
+            self.queue.after(RESTART_US, Event::Restart(id, boot_count))
+        } else {
+            self.start(id)
         }
     }
 }

@@ -211,7 +211,7 @@ impl World {
         let has_client = |record: &SessionRecord| {
             !cluster::is_attacker(forwarding::canonical_ip(record.key.source().ip()))
         };
-        process.table.for_each(now_ms, |record, acked| {
+        process.table.inspection().for_each(now_ms, |record, acked| {
             if has_client(record) {
                 known.push((record.clone(), acked));
             }
@@ -225,6 +225,7 @@ impl World {
             let memory = || {
                 process
                     .table
+                    .restart()
                     .memory()
                     .try_clone_to_owned()
                     .expect("the descriptor can be duplicated")
@@ -248,19 +249,16 @@ impl World {
         self.permit_claimed(id, Cause::Unregistered);
         self.working.remove(&id);
         let disks = self.director(id).disks.clone();
-        match machine {
-            true => {
-                let left = self.net.below(1 + disks.control.unsynced() as u64);
-                let new_replica_id = self.plan.without != Some(Without::ReplicaIds);
-                disks.lose_machine(left as usize, new_replica_id);
-            }
-            false => disks.lose_process(),
+        if machine {
+            let left = self.net.below(1 + disks.control.unsynced() as u64);
+            let new_replica_id = self.plan.without != Some(Without::ReplicaIds);
+            disks.lose_machine(left as usize, new_replica_id);
+        } else {
+            disks.lose_process()
         }
         self.peers.disconnect(id);
-        let notice_us = match machine {
-            true => BFD_DETECTION_US,
-            false => self.net.between(1_000, GUARD_WITHDRAWAL_US),
-        };
+        let notice_us =
+            if machine { BFD_DETECTION_US } else { self.net.between(1_000, GUARD_WITHDRAWAL_US) };
         self.queue.after(notice_us, Event::Withdrawn(id, boot_count));
     }
 
@@ -358,9 +356,6 @@ impl World {
             return;
         }
         self.draining.push(backend);
-        if self.plan.format < Format::SEVENTH {
-            return self.configure();
-        }
         // Include all backends that were drained earlier, because the commands for those drains may have been lost.
         let drain = BackendAdjustment { draining: Some(true), ..Default::default() };
         let GroupSpec { name: group, backends, .. } =

@@ -205,7 +205,9 @@ impl World {
             client.wake_us = Some(at_us);
             self.queue.at(at_us, Event::WakeClient(n, at_us));
         }
-        out.iter().for_each(|packet| self.plan_replay(packet));
+        for packet in out.iter() {
+            self.plan_replay(packet);
+        }
         self.send_from_host(out);
         for event in events {
             self.note_steady(forwarding::encode_socket(event.local), &event.kind);
@@ -264,8 +266,12 @@ impl World {
             backend.wake_us = Some(at_us);
             self.queue.at(at_us, Event::WakeBackend(n, at_us));
         }
-        out.iter().for_each(|packet| self.note_backend_packet(n, packet));
-        out.iter().for_each(|packet| self.note_intended_client(n, packet));
+        for packet in out.iter() {
+            self.note_backend_packet(n, packet);
+        }
+        for packet in out.iter() {
+            self.note_intended_client(n, packet);
+        }
         self.send_from_host(out);
         for event in events {
             self.check_host_event(Location::Backend(n), event);
@@ -283,10 +289,10 @@ impl World {
                     forwarding::encode_socket(event.remote),
                     forwarding::encode_socket(event.local),
                 );
-                match cluster::is_client(forwarding::canonical_ip(event.remote.ip())) {
-                    true => Some(remote),
-                    // Every valid datagram carries its ID, so the event concerns TCP.
-                    false => self.replies.get(&(remote, local, Protocol::Tcp.number())).copied(),
+                if cluster::is_client(forwarding::canonical_ip(event.remote.ip())) {
+                    Some(remote)
+                } else {
+                    self.replies.get(&(remote, local, Protocol::Tcp.number())).copied()
                 }
             }),
         };

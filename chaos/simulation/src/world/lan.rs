@@ -12,7 +12,6 @@ use holdfast_node_traffic::lan::linked::Linked;
 use holdfast_node_traffic::lan::machine::{Arrival, Config, Machine, Output};
 use holdfast_node_traffic::lan::view::View;
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::format::Format;
 
 use super::coverage::CoveragePoint;
 use super::trace_event::TraceEvent;
@@ -178,7 +177,6 @@ impl World {
             linked: thread.linked.observe(process.reached_peers(now_ms), now_ms),
             has_quorum: process.store.has_majority(cluster),
             is_unconfirmed: !process.store.has_current_cluster(),
-            detects_isolation: cluster.format >= Format::ELEVENTH,
             addresses: cluster
                 .lips
                 .keys()
@@ -215,7 +213,9 @@ impl World {
             thread.view = view;
         }
         let pause_us = thread.machine.pause_ms(now_ms) * 1_000;
-        outputs.into_iter().for_each(|output| self.send_lan_frame(id, output));
+        for output in outputs {
+            self.send_lan_frame(id, output);
+        }
         self.wake_lan_thread(id, pause_us);
         self.check_gaps();
     }
@@ -228,7 +228,7 @@ impl World {
             }
             Output::Announce(address, _) | Output::Probe(address) => {
                 let interface = self.interface(address != self.plan.forwarding.tcp().ip());
-                let sender = Some(address).filter(|_| output != Output::Probe(address));
+                let sender = (output != Output::Probe(address)).then_some(address);
                 let message = Message { mac, sender, target: Some(address) };
                 self.broadcast(id, interface, &Frame::Message(interface, message));
                 if sender.is_some()

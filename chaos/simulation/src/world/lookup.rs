@@ -22,7 +22,7 @@ impl World {
         let mut processes = self.directors.iter().filter_map(|d| d.process.as_deref());
         processes.any(|process| {
             let mut found = false;
-            process.table.for_each(0, |record, _| found |= client(record) == flow);
+            process.table.inspection().for_each(0, |record, _| found |= client(record) == flow);
             found
         })
     }
@@ -50,7 +50,7 @@ impl World {
                     && self.oracle.is_latest_connection(flow, record)
             };
             let local_ms = director.clock.local_us(now_us) / 1_000;
-            process.table.for_each(local_ms, |record, _| known |= is_match(record));
+            process.table.inspection().for_each(local_ms, |record, _| known |= is_match(record));
             known = known || process.young.records().iter().any(|(record, _)| is_match(record));
         }
         known

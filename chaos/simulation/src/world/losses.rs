@@ -238,9 +238,10 @@ impl World {
         for a in 1..=self.plan.directors {
             for b in (1..=self.plan.directors).filter(|b| *b != a) {
                 let runs = |id: u32| self.directors[id as usize - 1].is_running();
-                match runs(a) && runs(b) && self.peers.is_connected(a, b) {
-                    true => drop(self.losses.reachable_since_us.entry((a, b)).or_insert(now_us)),
-                    false => drop(self.losses.reachable_since_us.remove(&(a, b))),
+                if runs(a) && runs(b) && self.peers.is_connected(a, b) {
+                    self.losses.reachable_since_us.entry((a, b)).or_insert(now_us);
+                } else {
+                    self.losses.reachable_since_us.remove(&(a, b));
                 }
             }
         }
@@ -312,12 +313,15 @@ impl World {
             if others.peek().is_none() || !others.all(within) {
                 continue;
             }
-            process.table.for_each(director.clock.local_us(now_us) / 1_000, |record, _| {
-                let flow = client(record);
-                if is_open(record) && self.oracle.may_be_accepted(flow, record) {
-                    known.insert(flow);
-                }
-            });
+            process.table.inspection().for_each(
+                director.clock.local_us(now_us) / 1_000,
+                |record, _| {
+                    let flow = client(record);
+                    if is_open(record) && self.oracle.may_be_accepted(flow, record) {
+                        known.insert(flow);
+                    }
+                },
+            );
         }
         let LossTracker { causes, cut_off_us, .. } = &mut self.losses;
         cut_off_us.retain(|_, at_us| now_us < *at_us + RETRY_US);

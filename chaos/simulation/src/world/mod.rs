@@ -148,10 +148,9 @@ pub struct World {
     reply_next_hops: Vec<IpAddr>,
     /// For each joining director, the sessions that were stored when it began to prepare.
     stored_at_join: BTreeMap<u32, BTreeSet<Incarnation>>,
-    /// The hash of the forwarding tables for each configuration revision and backend health version. The key also holds
-    /// whether the cluster has reached format 4, because that format hashes the same tables differently. The key's last
+    /// The hash of the forwarding tables for each configuration revision and backend health version. The key's last
     /// element is the control group's generation, because each generation numbers its own revisions.
-    hashes: BTreeMap<(u64, u64, bool, u32), u64>,
+    hashes: BTreeMap<(u64, u64, u32), u64>,
     /// Backends that are draining.
     draining: Vec<u32>,
     /// The tokens whose removal a director has applied.
@@ -328,6 +327,7 @@ impl World {
         let (fast_lane, greetings) = (self.plan.fast_lane, self.plan.greetings);
         let steady = self.plan.steady;
         let second_copy = self.plan.second_copy;
+        let yields_traffic = self.plan.yields_traffic;
         let director = self.director(id);
         director.boot_count += 1;
         director.dead = false;
@@ -349,6 +349,7 @@ impl World {
             max_sessions: steady.map_or(MAX_SESSIONS, Steady::max_sessions),
             max_copies: steady.map_or(MAX_COPIES, |steady| steady.max_sessions() / 4),
             second_copy,
+            yields_traffic,
             port_blocks: steady.map(|steady| steady.size),
             round_trip_us,
             assumes_heavy_flood: !losses::Cause::SilentInFlood.applies_if(greetings),
@@ -585,8 +586,7 @@ impl World {
         if let Some((revision, health, hash)) = effects.tables {
             self.note_placement(id);
             let cluster = self.director(id).process.as_ref().map(|p| p.cluster());
-            let hashes_anew = cluster.is_some_and(|c| c.format >= Format::FOURTH);
-            let key = (revision, health, hashes_anew, cluster.map_or(0, |c| c.control.generation));
+            let key = (revision, health, cluster.map_or(0, |c| c.control.generation));
             let first = *self.hashes.entry(key).or_insert(hash);
             if first != hash {
                 let description =

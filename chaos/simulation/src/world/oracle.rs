@@ -12,7 +12,6 @@ use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionRecord, SessionSink};
 
 use super::World;
-use super::coverage::CoveragePoint;
 use super::parked::ParkedPackets;
 use super::paths::RecordRelation;
 use super::persistence::Role;
@@ -205,11 +204,10 @@ impl Oracle {
             return later.then_some(RecordRelation::EarlierUse);
         }
         let beyond = |answer: u32| (2..SEQUENCE_RANGE).contains(&ack.wrapping_sub(answer));
-        match opening.backend_sides.contains(&forwarding::backend_side_id(known)) {
-            true => {
-                Some(RecordRelation::Own { past_handshake: opening.answer.is_some_and(beyond) })
-            }
-            false => (!opening.backend_sides.is_empty()).then_some(RecordRelation::Duplicate),
+        if opening.backend_sides.contains(&forwarding::backend_side_id(known)) {
+            Some(RecordRelation::Own { past_handshake: opening.answer.is_some_and(beyond) })
+        } else {
+            (!opening.backend_sides.is_empty()).then_some(RecordRelation::Duplicate)
         }
     }
 
@@ -221,9 +219,10 @@ impl Oracle {
                 if Flags(flags).has(Flags::SYN)
                     && openings.iter().all(|o| o.isn != seq || o.tried.is_empty()) =>
             {
-                match openings.iter().any(|earlier| earlier.tried.contains(&backend)) {
-                    true => Role::Reopens,
-                    false => Role::Opens,
+                if openings.iter().any(|earlier| earlier.tried.contains(&backend)) {
+                    Role::Reopens
+                } else {
+                    Role::Opens
                 }
             }
             Fingerprint::Datagram(_) if !self.flows.contains_key(&flow) => Role::Opens,
@@ -355,19 +354,19 @@ impl World {
     /// Checks a director's handling of a packet. Returns the original packet if it had been parked.
     pub(super) fn check_outcome(&mut self, id: u32, sent: &PacketOutcome) -> Option<Vec<u8>> {
         let current_packet = sent.packet.as_deref().or(sent.original.as_deref());
-        let waited = match sent.was_parked {
-            true => current_packet.and_then(|packet| {
+        let waited = if sent.was_parked {
+            current_packet.and_then(|packet| {
                 let client = self.client_of_segment(id, packet);
                 let released = self.oracle.parked.release(id, packet, client);
                 released.or_else(|| self.syn_of_cookie(packet, client))
-            }),
-            false => None,
+            })
+        } else {
+            None
         };
         if let (true, None, Some(packet)) = (sent.was_parked, &waited, &sent.packet)
             && let Some(flow) = self.flow_by_addresses(packet)
         {
-            let backend = self.oracle.parked.answered_in_place(id, flow, packet);
-            self.coverage.reach(CoveragePoint::BackendResetInPlace, u64::from(backend));
+            self.oracle.parked.answered_in_place(id, flow, packet);
         }
         let before = waited.as_deref().or(sent.original.as_deref().filter(|_| !sent.was_parked));
         if let (Some(reason), Some(before), Some(known)) = (sent.dropped, before, &sent.record)

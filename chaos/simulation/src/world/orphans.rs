@@ -113,7 +113,8 @@ impl World {
                 > self.plan.replicate_after_ms + PROMOTION_MS
                 && quorum_ms.min(contact_ms) > PROMOTION_MS;
             // Only the owner registers a session. A witness that inherits one proposes it to the store instead.
-            let is_registrar = record.owner.0 == id && !process.table.is_inherited(&record.key);
+            let is_registrar =
+                record.owner.0 == id && !process.table.copies().is_inherited(&record.key);
             let due = u64::from(record.created_age_ms) > REGISTRATION_MS && reachable;
             let stalled =
                 due && !acknowledged && !long && self.witnesses_are_stalled(id, process, &record);
@@ -232,9 +233,10 @@ impl World {
         }
         let count =
             self.directors.iter().filter(|d| d.is_running() && d.cut_since.is_none()).count();
-        match count > self.plan.directors as usize / 2 {
-            true => self.quorum_since_us = Some(self.quorum_since_us.unwrap_or(now_us)),
-            false => self.quorum_since_us = None,
+        if count > self.plan.directors as usize / 2 {
+            self.quorum_since_us = Some(self.quorum_since_us.unwrap_or(now_us))
+        } else {
+            self.quorum_since_us = None
         }
     }
 }
@@ -254,7 +256,7 @@ mod tests {
         while world.step(12_000_000) {}
         let mut flows = Vec::new();
         let process = world.directors[0].process.as_deref().expect("the director is running");
-        process.table.for_each(0, |record, acknowledged| {
+        process.table.inspection().for_each(0, |record, acknowledged| {
             if acknowledged && record.flags.established() && !record.flags.closing() {
                 flows.push(forwarding::encode_socket(record.key.source()));
             }
@@ -279,7 +281,7 @@ mod tests {
             world.directors.iter_mut().filter_map(|d| d.process.take()).collect();
         let established = world.hosts.established();
         let mut connected = None;
-        processes[0].table.for_each(0, |record, _| {
+        processes[0].table.inspection().for_each(0, |record, _| {
             let socket = record.key.source();
             if established.iter().any(|(_, other)| *other == socket)
                 && world.oracle.is_latest_connection(forwarding::encode_socket(socket), record)
@@ -304,7 +306,7 @@ mod tests {
     fn equivalent_session_needs_the_same_path() {
         let (world, _) = world_with_replicated_sessions();
         let mut open = None;
-        world.process(2).unwrap().table.for_each(0, |record, _| {
+        world.process(2).unwrap().table.inspection().for_each(0, |record, _| {
             if world.has_equivalent(1, record) {
                 open = Some(record.clone());
             }

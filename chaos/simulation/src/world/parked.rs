@@ -47,17 +47,14 @@ fn is_rewrite_of(
     if Flags(*flags).has(Flags::SYN) {
         // With SYN cookies, the outgoing packet can be of a different kind. A director answers the client's SYN with a
         // SYN-ACK, and turns the backend's SYN-ACK into a probe or a window update.
-        let is_cookie = match Flags(*flags).has(Flags::ACK) {
-            false => {
-                returns
-                    && Flags(*new_flags) == Flags::SYN.with(Flags::ACK)
-                    && *new_ack == seq.wrapping_add(1)
-            }
-            true => {
-                Flags(*new_flags) == Flags::ACK
-                    && subtracted == 0
-                    && (splices.contains(&added) || splices.contains(&added.wrapping_sub(1)))
-            }
+        let is_cookie = if !Flags(*flags).has(Flags::ACK) {
+            returns
+                && Flags(*new_flags) == Flags::SYN.with(Flags::ACK)
+                && *new_ack == seq.wrapping_add(1)
+        } else {
+            Flags(*new_flags) == Flags::ACK
+                && subtracted == 0
+                && (splices.contains(&added) || splices.contains(&added.wrapping_sub(1)))
         };
         return is_cookie || before == rewritten;
     }
@@ -155,10 +152,9 @@ impl ParkedPackets {
 
     /// Records that a director generated the packet `answer` on this client's connection. `answer` is either a reset or
     /// a probe, which asks the backend for its sequence number. The director may have sent `answer` instead of the
-    /// oldest parked packet, so that parked packet is marked as answered. Returns whether `answer` is a reset in
-    /// response to a backend's packet.
-    pub(super) fn answered_in_place(&mut self, id: u32, flow: FlowId, answer: &[u8]) -> bool {
-        let Some(waiting) = self.at.get_mut(&id) else { return false };
+    /// oldest parked packet, so that parked packet is marked as answered.
+    pub(super) fn answered_in_place(&mut self, id: u32, flow: FlowId, answer: &[u8]) {
+        let Some(waiting) = self.at.get_mut(&id) else { return };
         let first = |predicate: &dyn Fn(&[u8]) -> bool| {
             waiting.iter().position(|(before, answered)| !answered && predicate(before))
         };
@@ -169,7 +165,6 @@ impl ParkedPackets {
         if let Some(at) = backends.or_else(|| first(&from_client)) {
             waiting[at].1 = true;
         }
-        backends.is_some()
     }
 
     /// The packets that a director has parked and has not yet sent, answered or dropped.
@@ -205,7 +200,7 @@ mod tests {
             waiting.park(1, segment(src, dst, 7, ACK));
         }
         let (reset, other) = (Flags::RST, "10.9.0.1:1064");
-        assert!(!waiting.answered_in_place(1, flow, &segment(other, backend, 9, reset)));
+        waiting.answered_in_place(1, flow, &segment(other, backend, 9, reset));
         let left = |waiting: &ParkedPackets| waiting.at(1).map(<[u8]>::to_vec).collect::<Vec<_>>();
         assert_eq!(
             left(&waiting),
@@ -213,14 +208,14 @@ mod tests {
             "the client's packet counts as answered"
         );
         for (seq, flags) in [(9, ACK), (8, reset)] {
-            assert!(!waiting.answered_in_place(1, flow, &segment(local, backend, seq, flags)));
+            waiting.answered_in_place(1, flow, &segment(local, backend, seq, flags));
         }
         assert_eq!(
             left(&waiting).len(),
             1,
             "neither a probe nor a reset with a wrong sequence number answers the backend's packet"
         );
-        assert!(waiting.answered_in_place(1, flow, &segment(local, backend, 9, reset)));
+        waiting.answered_in_place(1, flow, &segment(local, backend, 9, reset));
         assert_eq!(left(&waiting).len(), 0);
     }
 

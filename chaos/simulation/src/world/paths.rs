@@ -129,9 +129,10 @@ impl World {
 
     /// Records which director forwarded a packet to a connection's backend or to its client.
     pub(super) fn note_forwarder(&mut self, id: u32, flow: FlowId, to_backend: bool) {
-        let before = match to_backend {
-            true => self.paths.forwarders.insert(flow, id),
-            false => self.paths.forwarders.get(&flow).copied(),
+        let before = if to_backend {
+            self.paths.forwarders.insert(flow, id)
+        } else {
+            self.paths.forwarders.get(&flow).copied()
         };
         let another = u64::from(before.is_some_and(|before| before != id));
         match (self.plan.forwarding.mode, to_backend) {
@@ -210,7 +211,7 @@ impl World {
         }
         for other in self.directors.iter().filter(|d| d.id != id) {
             let Some(process) = other.process.as_deref() else { continue };
-            process.table.for_each(other.clock.local_us(now_us) / 1_000, |same, _| {
+            process.table.inspection().for_each(other.clock.local_us(now_us) / 1_000, |same, _| {
                 let Some((record, peer_idle_ms)) = owned_sessions.get_mut(&same.key) else {
                     return;
                 };
@@ -241,7 +242,7 @@ impl World {
         let director = &self.directors[id as usize - 1];
         let Some(process) = director.process.as_deref() else { return };
         let mut kept = Vec::new();
-        process.table.for_each(local_ms(director), |record, acknowledged| {
+        process.table.inspection().for_each(local_ms(director), |record, acknowledged| {
             let unsettled = !record.flags.established() && !record.flags.closing();
             if acknowledged && unsettled && record.idle_ms() >= record.idle_limit_ms() {
                 kept.push(record.clone());

@@ -86,7 +86,7 @@ impl World {
             return;
         }
         let (now_us, flow) = (self.queue.now_us(), forwarding::encode_socket(key.source()));
-        let table = Some(key.protocol).filter(|_| !persistence.shared);
+        let table = (!persistence.shared).then_some(key.protocol);
         let client_key = (table, address.to_bits() >> persistence.host_bits);
         let expires_us = now_us + u64::from(persistence.timeout_ms) * 1_000 - MARGIN_US;
         let first =

@@ -22,6 +22,9 @@ const CHECK_INTERVAL_US: u64 = 500_000;
 /// The time, in microseconds, within which all directors must return to service.
 const CONVERGE_US: u64 = 30 * S;
 
+/// The longest time, in microseconds, for which an isolation outlasts its cause.
+const LONGEST_ISOLATION_US: u64 = 64 * S;
+
 /// The extra time, in microseconds, that the removal of all sessions may take after the longest session timeout. It
 /// allows for sessions that the replicated store has not confirmed, for sessions whose first expiry was cancelled, and
 /// for the periodic pass over the session table.
@@ -107,10 +110,14 @@ impl World {
         }
         self.healed = true;
         let until_us = self.queue.now_us() + CONVERGE_US;
-        let served = self.run_until(until_us, |world| {
+        let all_serve = |world: &mut World| {
             world.undrain();
             world.directors.iter().all(|d| d.process.as_ref().is_some_and(|p| p.is_serving()))
-        });
+        };
+        // A director whose links have flapped stays isolated on purpose.
+        let served = self.run_until(until_us, all_serve)
+            || self.processes().any(|(_, process)| process.protection().is_isolated)
+                && self.run_until(until_us + LONGEST_ISOLATION_US, all_serve);
         if !served {
             let stage = |process: &Process| match process.store.caught_up() {
                 Ok(()) => process.announcer.stage().name().to_owned(),
@@ -207,7 +214,7 @@ impl World {
         for (id, process) in self.processes() {
             let now_ms =
                 self.directors[id as usize - 1].clock.local_us(self.queue.now_us()) / 1_000;
-            process.table.for_each(now_ms, |record, _| {
+            process.table.inspection().for_each(now_ms, |record, _| {
                 remaining_state.extend(flow.is_none().then(|| format!("the first is {record:?}")));
                 flow.get_or_insert(super::losses::client(record));
             });
@@ -276,7 +283,8 @@ mod tests {
         for description in [" sessions", " sessions in the store", " witness entries"] {
             assert!(named(&world, description), "{description}: {:?}", world.remaining_state());
         }
-        let leftovers = world.directors[0].process.as_ref().unwrap().table.held_resources();
+        let leftovers =
+            world.directors[0].process.as_ref().unwrap().table.inspection().held_resources();
         let sessions = world.directors[0].process.as_ref().unwrap().table.stats().sessions;
         assert!(leftovers.ports > 0 && leftovers.keys >= u64::from(sessions), "{leftovers:?}");
         assert_eq!(leftovers.lost_slots, 0);

@@ -57,9 +57,12 @@ impl World {
         let (now_us, mut stored) = (self.queue.now_us(), BTreeSet::new());
         for director in &self.directors {
             let Some(process) = director.process.as_deref() else { continue };
-            process.table.for_each(director.clock.local_us(now_us) / 1_000, |record, is_stored| {
-                stored.extend(is_stored.then_some(record.incarnation));
-            });
+            process.table.inspection().for_each(
+                director.clock.local_us(now_us) / 1_000,
+                |record, is_stored| {
+                    stored.extend(is_stored.then_some(record.incarnation));
+                },
+            );
         }
         stored
     }
@@ -67,10 +70,14 @@ impl World {
     /// Checks that a director announces the VIP with the best metric only in a stage in which it may attract traffic.
     pub(super) fn check_announcement(&mut self, id: u32, metric: Option<u32>, stage: &Stage) {
         // A director serves until its drain hands the traffic over, so the end of an isolation restores its routes.
+        // The step `VipsWorse` begins with the routes still unchanged.
         let has_handed_over = match stage {
             Stage::Draining(drain) => !matches!(
                 drain.current_step(),
-                DrainStep::Waiting | DrainStep::Flushing | DrainStep::MovingVotes
+                DrainStep::Waiting
+                    | DrainStep::Flushing
+                    | DrainStep::MovingVotes
+                    | DrainStep::VipsWorse
             ),
             other => *other == Stage::Drained,
         };
@@ -107,45 +114,48 @@ impl World {
             if !process.is_serving() || other.cut_since.is_some() || down {
                 continue;
             }
-            process.table.for_each(other.clock.local_us(now_us) / 1_000, |record, is_stored| {
-                let open = record.flags.established() && !record.flags.closing();
-                // A session that has been idle for half its timeout may be expiring.
-                let is_fresh = record.idle_ms() < record.idle_limit_ms() / 2;
-                let client = record.key.source();
-                let flow = forwarding::encode_socket(client);
-                // A joining director without a replica of the shard fetches the session on demand, so two replicas with
-                // the session are enough. Accept one replica if no other is running, because replicas can die after the
-                // barrier.
-                let has =
-                    |p: &Process| !matches!(p.table.find(&record.key), SessionLookup::NotFound);
-                let replicas =
-                    || self.processes().filter(|(_, p)| !self.is_outside(p, &record.key));
-                let known = || {
-                    has(joiner)
-                        || self.is_outside(joiner, &record.key)
-                            && replicas().filter(|(_, p)| has(p)).count()
-                                >= replicas().count().clamp(1, 2)
-                };
-                if open
-                    && is_stored
-                    && is_fresh
-                    && stored.contains(&record.incarnation)
-                    && record.owner.0 == other.id
-                    && lacking.is_none()
-                    && !self.losses.is_permitted(flow)
-                    && !known()
-                {
-                    if !used.contains(&client) {
-                        ended += 1;
-                        return;
+            process.table.inspection().for_each(
+                other.clock.local_us(now_us) / 1_000,
+                |record, is_stored| {
+                    let open = record.flags.established() && !record.flags.closing();
+                    // A session that has been idle for half its timeout may be expiring.
+                    let is_fresh = record.idle_ms() < record.idle_limit_ms() / 2;
+                    let client = record.key.source();
+                    let flow = forwarding::encode_socket(client);
+                    // A joining director without a replica of the shard fetches the session on demand, so two replicas with
+                    // the session are enough. Accept one replica if no other is running, because replicas can die after the
+                    // barrier.
+                    let has =
+                        |p: &Process| !matches!(p.table.find(&record.key), SessionLookup::NotFound);
+                    let replicas =
+                        || self.processes().filter(|(_, p)| !self.is_outside(p, &record.key));
+                    let known = || {
+                        has(joiner)
+                            || self.is_outside(joiner, &record.key)
+                                && replicas().filter(|(_, p)| has(p)).count()
+                                    >= replicas().count().clamp(1, 2)
+                    };
+                    if open
+                        && is_stored
+                        && is_fresh
+                        && stored.contains(&record.incarnation)
+                        && record.owner.0 == other.id
+                        && lacking.is_none()
+                        && !self.losses.is_permitted(flow)
+                        && !known()
+                    {
+                        if !used.contains(&client) {
+                            ended += 1;
+                            return;
+                        }
+                        let description = format!(
+                            "it lacks a session that director {} has: {} (age {} ms)",
+                            other.id, record.key, record.created_age_ms
+                        );
+                        lacking = Some((Some(flow), description));
                     }
-                    let description = format!(
-                        "it lacks a session that director {} has: {} (age {} ms)",
-                        other.id, record.key, record.created_age_ms
-                    );
-                    lacking = Some((Some(flow), description));
-                }
-            });
+                },
+            );
         }
         (lacking, ended)
     }
@@ -175,7 +185,7 @@ mod tests {
         let now_ms = world.directors[0].clock.local_us(world.queue.now_us()) / 1_000;
         let table = &world.directors[0].process.as_deref().unwrap().table;
         let mut open = None;
-        table.for_each(now_ms, |record, _| {
+        table.inspection().for_each(now_ms, |record, _| {
             open = open.take().or(record.flags.is_ongoing().then(|| record.clone()));
         });
         let mut record = open.expect("some session is open");

@@ -22,9 +22,10 @@ impl World {
         else {
             return;
         };
-        let is_first = match frame::is_syn(packet) {
-            true => self.plan.syn_cookies == SynCookies::Always,
-            false => self.cookies.of(flow, seq.wrapping_sub(1)) == Some(ack.wrapping_sub(1)),
+        let is_first = if frame::is_syn(packet) {
+            self.plan.syn_cookies == SynCookies::Always
+        } else {
+            self.cookies.of(flow, seq.wrapping_sub(1)) == Some(ack.wrapping_sub(1))
         };
         if is_first && self.replay_rng.chance(1, 2) {
             let min_us = 1_000 << self.replay_rng.below(15);

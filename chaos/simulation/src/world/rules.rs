@@ -37,7 +37,7 @@ pub enum Rule {
     YoungSessionSurvives,
     /// Once a client has connected, two directors have its session, unless it was reported as unprotected.
     SecondCopy,
-    /// Only the lack of a usable peer, the operator's choice or an old format lowers a director's protection.
+    /// Only the lack of a usable peer or the operator's choice lowers a director's protection.
     Justified,
     /// A client with a live persistence entry keeps its backend, unless that backend has released its clients.
     Persistence,
@@ -78,9 +78,10 @@ impl Rule {
     /// Returns the rule that a panic with this message violates. The rule is normally `NoPanic`, but it is
     /// `Acknowledged` if Raft panicked because acknowledged entries were lost.
     pub fn from_panic(message: &str) -> Rule {
-        match LOST_ENTRIES.iter().any(|lost| message.contains(lost)) {
-            true => Rule::Acknowledged,
-            false => Rule::NoPanic,
+        if LOST_ENTRIES.iter().any(|lost| message.contains(lost)) {
+            Rule::Acknowledged
+        } else {
+            Rule::NoPanic
         }
     }
 }
@@ -156,12 +157,13 @@ impl World {
         let lost = |d: &Director| d.disks.identity.borrow().lost_data;
         let wiped: Vec<u32> = self.directors.iter().filter(|d| lost(d)).map(|d| d.id).collect();
         let rule = Rule::from_panic(&description);
-        let description = match rule == Rule::Acknowledged && !wiped.is_empty() {
-            true => format!(
+        let description = if rule == Rule::Acknowledged && !wiped.is_empty() {
+            format!(
                 "acknowledged entries are lost (directors {wiped:?} have lost their sessions and kept their \
-                 replica IDs): {description}"
-            ),
-            false => description,
+             replica IDs): {description}"
+            )
+        } else {
+            description
         };
         self.violate(rule, description, self.trace.latest());
     }

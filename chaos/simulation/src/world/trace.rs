@@ -150,7 +150,9 @@ mod tests {
     fn hash_depends_on_order_and_time_of_events() {
         let hash = |notes: &[(u64, &'static str)]| {
             let mut trace = Trace::default();
-            notes.iter().for_each(|(at, note)| trace.note(*at, None, *note));
+            for (at, note) in notes.iter() {
+                trace.note(*at, None, *note);
+            }
             trace.hash()
         };
         assert_eq!(hash(&[(1, "a"), (2, "b")]), hash(&[(1, "a"), (2, "b")]));

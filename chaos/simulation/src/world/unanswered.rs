@@ -22,8 +22,9 @@ impl World {
             self.losses.flooded(flow, self.queue.now_us());
         }
         // A director that is cut off from its witnesses evicts sessions although no witness is flooded.
-        let evicts =
-            |table: &SessionTable| table.is_flooded() && table.stats().half_open_evicted > 0;
+        let evicts = |table: &SessionTable| {
+            table.half_open().is_flooded() && table.stats().half_open_evicted > 0
+        };
         let is_evicting =
             || self.attackers.floods > 0 && self.process(id).is_some_and(|p| evicts(&p.table));
         // With direct server return, record the eviction here. `note_rejected_reply` cannot detect it, because the
@@ -46,7 +47,9 @@ impl World {
         };
         let reply = FlowKey::new(Protocol::Tcp, src, dst);
         if self.may_be_evicted(flow, packet)
-            && self.process(id).is_some_and(|process| process.table.was_evicted(&reply, ack))
+            && self
+                .process(id)
+                .is_some_and(|process| process.table.half_open().was_evicted(&reply, ack))
         {
             self.losses.evicted.insert(flow);
         }
@@ -63,6 +66,7 @@ impl World {
             && let Some(process) = self.process(id)
             && process
                 .table
+                .half_open()
                 .was_evicted(&FlowKey::new(Protocol::Tcp, dst, src), seq.wrapping_add(1))
         {
             self.losses.evicted.insert(flow);

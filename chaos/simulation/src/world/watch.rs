@@ -13,7 +13,7 @@ impl World {
         let now_ms = director.clock.local_us(now_us) / 1_000;
         let Some(process) = &director.process else { return };
         let mut known = Vec::new();
-        process.table.for_each(now_ms, |record, acknowledged| {
+        process.table.inspection().for_each(now_ms, |record, acknowledged| {
             if forwarding::encode_socket(record.key.source()) == flow {
                 let stored = if acknowledged { ", stored" } else { "" };
                 known.push(format!(
@@ -26,10 +26,7 @@ impl World {
                 ));
             }
         });
-        let text = match known.is_empty() {
-            true => "none".to_owned(),
-            false => known.join("; "),
-        };
+        let text = if known.is_empty() { "none".to_owned() } else { known.join("; ") };
         let before = self.watched.insert(id, text.clone());
         if before.is_some_and(|before| before != text) {
             self.trace.annotate(now_us, flow, TraceEvent::RecordChanged(id, text));

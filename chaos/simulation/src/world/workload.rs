@@ -55,7 +55,7 @@ impl World {
     fn shares(&self) -> Vec<f64> {
         let (mut all, mut counts) = (BTreeSet::new(), vec![0.0; self.directors.len()]);
         for (id, process) in self.processes() {
-            process.table.for_each(0, |record, acknowledged| {
+            process.table.inspection().for_each(0, |record, acknowledged| {
                 if acknowledged {
                     all.insert(record.incarnation);
                     counts[id as usize - 1] += 1.0;

@@ -1,8 +1,6 @@
 //! Tests the simulation itself: runs are deterministic, runs without faults lose nothing, and deliberate defects are
 //! detected and attributed to the right rule.
 
-use holdfast_schema::config::ClientAddress;
-use holdfast_schema::format::Format;
 use holdfast_simulation::plan::{Fault, Plan, PlannedFault, Stream, Without};
 use holdfast_simulation::run;
 use holdfast_simulation::world::coverage::CoveragePoint;
@@ -28,13 +26,7 @@ fn run_without_faults_loses_nothing() {
 
 #[test]
 fn upgrade_loses_nothing_and_switches_to_newest_data_format() {
-    let earlier = (1..).zip([Format::FIRST, Format::FIRST, Format::THIRD, Format::TENTH]).map(
-        |(seed, format)| {
-            // The first format cannot store `client_address`.
-            Plan { format, client_address: ClientAddress::None, ..Plan::upgraded(seed) }
-        },
-    );
-    for plan in earlier.chain((1..=6).map(Plan::upgraded)) {
+    for plan in (1..=6).map(Plan::upgraded) {
         let outcome = run::plan(plan);
         assert!(outcome.violation.is_none(), "{}", outcome.report());
         assert_eq!(outcome.coverage.count(CoveragePoint::NewFormat), 1);

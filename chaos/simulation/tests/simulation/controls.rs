@@ -55,12 +55,10 @@ fn fails_without(protection: Without, percent: u64, rules: &[Rule], plan: impl F
 /// Director 2 forwards packets but cannot report that activity to the Raft leaders of the session store. The store
 /// therefore expires live sessions, and director 2 must cancel these expiries. Its data link later fails too, because
 /// its probes of overdue sessions would otherwise keep most of them from expiring.
-///
-/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn without_expiry_cancellation_live_connections_are_reset() {
     let plan = |seed| {
-        let plan = Plan::scheduled(seed, 2, 300, 2_000..16_000).before_commits();
+        let plan = Plan::scheduled(seed, 2, 300, 2_000..16_000).split_traffic();
         Plan { idle_timeout_ms: 4_000, ..plan.during(4_000..15_000, Fault::OneWay(2, 1)) }
     };
     assert_none_fails(SEEDS, plan);
@@ -168,13 +166,11 @@ fn without_eviction_a_syn_flood_keeps_clients_out() {
 
 /// The only director that has a session is partitioned, and the router moves the client to another director. The
 /// authority check keeps the remaining directors from wrongly replying that the session does not exist.
-///
-/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn without_authority_check_clients_of_partitioned_director_are_reset() {
     control(Without::Authority, 50, &[Rule::NoReset], |seed| {
         let plan = Plan::scheduled(seed, 3, 150, 2_000..12_000)
-            .before_commits()
+            .split_traffic()
             .during(4_000..11_000, Fault::Partition(vec![1]))
             .rehashing(6_000..8_000, 1_000);
         Plan { resets_unknown: true, ..plan }
@@ -261,9 +257,9 @@ fn without_port_ledger_clients_receive_foreign_data() {
         Plan { backends: 1, lips: 1, ..plan }
     };
     assert_none_fails(4, plan);
-    // From format 11, all three directors are isolated and lower their routes, which makes the collisions rare.
+    // All three directors are isolated. If they lowered their routes, the collisions would be rare.
     let unprotected =
-        |seed| Plan { without: Some(Without::PortLedger), ..plan(seed).before_commits() };
+        |seed| Plan { without: Some(Without::PortLedger), ..plan(seed).split_traffic() };
     let failed = failures(4, unprotected);
     assert!(failed.flat_map(|run| run.violation).any(|broken| broken.rule == Rule::OwnData));
 }

@@ -1,8 +1,6 @@
 //! Tests clusters whose shards are placed on only some of the directors.
 
-use holdfast_schema::config::ClientAddress;
 use holdfast_schema::config::SessionCopies::{All, Five, Three};
-use holdfast_schema::format::Format;
 use holdfast_simulation::plan::placement::Failure;
 use holdfast_simulation::plan::{Fault, Plan};
 use holdfast_simulation::run::{self, Outcome};
@@ -35,12 +33,7 @@ fn upgrade_and_changes_of_copies_lose_nothing() {
         plan = plan.during(at_ms..at_ms, Fault::SetCopies(copies));
     }
     let points = [NewFormat, CopiesLowered, CopiesRaised, FetchedOutsideShard];
-    reach_without_loss(plan.clone(), &points);
-    // In format 8, every director stores every shard.
-    reach_without_loss(
-        Plan { format: Format::EIGHTH, client_address: ClientAddress::None, ..plan },
-        &points,
-    );
+    reach_without_loss(plan, &points);
 }
 
 /// The replicas of the first crashed director must move to other directors. Otherwise the second crash would leave a

@@ -26,7 +26,9 @@ fn loses_nothing(points: &[CoveragePoint], plan: impl Fn(u64) -> Plan) {
         assert_eq!(outcome.permitted_losses, LossCounts::default(), "{mode:?}: {:?}", plan.faults);
         coverage.add(&outcome.coverage);
     }
-    points.iter().for_each(|point| assert!(coverage.count(*point) > 0, "no run reaches {point:?}"));
+    for point in points.iter() {
+        assert!(coverage.count(*point) > 0, "no run reaches {point:?}");
+    }
 }
 
 /// Loses all updates, and stalls the registrations of director 1 just before it fails, so that its witnesses have only

@@ -72,7 +72,7 @@ fn schedule_seeds(seeds: u64, plan: impl Fn(u64) -> Plan) -> Passed {
 }
 
 /// Replays the random faults of these seeds, with the settings under which the failure was originally found. These
-/// include a format without commits, so each seed also runs in the format that it draws.
+/// include [`Plan::split_traffic`], so each seed also runs with the protection that it draws.
 #[track_caller]
 fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
     let plan = |seed: &u64| Plan {
@@ -80,7 +80,7 @@ fn replay(draw: fn(u64) -> Plan, seeds: &[u64]) -> Passed {
         client_address: ClientAddress::None,
         ..draw(*seed)
     };
-    let plans = seeds.iter().map(plan).flat_map(|plan| [plan.clone().before_commits(), plan]);
+    let plans = seeds.iter().map(plan).flat_map(|plan| [plan.clone().split_traffic(), plan]);
     Passed::run_all(plans, run::plan)
 }
 
@@ -180,14 +180,12 @@ fn connection_on_reused_port_survives_director_failure() {
 /// Directors had missed the end of a connection, and so kept a stale record that was open, half-closed or closed. They
 /// used that record to forward the SYN, SYN-ACK or data of the next connection from the same port. The new connection
 /// was reset or got no record of its own.
-///
-/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn stale_record_does_not_capture_new_connection_on_same_port() {
     let plan = |directors| {
         move |seed| {
             Plan::scheduled(seed, directors, 450, 13_000..17_000)
-                .before_commits()
+                .split_traffic()
                 .during(14_000..17_000, Partition(vec![1]))
                 .during(13_000..17_000, Loss(100_000))
                 .rehashing(13_000..17_000, 250)
@@ -238,20 +236,31 @@ fn session_is_not_replaced_by_an_expiring_duplicate() {
     .reach(&[CoveragePoint::ExpiredDuplicate]);
 }
 
+/// Director 1 is partitioned while handshakes are in progress. Director 2 is drained just before, because that stores
+/// its half-open sessions.
+fn partition_during_handshakes(seed: u64) -> Plan {
+    let plan = Plan::scheduled(seed, 3, 450, 2_000..14_000)
+        .split_traffic()
+        .during(3_000..6_000, Loss(300_000))
+        .during(3_700..14_000, Drain(2))
+        .during(4_000..13_000, Partition(vec![1]));
+    Plan { idle_timeout_ms: 4_000, ..plan }
+}
+
 /// A partitioned director expired a session that it saw as half-open, although the session was established on another
-/// director. The first director later lacked that session.
-///
-/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
+/// director. The first director later lacked that session. No SYN is retried, as when the failure was found.
 #[test]
 fn partitioned_director_keeps_stored_half_open_sessions() {
-    schedule(|seed| {
-        let plan = Plan::scheduled(seed, 3, 150, 2_000..14_000)
-            .before_commits()
-            .during(3_000..6_000, Loss(300_000))
-            .during(4_000..13_000, Partition(vec![1]));
-        Plan { idle_timeout_ms: 4_000, ..plan }
-    })
-    .reach(&[CoveragePoint::HalfOpenKept]);
+    schedule(|seed| Plan { retries: Some(0), ..partition_during_handshakes(seed) })
+        .reach(&[CoveragePoint::HalfOpenKept]);
+}
+
+/// A partitioned director retries a SYN with another backend, while the majority stores the first attempt's session. When
+/// the router moves the client to the majority, its data must not reach the first backend.
+#[test]
+#[ignore = "known defect: the data reaches the first backend with seed 2"]
+fn retry_behind_a_partition_does_not_misroute_the_client() {
+    schedule(partition_during_handshakes);
 }
 
 /// The router moved a connection to another director while the session's registration was on its way to the witnesses.
@@ -273,13 +282,11 @@ fn client_is_not_reset_when_query_overtakes_registration() {
 
 /// A director had been declared down, although it was only partitioned. The other directors nevertheless replied to
 /// queries that the partitioned director's sessions definitely did not exist.
-///
-/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn sessions_of_partitioned_director_are_not_reported_as_nonexistent() {
     schedule(|seed| {
         Plan::scheduled(seed, 3, 150, 13_000..30_000)
-            .before_commits()
+            .split_traffic()
             .during(13_000..30_000, Partition(vec![1]))
             .rehashing(20_000..30_000, 300)
     })
@@ -288,24 +295,38 @@ fn sessions_of_partitioned_director_are_not_reported_as_nonexistent() {
 
 /// A session had expired on one side of a partition, and a director sent a segment to both endpoints to test whether
 /// they were idle. The backend replied first and was reset, although the client was still sending.
-///
-/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn expired_connection_ends_only_when_both_ends_are_idle() {
     let plan = |seed, cut| {
         let plan = Plan::scheduled(seed, 2, 150, 2_000..24_000)
-            .before_commits()
+            .split_traffic()
             .during(4_000..23_000, Partition(vec![cut]))
             .during(8_000..8_000, Fault::Rehash);
         Plan { idle_timeout_ms: 4_000, resets_unknown: true, ..plan }
     };
-    schedule(|seed| plan(seed, 2)).reach(&[CoveragePoint::BackendResetInPlace]);
+    schedule(|seed| plan(seed, 2));
     // Lose the probes of overdue sessions, whose replies would keep these sessions from expiring.
     let with_lost_probes = |(cut, from_ms)| {
         schedule(|seed| plan(seed, cut).during(from_ms..23_000, Fault::DataLinkDown(cut))).0
     };
     Passed([(1, 9_000), (2, 9_000), (1, 13_000)].into_iter().flat_map(with_lost_probes).collect())
-        .reach(&[CoveragePoint::ResumedAfterIdleProbe, CoveragePoint::BackendResetInPlace]);
+        .reach(&[CoveragePoint::ResumedAfterIdleProbe]);
+}
+
+/// Idle connections were reset because their probes were lost, or because the replies reached a director behind a
+/// partition.
+#[test]
+fn idle_connections_survive_lost_probes() {
+    let faults =
+        [Fault::Loss(1_000_000), Fault::Loss(200_000), Fault::DataLinkDown(1), Partition(vec![1])];
+    for fault in faults {
+        schedule(|seed| {
+            let plan =
+                Plan::scheduled(seed, 2, 300, 2_000..24_000).during(9_000..23_000, fault.clone());
+            Plan { idle_timeout_ms: 4_000, resets_unknown: true, ..plan }
+        })
+        .reach(&[CoveragePoint::ExpiryCancelled]);
+    }
 }
 
 /// A director died before it had reported a session's last packet, and the store expired the session too early.
@@ -382,13 +403,11 @@ fn start_on_a_full_disk_is_retried() {
 
 /// A partitioned director died with the record of a connection that had ended. The simulation wrongly reported a lost
 /// session.
-///
-/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn record_that_outlives_its_connection_is_not_a_loss() {
     schedule(|seed| {
         let plan = Plan::scheduled(seed, 3, 90, 2_000..16_000)
-            .before_commits()
+            .split_traffic()
             .during(5_000..15_000, Partition(vec![1]))
             .during(14_900..16_000, Kill(1));
         Plan { idle_timeout_ms: 30_000, ..plan }
@@ -414,12 +433,12 @@ fn session_may_be_lost_when_its_last_witness_dies() {
 /// The only Raft voter opened sessions while it was partitioned, and then its disk failed. The simulation wrongly
 /// counted these sessions as safely stored.
 ///
-/// The cluster uses format 10, in which new sessions do not wait for the silent partner.
+/// New sessions do not wait for the silent partner.
 #[test]
 fn sessions_stored_only_on_a_failed_disk_may_be_lost() {
     schedule(|seed| {
         Plan::scheduled(seed, 2, 150, 2_000..12_000)
-            .before_commits()
+            .split_traffic()
             .during(5_000..11_000, Partition(vec![1]))
             .during(5_000..10_000, Fault::FailedWrite(1))
     })
@@ -429,13 +448,11 @@ fn sessions_stored_only_on_a_failed_disk_may_be_lost() {
 
 /// A partitioned director died with sessions that it could not replicate. The simulation wrongly reported this as a
 /// failure of the store.
-///
-/// The cluster uses format 10, in which a partitioned director keeps its traffic for seconds.
 #[test]
 fn sessions_opened_in_a_partition_may_die_with_their_director() {
     schedule(|seed| {
         Plan::scheduled(seed, 3, 150, 2_000..14_000)
-            .before_commits()
+            .split_traffic()
             .during(5_000..13_000, Partition(vec![1]))
             .during(7_500..13_000, Kill(1))
     })
@@ -581,4 +598,16 @@ fn half_open_session_is_not_protected_during_a_flood() {
         Plan { syn_cookies: SynCookies::Never, reuses_ports: false, ..plan }
     })
     .permit_loss(Cause::Flooded);
+}
+
+/// A segment waited in turn for a query and for a probe's reply, without end.
+#[test]
+fn kept_segment_waits_for_its_backend_only_once() {
+    replay(Plan::from_seed, &[1089]);
+}
+
+/// A director could not reach the store. The copy of its active UDP flow looked idle, so the flow got another session.
+#[test]
+fn copy_of_a_udp_flow_with_a_short_timeout_stays_current() {
+    replay(Plan::from_seed, &[1204]);
 }

@@ -15,7 +15,9 @@ fn assert_passes(points: &[CoveragePoint], plan: impl Fn(u64) -> Plan) {
         assert!(outcome.violation.is_none(), "{}", outcome.report());
         coverage.add(&outcome.coverage);
     }
-    points.iter().for_each(|point| assert!(coverage.count(*point) > 0, "no run reaches {point:?}"));
+    for point in points.iter() {
+        assert!(coverage.count(*point) > 0, "no run reaches {point:?}");
+    }
 }
 
 /// Plans split SYNs in one of the modes in which the client cannot distinguish two backends.

@@ -79,7 +79,7 @@ pub fn uplinks(topology: Topology, director: Machine) -> Vec<Uplink> {
 /// Returns the keys that a topology adds to a node file: the top-level keys, and the keys of the `[announce]` table.
 pub fn node_keys(topology: Topology, director: Machine) -> (String, String) {
     let uplinks = uplinks(topology, director);
-    let mut top = match &uplinks[..] {
+    let top = match &uplinks[..] {
         [] => return Default::default(),
         [only] => format!("failure-domain = \"{}\"\n", only.leaf.name()),
         [_, second] if topology.is_dual_homed() => {
@@ -87,9 +87,6 @@ pub fn node_keys(topology: Topology, director: Machine) -> (String, String) {
         }
         _ => String::new(),
     };
-    if topology == Topology::TwoSites {
-        top += "second-copy = \"other-domain\"\n";
-    }
     let peers: String = uplinks.iter().map(|uplink| uplink.peer().table()).collect();
     (top, format!("local-as = {DIRECTOR_AS}\n{peers}"))
 }
@@ -106,9 +103,10 @@ pub async fn create(plan: &Plan) -> Result<()> {
         let (netns, name) = (plan.netns(leaf), leaf.name());
         links::create_router(plan, &netns, fields).await?;
         let ends = [(netns.as_str(), DATA_INTERFACE), (&spine, &name)];
-        match plan.topology == Topology::TwoSites && plan.topology.expendable_rack() == Some(leaf) {
-            true => delay::connect(plan, ends).await?,
-            false => cable(plan, ends).await?,
+        if plan.topology == Topology::TwoSites && plan.topology.expendable_rack() == Some(leaf) {
+            delay::connect(plan, ends).await?
+        } else {
+            cable(plan, ends).await?
         }
         assign(ends[0], own_addresses(leaf), [24, 64]).await?;
         assign(ends[1], gateways(leaf), [24, 64]).await?;

@@ -16,15 +16,15 @@ use crate::wait::until;
 const GENERATIONS: [u32; 4] = [1, 2, 3, 0];
 /// The time in which a process must drain and exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an upgrade is observed after the drain deadline of the last old process.
+const PAST_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Replaces the binary, and makes each proxy in turn hand its sockets to a new process.
 pub async fn upgrade(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
     proxies::install(&run.plan, &run.plan.bin_dir).await?;
     let mut effect = Effect { begin_ms: now_ms(), ..Effect::default() };
-    let mut old = Vec::new();
     for machine in targets.iter().copied() {
         let pid = proxies::pid(&run.plan, machine)?;
-        old.push(pid);
         if run.kills_proxies() {
             spawn::signal(pid, Signal::SIGKILL)?;
             wait_for_exit(pid, &mut effect).await;
@@ -38,9 +38,9 @@ pub async fn upgrade(run: &mut Run, targets: &[Machine]) -> Result<Effect> {
         });
         effect.problems.extend(replaced.await.err().map(|error| format!("{error:#}")));
     }
-    for pid in old {
-        wait_for_exit(pid, &mut effect).await;
-    }
+    // An old process lives as long as its streams, which never end here. The step must include the drain deadline,
+    // at which a process of 0.6.0 closes them.
+    tokio::time::sleep(Duration::from_millis(proxies::DRAIN_TIMEOUT_MS) + PAST_DEADLINE).await;
     effect.done_ms = now_ms();
     Ok(effect)
 }

@@ -180,9 +180,9 @@ pub struct StepReport {
     /// The time from the fault until the router had dropped the director's routes, in milliseconds. For planned steps
     /// and `clock-jump`, the field holds the time from the first to the last route change.
     pub routes_moved_ms: Option<u64>,
-    /// The number of route changes during the step. `None` in reports from older versions.
+    /// The number of route changes during the step.
     #[serde(default)]
-    pub routes_changed: Option<u64>,
+    pub routes_changed: u64,
     /// The time at which the router's BFD declared the director down, in milliseconds after the fault. It is set only
     /// in a step that loses a whole machine.
     pub bfd_ms: Option<u64>,
@@ -200,7 +200,7 @@ pub struct StepReport {
     /// Eligible connections by forwarding mode. Empty if all used full NAT.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub modes: Vec<ModeReport>,
-    /// The counts of DNS-like UDP queries. `None` if the run sent no queries, as in the demo and in older versions.
+    /// The counts of DNS-like UDP queries. `None` if the run sent no queries, as in the demo.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queries: Option<QueryReport>,
     /// The counts of the traffic through proxies, by kind. Empty if the lab had no proxies.
@@ -240,7 +240,7 @@ impl StepReport {
             took_s: Seconds::default(),
             repair_s: Seconds::default(),
             routes_moved_ms: None,
-            routes_changed: None,
+            routes_changed: 0,
             bfd_ms: None,
             eligible_taken_over: 40,
             guard_releases: 0,
@@ -334,14 +334,13 @@ pub struct AgeReport {
     pub moved_lost: u64,
     /// Connections that were lost by a reset.
     pub reset: u64,
-    /// Connections that already counted as lost because their data was overdue, and were reset later. `None` in reports
-    /// from older versions, which count these connections in `reset`.
+    /// Connections that already counted as lost because their data was overdue, and were reset later.
     #[serde(default)]
-    pub silent_reset: Option<u64>,
+    pub silent_reset: u64,
     /// Losses of a kind that the rule never permits, regardless of their number.
     #[serde(default, rename = "not_spared")]
     pub not_covered: u64,
-    /// The number of losses beyond what the rule permits. `None` in reports from older versions.
+    /// The number of losses beyond what the rule permits. `None` until the cohort has been evaluated.
     #[serde(default)]
     pub excess: Option<u64>,
     /// Connections that received a reply from a backend other than their original one.
@@ -373,7 +372,7 @@ impl AgeReport {
             lost: 0,
             moved_lost: 0,
             reset: 0,
-            silent_reset: None,
+            silent_reset: 0,
             not_covered: 0,
             excess: None,
             wrong_backend: 0,
@@ -395,7 +394,7 @@ impl AgeReport {
         self.moved_lost += other.moved_lost;
         self.reset += other.reset;
         self.not_covered += other.not_covered;
-        self.silent_reset = self.silent_reset.zip(other.silent_reset).map(|(a, b)| a + b);
+        self.silent_reset += other.silent_reset;
         self.excess = self.excess.zip(other.excess).map(|(a, b)| a + b);
         self.wrong_backend += other.wrong_backend;
         self.corrupt += other.corrupt;

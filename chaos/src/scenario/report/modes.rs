@@ -52,9 +52,10 @@ impl ModeCounts {
 
     /// Returns the counts of each mode, full NAT first. Empty if all connections used full NAT.
     pub fn into_reports(self) -> Vec<ModeReport> {
-        match self.0.iter().any(|report| report.mode != FULL_NAT && report.eligible > 0) {
-            true => self.0,
-            false => Vec::new(),
+        if self.0.iter().any(|report| report.mode != FULL_NAT && report.eligible > 0) {
+            self.0
+        } else {
+            Vec::new()
         }
     }
 }

@@ -11,8 +11,8 @@ pub struct QueryReport {
     pub unanswered: u64,
     /// The number of unanswered queries that were sent while the router still used a failed or isolated director.
     pub in_outage: u64,
-    /// The maximum permitted number of unanswered queries, not counting `in_outage`. `None` in some older reports.
-    pub limit: Option<u64>,
+    /// The maximum permitted number of unanswered queries, not counting `in_outage`.
+    pub limit: u64,
 }
 
 impl QueryReport {
@@ -23,6 +23,6 @@ impl QueryReport {
 
     /// Whether the number of unexplained queries exceeds the limit. If it does, the run fails.
     pub fn exceeds_limit(self) -> bool {
-        self.limit.is_some_and(|limit| self.unexplained() > limit)
+        self.unexplained() > self.limit
     }
 }

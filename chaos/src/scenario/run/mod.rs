@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use holdfast_schema::format::Format;
 
 use super::bounds::Timers;
 use super::burst::{BEFORE_MS, DURATION_MS, YoungLoad};
@@ -263,7 +262,7 @@ impl Run {
 
     /// Runs one step, from its preparation to its evaluation.
     pub async fn step(&mut self, step: StepName) -> Result<()> {
-        let is_old_format = protection::wait(&self.plan).await? < Format::ELEVENTH;
+        protection::wait(&self.plan).await?;
         let targets = inject::choose(self, step).await?;
         let name = step.name();
         let target_names = match step {
@@ -304,8 +303,7 @@ impl Run {
         let burst = self.prepare_burst(size, &targets).await?;
         let flood = self.start_flood(step)?;
         let cpu_share = if flood.is_some() { self.lead_with_flood().await? } else { None };
-        let protects_flows =
-            !is_old_format && flood.is_none() && rule(step, Age::Later) == LossRule::NoLoss;
+        let protects_flows = flood.is_none() && rule(step, Age::Later) == LossRule::NoLoss;
         if protects_flows && (step.is_crash() || step.cuts_off()) {
             self.clients.open(Cohort::Udp, YOUNG_FLOWS, DURATION_MS, None).await?;
         }
@@ -357,7 +355,6 @@ impl Run {
             bfd_ms: effect.bfd_ms,
             failed: effect.failed.iter().map(|t| t.name()).collect(),
             no_survivor,
-            is_old_format,
             before: before.paths,
             after,
             moves: Moves::new(),
@@ -374,9 +371,10 @@ impl Run {
         self.progress.detail(&format!("{name}: routes {moved}, {changed} paths changed"));
 
         // Connections must resume before the repair, which could otherwise hide their loss by bringing their sessions back.
-        let open_at_ms = match facts.permits_no_loss() {
-            true => facts.done_ms,
-            false => facts.begin_ms.saturating_sub(self.eligible_age_ms()),
+        let open_at_ms = if facts.permits_no_loss() {
+            facts.done_ms
+        } else {
+            facts.begin_ms.saturating_sub(self.eligible_age_ms())
         };
         if !no_survivor {
             self.wait_for_exchanges(open_at_ms, facts.done_ms, true).await?;

@@ -277,7 +277,7 @@ pub fn evaluate_step(
         took_s: Seconds { ms: facts.done_ms.saturating_sub(facts.begin_ms) },
         repair_s: Seconds { ms: facts.repaired_ms.saturating_sub(facts.done_ms) },
         routes_moved_ms: facts.routes_moved_ms,
-        routes_changed: Some(facts.routes_changed),
+        routes_changed: facts.routes_changed,
         bfd_ms: facts.bfd_ms,
         eligible_taken_over: taken_over,
         guard_releases: facts.guard_releases,
@@ -438,7 +438,9 @@ fn verdict(before: &EarlyProblems, steps: &[StepReport], params: &RunParams) -> 
         (Verdict::Unknown, inconclusive.join("; "))
     } else {
         let mut totals = LossTotals::default();
-        steps.iter().for_each(|s| totals.add(s.name, &s.ages));
+        for s in steps.iter() {
+            totals.add(s.name, &s.ages);
+        }
         let taken: u64 = steps.iter().map(|s| s.eligible_taken_over).sum();
         let fewest = steps.iter().filter_map(|s| Some((young_moved(s)?, s.name.name()))).min();
         let few = fewest.filter(|(moved, _)| *moved < MIN_YOUNG_MOVED).map(|(moved, name)| {

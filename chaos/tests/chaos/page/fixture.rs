@@ -147,7 +147,7 @@ pub fn matrix() -> Value {
 }
 
 /// Loads a matrix report that was recorded from two real runs. One run has ten faults on three directors, and the other
-/// has six faults on two to six directors. As in reports from older versions, only some of the connections lost in
+/// has six faults on two to six directors. Only some of the connections lost in
 /// `kill-all` are listed.
 pub fn real_matrix() -> Value {
     serde_json::from_str(include_str!("matrix.json")).unwrap()

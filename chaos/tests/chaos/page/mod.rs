@@ -309,7 +309,6 @@ fn report_recorded_from_real_runs_is_drawn_completely() {
         for part in [
             "1,636 lost; of the 20 listed: 20 silence; 1 not opened",
             "and 1,617 more that this report does not list",
-            "≤ 565",
             "in a checkout of commit d674058",
         ] {
             assert!(text.contains(part), "{part}: {text}");

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 

@@ -208,9 +208,12 @@ impl Addresses {
             // The replies of DNAT backends are routed through LIPs, so only `dsr-l2` works without them.
             let mut users = spec.listeners.iter().filter(|l| l.mode != ForwardingMode::DsrL2);
             // Directors reach proxies from LIPs too. The proxies' address family is unknown, so assume IPv4.
-            let needs = |l: &&ListenerSpec| match l.protocol.is_proxied() {
-                true => !ipv6 && pool.is_empty(),
-                false => families[&l.group][usize::from(ipv6)],
+            let needs = |l: &&ListenerSpec| {
+                if l.protocol.is_proxied() {
+                    !ipv6 && pool.is_empty()
+                } else {
+                    families[&l.group][usize::from(ipv6)]
+                }
             };
             let Some(user) = users.find(needs) else {
                 continue;
@@ -218,12 +221,15 @@ impl Addresses {
             if pool.iter().any(|prefix| prefix.address().is_ipv6() == ipv6) {
                 continue;
             }
-            let candidate = |n: u8| match ipv6 {
-                false => Prefix::containing(Ipv4Addr::new(198, 51, 100, n << 5).into(), 27),
-                true => Prefix::containing(
-                    Ipv6Addr::new(0x2001, 0xdb8, 2, n.into(), 0, 0, 0, 0).into(),
-                    123,
-                ),
+            let candidate = |n: u8| {
+                if !ipv6 {
+                    Prefix::containing(Ipv4Addr::new(198, 51, 100, n << 5).into(), 27)
+                } else {
+                    Prefix::containing(
+                        Ipv6Addr::new(0x2001, 0xdb8, 2, n.into(), 0, 0, 0, 0).into(),
+                        123,
+                    )
+                }
             };
             let is_free =
                 |prefix: &Prefix| !self.used.iter().any(|address| prefix.contains(*address));

@@ -143,9 +143,10 @@ fn loses_check(context: &mut Context<'_>, server: &Server, shared: &HealthSpec) 
     };
     let reason = format!("{result}, because a host name cannot have a check of its own");
     let is_weaker = own.check.kind != CheckType::None && own.check != shared.check;
-    match is_weaker {
-        true => context.note_closure(&server.origin, &reason),
-        false => context.note(&server.origin, Class::Approximated, reason),
+    if is_weaker {
+        context.note_closure(&server.origin, &reason)
+    } else {
+        context.note(&server.origin, Class::Approximated, reason)
     }
     is_weaker
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use holdfast_schema::config::{
-    ClientAddress, ListenerProtocol, ListenerSpec, NumberSet, Settings, limits,
+    ClientAddress, ListenerProtocol, ListenerSpec, NumberSet, RuleSpec, Settings, limits,
 };
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
@@ -13,7 +13,6 @@ use holdfast_schema::session::ForwardingMode;
 use super::{Addresses, Claims, Names, access, check_count, clamp, owned, valid_name};
 use crate::context::Context;
 use crate::model::{Front, Service, TLS_REASON, pool_label};
-use crate::routing::has_header_variables;
 use crate::statement::Origin;
 use crate::{Class, Error};
 
@@ -37,6 +36,15 @@ fn carries_application(context: &mut Context<'_>, service: &Service, front: &Fro
         context.note(&front.origin, Class::Approximated, reason);
     }
     true
+}
+
+const ACME_REASON: &str = "forwards the challenges of an ACME client, but that client's renewals do not reach the \
+    cluster; store the certificate with `--acme`, or let the client run `holdfast certificate replace` \
+    (docs/how-to/certificates.md)";
+
+fn forwards_acme_challenges(rule: &RuleSpec) -> bool {
+    let mut paths = [&rule.path_prefix, &rule.path_start].into_iter().flatten();
+    rule.group.is_some() && paths.any(|path| path.starts_with("/.well-known/acme-challenge"))
 }
 
 /// Returns one listener for each VIP and protocol of the service. The listeners name their groups by [`pool_label`].
@@ -85,6 +93,9 @@ pub(super) fn of_service(
         listener.options.ports = ports.only().is_none().then_some(ports);
         apply_settings(context, service, &mut listener)?;
         owned::check(context, &service.origin, &mut listener);
+        if listener.options.http.rules.iter().any(forwards_acme_challenges) {
+            context.note(&service.origin, Class::LeftOut, ACME_REASON);
+        }
         listeners.push((front.origin.clone(), listener));
     }
     if listeners.len() > 1
@@ -150,7 +161,6 @@ fn apply_settings(
             *value = value.map(|value| clamp(context, origin, key, value, &range));
         }
     }
-    options.http.header_variables = has_header_variables(&options.http);
     let is_behind_proxies = !options.http.trusted_proxies.is_empty();
     if is_behind_proxies
         && options
@@ -176,9 +186,10 @@ fn apply_settings(
         context.note(origin, Class::LeftOut, "the PROXY protocol is not available for UDP");
     }
     context.spend(origin.place, service.rules.iter().map(|rule| 1 + rule.prefixes.len()).sum())?;
-    let (allow, deny) = match is_behind_proxies {
-        true => access::dual_lists(&service.rules),
-        false => access::lists(&service.rules, listener.vip),
+    let (allow, deny) = if is_behind_proxies {
+        access::dual_lists(&service.rules)
+    } else {
+        access::lists(&service.rules, listener.vip)
     };
     (options.allow, options.deny) = (allow.into(), deny.into());
     // Reset the keys that have no effect on this listener. Skip the keys that were introduced with HTTP listeners or

@@ -7,13 +7,15 @@ mod groups;
 mod listeners;
 mod owned;
 mod review;
+mod sites;
 mod tracking;
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 
 use holdfast_schema::config::{
-    BackendSpec, ClusterSpec, GroupSpec, HealthSpec, Location, format_millis, limits, validate,
+    BackendSpec, ClusterSpec, Fronts, GroupSpec, HealthSpec, Location, format_millis, limits,
+    validate,
 };
 use holdfast_schema::session::ForwardingMode;
 
@@ -33,6 +35,8 @@ pub struct Built {
     pub spec: ClusterSpec,
     pub placeholders: Placeholders,
     pub open_lists: OpenLists,
+    /// A line for each site, which says whether it serves.
+    pub verdicts: Vec<String>,
 }
 
 /// The origin of each item, by the item's name. Backends and discovery sources are named `GROUP/NAME`.
@@ -114,6 +118,9 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
     if model.lan.is_some() && spec.listeners.iter().all(|l| l.mode != ForwardingMode::FullNat) {
         spec.lips_per_director = 1;
     }
+    if spec.lip_pool.iter().any(|prefix| prefix.size() < 4) {
+        spec.lips_per_director = 1;
+    }
     for (addresses, number) in model.lan.iter().flat_map(|lan| &lan.together).zip(1..) {
         let addresses: std::collections::BTreeSet<_> = addresses.iter().collect();
         let members: Vec<_> =
@@ -123,9 +130,9 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
         if members.iter().any(|l| l.vip != members[0].vip)
             && members.iter().any(|l| l.group != members[0].group)
         {
-            members
-                .into_iter()
-                .for_each(|l| l.options.address_group = Some(format!("vrrp-{number}")));
+            for l in members {
+                l.options.address_group = Some(format!("vrrp-{number}"));
+            }
         }
     }
     let repair = |context: &mut Context<'_>, spec: &mut ClusterSpec, closed: &mut Closed| {
@@ -141,7 +148,9 @@ pub fn build(context: &mut Context<'_>, model: Model) -> Result<Built, Error> {
     let open_lists = review::close(&mut spec.listeners, &closed);
     // Validate again, because `review::close` may have added rules, which count against the limits too.
     repair(context, &mut spec, &mut closed)?;
-    Ok(Built { spec, placeholders: addresses.placeholders, open_lists })
+    let verdicts = sites::verdicts(&spec, &open_lists);
+    let spec = sites::convert(&spec, &context.certificates);
+    Ok(Built { spec, placeholders: addresses.placeholders, open_lists, verdicts })
 }
 
 fn check_count(context: &Context<'_>, items: &str, count: usize, max: usize) -> Result<(), Error> {
@@ -157,7 +166,8 @@ fn remove_invalid(
     origins: &Origins,
     closed: &mut Closed,
 ) -> Result<bool, Error> {
-    let errors = validate(spec);
+    let converted = sites::convert(spec, &context.certificates);
+    let errors = validate(&converted);
     let (mut listeners, mut members) = (HashSet::new(), HashSet::new());
     for error in &errors {
         let mut member = |group: &str, name: &str| {
@@ -166,6 +176,15 @@ fn remove_invalid(
             origins.groups.get(&full_name)
         };
         let (origin, result) = match error.location {
+            Location::Site(index, _) | Location::SiteRule(index, ..) => {
+                let fronts = Fronts::of(&converted);
+                let mut origin = None;
+                for listener in fronts.serving(&converted.sites[index]) {
+                    listeners.insert(listener.name.clone());
+                    origin = origins.listeners.get(&listener.name);
+                }
+                (origin, "the listener was removed")
+            }
             Location::Listener(index, _) | Location::Rule(index, ..) => {
                 listeners.insert(spec.listeners[index].name.clone());
                 (origins.listeners.get(&spec.listeners[index].name), "the listener was removed")
@@ -193,7 +212,7 @@ fn remove_invalid(
                 let group = &spec.groups[group];
                 (member(&group.name, &group.discovery[index].name), "the source was removed")
             }
-            Location::Cluster("listener" | "group") => {
+            Location::Cluster("listener" | "group" | "site") => {
                 return Err(context.error(Place::default(), &error.text(), SPLIT_HINT));
             }
             Location::Owner(..) | Location::Cluster(_) | Location::LipPool(_) => {

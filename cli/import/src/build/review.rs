@@ -28,9 +28,10 @@ pub(super) fn close(listeners: &mut [ListenerSpec], closed: &Closed) -> OpenList
         {
             // With trusted proxies, deny both address families, because a proxy may report a client whose family
             // differs from the VIP's.
-            let everybody = match listener.options.http.trusted_proxies.is_empty() {
-                true => vec![Prefix::containing(listener.vip, 0)],
-                false => super::access::everybody().to_vec(),
+            let everybody = if listener.options.http.trusted_proxies.is_empty() {
+                vec![Prefix::containing(listener.vip, 0)]
+            } else {
+                super::access::everybody().to_vec()
             };
             let options = &mut listener.options;
             let open = [take(&mut options.allow), replace(&mut options.deny, everybody.into())];

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::net::Ipv4Addr;
 use std::rc::Rc;
 
+use holdfast_common::text::printable;
 use holdfast_schema::config::ListenerProtocol;
 use holdfast_schema::prefix::Prefix;
 
@@ -15,7 +16,7 @@ use crate::context::Context;
 use crate::model::{DENIED_REASON, INCOMPLETE_REASON, Rule, Service, TRUST_REASON};
 use crate::routing::{Cell, Truth};
 use crate::statement::{Place, Statement, is_one_of};
-use crate::text::{excerpt, printable};
+use crate::text::excerpt;
 use crate::values::{self, number};
 use crate::{Class, Error};
 
@@ -94,26 +95,25 @@ pub fn read(
             continue;
         }
         let number = phase + if facts.is_backend { PHASES } else { 0 };
-        let is_exact = match facts.is_http() {
-            true => add_addresses(context, rule, condition, facts, number, allow, service)?,
-            false => {
-                let general = acls.condition(context, rule)?;
-                // If the condition tests the host name, its result can differ between clients, so treat it as unknown.
-                // `Cell::default()` represents only the host names that no rule mentions.
-                let truth = if general.test.has_host() {
-                    Truth::Unknown
-                } else {
-                    general.test.at(&Cell::default())
-                };
-                if general.counts {
-                    general.note(context, rule);
-                }
-                if truth == Truth::No {
-                    rule.take_all();
-                    continue;
-                }
-                add_rule(context, &acls, rule, number, allow, truth, service)?
+        let is_exact = if facts.is_http() {
+            add_addresses(context, rule, condition, facts, number, allow, service)?
+        } else {
+            let general = acls.condition(context, rule)?;
+            // If the condition tests the host name, its result can differ between clients, so treat it as unknown.
+            // `Cell::default()` represents only the host names that no rule mentions.
+            let truth = if general.test.has_host() {
+                Truth::Unknown
+            } else {
+                general.test.at(&Cell::default())
+            };
+            if general.counts {
+                general.note(context, rule);
             }
+            if truth == Truth::No {
+                rule.take_all();
+                continue;
+            }
+            add_rule(context, &acls, rule, number, allow, truth, service)?
         };
         has_allow[phase] |= allow;
         lost_allow[phase] |= allow && !is_exact;
@@ -182,7 +182,9 @@ fn add_addresses(
     if !is_complete {
         context.note(&rule.origin(), Class::LeftOut, INCOMPLETE_REASON);
     }
-    tests.iter().for_each(|test| test.statement.take_all());
+    for test in tests.iter() {
+        test.statement.take_all();
+    }
     Ok(true)
 }
 
@@ -334,7 +336,9 @@ pub fn set_source(
     let proxies = match condition(context, rule, acls)? {
         Some(Condition { tests, .. }) if tests.is_empty() => Some(everybody().to_vec()),
         Some(Condition { tests, negated: false }) => {
-            tests.iter().for_each(|test| test.statement.take_all());
+            for test in tests.iter() {
+                test.statement.take_all();
+            }
             sources(context, &tests, acls.facts)?
                 .filter(|s| s.is_complete)
                 .map(|s| s.prefixes.to_vec())

@@ -134,7 +134,9 @@ pub fn read<'s>(
                 _ => {}
             }
         }
-        lost.into_iter().for_each(|cause| context.note_closure(&statement.origin(), cause));
+        if let Some(cause) = lost {
+            context.note_closure(&statement.origin(), cause);
+        }
         binds.push(Bind { statement, fronts, is_closed: lost.is_some(), has_proxy_header });
     }
     binds

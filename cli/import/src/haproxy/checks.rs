@@ -88,7 +88,9 @@ pub fn read(context: &mut Context<'_>, proxy: &Proxy<'_>, pool: &mut Pool) -> Te
             let command = steps.iter().rfind(|step| step.word(1) == "command");
             check.program = command.and_then(|command| name(command.word(2)));
             check.kind = if check.program.is_some() { CheckType::Program } else { CheckType::Tcp };
-            steps.iter().for_each(|step| step.take_all());
+            for step in steps.iter() {
+                step.take_all();
+            }
             let cause = "the program would receive neither haproxy's arguments nor its variables; adapt it to \
                          docs/how-to/health-checks.md, and install it on every director";
             pool.close(context, &option.origin(), cause);

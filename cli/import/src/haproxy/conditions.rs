@@ -74,11 +74,10 @@ impl Condition {
     /// Writes the note on the difference between the condition and its translation.
     pub fn note(&self, context: &mut Context<'_>, rule: &Statement) {
         if self.counts || self.test.has_unknown_part() {
-            let reason = match self.counts {
-                true => "rules cannot test the load, so it is assumed to be normal",
-                false => {
-                    "rules cannot test a part of this condition, so it applies only where the other parts decide"
-                }
+            let reason = if self.counts {
+                "rules cannot test the load, so it is assumed to be normal"
+            } else {
+                "rules cannot test a part of this condition, so it applies only where the other parts decide"
             };
             context.note(&rule.origin(), Class::LeftOut, reason);
         } else if let Some(reason) = self.test.approximation() {
@@ -304,6 +303,15 @@ fn sample(
             found.regex("^", "$").filter(|_| !reads_query && !found.texts.iter().any(is_unusable));
         return Ok(regex.map_or(Test::UNKNOWN, |regex| Field::PathPattern(regex).test()));
     }
+    if !is_path && facts.is_http() && matches!(found.method, "beg" | "sub" | "reg") {
+        // Rules see the host in lower case, and without its port.
+        let is_usable = |text: &String| {
+            (!text.contains(':') || found.method == "reg" && text.contains("(:"))
+                && (found.any_case && !is_lowered || !text.contains(char::is_uppercase))
+        };
+        let regex = found.regex("^", "$").filter(|_| found.texts.iter().all(is_usable));
+        return Ok(regex.map_or(Test::UNKNOWN, |regex| Field::HostPattern(regex).test()));
+    }
     let Patterns { method, any_case, texts: mut patterns } = found;
     // Holdfast's rules ignore the port in `Host`, so the pattern `HOST:PORT` is redundant if `HOST` is listed too.
     let bare: HashSet<String> =
@@ -410,8 +418,9 @@ fn host(method: &str, pattern: &str, listener_port: Option<u16>) -> Test {
     };
     // Holdfast's rules ignore the port in `Host`. A pattern with a port therefore has an exact translation only if it
     // names the listener's own port.
-    match port.is_empty() || listener_port.is_some_and(|own| port.parse() == Ok(own)) {
-        true => test,
-        false => Test::All(vec![test, Test::UNKNOWN]),
+    if port.is_empty() || listener_port.is_some_and(|own| port.parse() == Ok(own)) {
+        test
+    } else {
+        Test::All(vec![test, Test::UNKNOWN])
     }
 }

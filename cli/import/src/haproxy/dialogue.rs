@@ -15,9 +15,10 @@ fn expectation(statement: &Statement) -> Option<CheckStep> {
     let is_negated = statement.word(2) == "!";
     let at = 2 + usize::from(is_negated);
     let (pattern, mut step) = (statement.word(at + 1), CheckStep::default());
-    let (text, regex) = match is_negated {
-        true => (&mut step.reject, &mut step.reject_regex),
-        false => (&mut step.expect, &mut step.expect_regex),
+    let (text, regex) = if is_negated {
+        (&mut step.reject, &mut step.reject_regex)
+    } else {
+        (&mut step.expect, &mut step.expect_regex)
     };
     match statement.word(at) {
         "rstring" if literal_pattern(pattern).is_none() => *regex = Some(portable(pattern, END)?),

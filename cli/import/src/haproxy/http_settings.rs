@@ -1,10 +1,9 @@
-//! Translates the timeouts, retries, error pages, cookies, compression and logging of proxies in HTTP mode.
+//! Translates the timeouts, retries, error pages, cookies and compression of proxies in HTTP mode.
 
 use std::collections::BTreeMap;
 
 use holdfast_schema::config::{
-    AccessLog, CookieMode, HttpOptions, LogFormat, NumberSet, RequestBody, RuleSpec, SameSite,
-    limits,
+    CookieMode, HttpOptions, NumberSet, RequestBody, RuleSpec, SameSite, limits,
 };
 
 use super::proxy::Proxy;
@@ -38,7 +37,7 @@ impl<'s> Proxy<'s> {
         );
         let timeout =
             self.timeout("queue").or(self.timeout("connect")).map_or(longest, |ms| ms.min(longest));
-        Some(timeout).filter(|_| is_limited || !matches!(self.retries, Some((0, _))))
+        Some(if is_limited || !matches!(self.retries, Some((0, _))) { timeout } else { 0 })
     }
 }
 
@@ -88,11 +87,12 @@ pub fn of_backend(context: &mut Context<'_>, front: &Proxy<'_>, back: &Proxy<'_>
     let buffers = [front, back]
         .into_iter()
         .filter_map(|proxy| proxy.setting("option", "http-buffer-request"));
-    let reason = "proxies buffer the whole body, whereas haproxy waits only for its first 16 KiB";
+    let reason =
+        "proxies buffer a body of up to 1 MiB, whereas haproxy waits only for its first 16 KiB";
     let request_body = buffers
         .inspect(|option| context.explain(option, Class::Approximated, reason))
         .last()
-        .map(|_| RequestBody::Buffered);
+        .map_or(RequestBody::Streamed, |_| RequestBody::Buffered);
     if server.is_none() {
         let section = back.sections[back.sections.len() - 1];
         context.note_default(
@@ -102,7 +102,7 @@ pub fn of_backend(context: &mut Context<'_>, front: &Proxy<'_>, back: &Proxy<'_>
         );
     }
     Forwarding {
-        request_body,
+        request_body: Some(request_body),
         timeouts: [idle, server, back.timeout("connect")],
         retry_status,
         error_pages: error_pages(context, back),
@@ -157,17 +157,6 @@ pub fn read(
     if !backends.is_empty() && http.trusted_proxies.is_empty() {
         context.note_default(place, "X-Forwarded-* is passed on", FORWARDED_REASON);
     }
-    if let Some(statement) = front.setting("option", "httplog") {
-        http.access_log = AccessLog::Journal;
-        if statement.word(2) == "clf" {
-            http.access_log_format = LogFormat::Combined;
-        }
-        context.explain(
-            statement,
-            Class::Approximated,
-            "became `access-log`, whose lines have other fields",
-        );
-    }
     for proxy in [front].iter().chain(backends) {
         if let Some(statement) = proxy.setting("compression", "algo") {
             http.gzip |= statement.words_from(2).any(|name| name != "identity");
@@ -188,15 +177,13 @@ pub fn read(
         match proxy.setting("option", "forwardfor") {
             Some(statement) if statement.words_from(2).any(|word| word == "header") => {
                 let name = statement.words_from(2).skip_while(|word| *word != "header").nth(1);
-                let (class, reason) = match set_header(http, name.unwrap_or_default(), "{client}") {
-                    true => (
-                        Class::Approximated,
-                        "the header is replaced in every request of the listener",
-                    ),
-                    false => (
+                let (class, reason) = if set_header(http, name.unwrap_or_default(), "{client}") {
+                    (Class::Approximated, "the header is replaced in every request of the listener")
+                } else {
+                    (
                         Class::LeftOut,
                         "the listener cannot set this header, or sets it to another value",
-                    ),
+                    )
                 };
                 context.explain(statement, class, reason);
             }

@@ -11,6 +11,7 @@ mod fields;
 mod guards;
 mod harmless;
 mod http_settings;
+mod logging;
 mod proxied;
 mod proxy;
 mod requests;
@@ -100,7 +101,9 @@ pub fn read(context: &mut Context<'_>, sections: &[Statement]) -> Result<Model, 
             lost.push(section);
         }
     }
-    lost.iter().for_each(|statement| context.note_closure(&statement.origin(), UNKNOWN_CAUSE));
+    for statement in lost.iter() {
+        context.note_closure(&statement.origin(), UNKNOWN_CAUSE);
+    }
     model.services.iter_mut().for_each(|service| service.is_closed |= !lost.is_empty());
     Ok(model)
 }
@@ -187,6 +190,7 @@ fn frontend<'s>(
             model.reserved.append(&mut service.fronts);
             continue;
         }
+        logging::read(context, proxy, &mut service);
         if decrypts_tcp && service.fronts[0].tls {
             service.terminate_tls(context);
             if tls::terminate(context, file.sections, bind.statement, &mut service) {

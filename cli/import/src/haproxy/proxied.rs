@@ -105,9 +105,10 @@ pub fn translate<'s>(
             listed,
             &mut cells,
         )?);
-        settings.push(match facts.is_http() {
-            true => http_settings::of_backend(context, &front.proxy, &back.proxy),
-            false => Default::default(),
+        settings.push(if facts.is_http() {
+            http_settings::of_backend(context, &front.proxy, &back.proxy)
+        } else {
+            Default::default()
         });
     }
     let sections = if facts.is_http() { &front.proxy.sections[..] } else { &[] };

@@ -194,9 +194,10 @@ pub fn idle_timeout(
 ) -> Option<u32> {
     let mut value = |statement: &Statement| {
         let value = millis(statement.word(if statement.keyword() == "timeout" { 2 } else { 1 }))?;
-        match is_proxied {
-            true => statement.take_all(),
-            false => context.explain(statement, Class::Approximated, IDLE_REASON),
+        if is_proxied {
+            statement.take_all()
+        } else {
+            context.explain(statement, Class::Approximated, IDLE_REASON)
         }
         Some(value).filter(|ms| *ms > 0)
     };

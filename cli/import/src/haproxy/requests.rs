@@ -295,14 +295,20 @@ fn action<'s>(context: &mut Context<'_>, rule: &'s Statement, facts: Facts) -> O
             rule.take_all();
             Action::Rewrite(paths, rewrite)
         }
+        "reqrep" if request_line_rewrite(rule).is_some() => {
+            let (paths, rewrite) = request_line_rewrite(rule)?;
+            rule.take_all();
+            Action::Rewrite(paths, rewrite)
+        }
         "monitor-uri" => {
             rule.take(1);
             Action::Answer(status(200).into())
         }
         "stats" => {
-            let reason = match uri_test(rule).is_some_and(|test| test.has_unknown_part()) {
-                true => "there is no statistics page",
-                false => "there is no statistics page, so these requests receive 404",
+            let reason = if uri_test(rule).is_some_and(|test| test.has_unknown_part()) {
+                "there is no statistics page"
+            } else {
+                "there is no statistics page, so these requests receive 404"
             };
             context.explain(rule, Class::NotNeeded, reason);
             Action::Answer(status(404).into())
@@ -361,6 +367,14 @@ fn rewrite(rule: &Statement) -> Option<(Test, Rewrite<'_>)> {
     Some((rewrite.test(), rewrite))
 }
 
+/// Translates a `reqrep` that keeps the method and replaces a prefix of the path.
+fn request_line_rewrite(rule: &Statement) -> Option<(Test, Rewrite<'_>)> {
+    let mut methods = ["^([^ :]*) ", "^([^ ]*) "].into_iter();
+    let path = methods.find_map(|method| rule.word(1).strip_prefix(method))?;
+    let target = rule.word(2).strip_prefix(r"\1 ")?.strip_suffix(r"\2")?;
+    Rewrite::of_pattern(rule, &format!("^{path}"), &format!(r"{target}\1"), '\\')
+}
+
 /// Translates a text in haproxy's log format.
 fn template(text: &str, facts: Facts) -> Option<String> {
     let port = facts.port.map_or("{port}".to_owned(), |port| port.to_string());
@@ -380,6 +394,7 @@ fn template(text: &str, facts: Facts) -> Option<String> {
         ("[path]", "{path}"),
         ("[ssl_fc]", if facts.is_https() { "1" } else { "0" }),
         ("[ssl_fc,iif(https,http)]", if facts.is_https() { "https" } else { "http" }),
+        ("[ssl_c_der,base64]", "{certificate}"),
         ("[unique-id]", "{request-id}"),
         ("ID", "{request-id}"),
     ];

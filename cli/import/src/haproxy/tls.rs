@@ -114,9 +114,14 @@ pub fn terminate(
                 );
             }
             ("alpn" | "npn", names) => {
-                let class =
-                    if names.contains("h2") { Class::NotNeeded } else { Class::Approximated };
-                explain(at + 1, class, "proxies offer HTTP/2 and HTTP/1.1")
+                if !names.contains("h2") {
+                    http.alpn = vec!["http/1.1".to_owned()];
+                }
+                bind.option(at, Some);
+            }
+            ("no-alpn", _) if service.protocol != Some(ListenerProtocol::Tls) => {
+                http.alpn = vec!["http/1.1".to_owned()];
+                bind.take(at);
             }
             ("ssl-min-ver" | "ssl-max-ver", "TLSv1.2" | "TLSv1.3") => _ = bind.option(at, Some),
             (option, _) if is_one_of(option, VERSION_FLAGS) => _ = bind.take(at),
@@ -168,9 +173,10 @@ fn default_options<'s>(
         {
             context.note(&statement.origin(), Class::Approximated, TICKET_REASON);
         }
-        match statement.words_from(1).all(is_exact) {
-            true => statement.take_all(),
-            false => context.explain(statement, Class::Approximated, CIPHERS_REASON),
+        if statement.words_from(1).all(is_exact) {
+            statement.take_all()
+        } else {
+            context.explain(statement, Class::Approximated, CIPHERS_REASON)
         }
     }
     statements.into_iter().flat_map(|statement| statement.words_from(1)).collect()

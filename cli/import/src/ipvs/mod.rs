@@ -149,7 +149,9 @@ pub fn read(context: &mut Context<'_>, commands: &[Statement]) -> Result<Model, 
     }
     script::explain_harmless(context, commands);
     lost.extend(commands.iter().filter(|command| !command.is_handled()));
-    lost.iter().for_each(|command| context.note_closure(&command.origin(), UNKNOWN_CAUSE));
+    for command in lost.iter() {
+        context.note_closure(&command.origin(), UNKNOWN_CAUSE);
+    }
     let mut model = Model::default();
     for Entry { mut service, servers, is_closed, .. } in table.services.into_iter().flatten() {
         service.service.is_closed = is_closed || !lost.is_empty();

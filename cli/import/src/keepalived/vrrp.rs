@@ -179,7 +179,9 @@ fn assign_roles<'s>(
                     "is on a further interface; add it to `extra-interfaces` in the node file (docs/how-to/interfaces.md)",
                 ),
             };
-            reason.into_iter().for_each(|reason| context.note(&origin, Class::Network, reason));
+            if let Some(reason) = reason {
+                context.note(&origin, Class::Network, reason);
+            }
             interfaces.extend((interfaces.len() < 2).then_some(floating.interface));
         }
     }

@@ -1,7 +1,5 @@
 //! Reports the defaults of nginx that change what clients or servers see, and that an import does not reproduce.
 
-use holdfast_schema::config::HttpOptions;
-
 use super::directives::Levels;
 use crate::context::Context;
 use crate::model::FORWARDED_REASON;
@@ -45,7 +43,7 @@ pub const BUFFERING_REASON: &str =
     "responses are streamed, so a client that reads a large response slowly occupies its server";
 
 /// Writes the notes for the location whose `proxy_pass` or `grpc_pass` is `pass`.
-pub fn note(context: &mut Context<'_>, levels: &Levels<'_>, pass: &Statement, http: &HttpOptions) {
+pub fn note(context: &mut Context<'_>, levels: &Levels<'_>, pass: &Statement) {
     if pass.keyword() != "proxy_pass" {
         return;
     }
@@ -53,13 +51,5 @@ pub fn note(context: &mut Context<'_>, levels: &Levels<'_>, pass: &Statement, ht
         DEFAULTS.iter().filter(|(keyword, ..)| levels.last(keyword).is_none())
     {
         context.note_default(pass.place, default, reason);
-    }
-    let has_http2 = levels.last("http2").is_some_and(|switch| switch.word(1) == "on")
-        || levels
-            .all("listen")
-            .iter()
-            .any(|listen| listen.words_from(2).any(|word| word == "http2"));
-    if !http.certificates.is_empty() && !has_http2 {
-        context.note_default(pass.place, "http2 off", super::harmless::HTTP2_REASON);
     }
 }

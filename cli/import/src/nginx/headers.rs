@@ -139,7 +139,9 @@ pub fn remove_subjects(outcome: &mut Outcome<'_>) {
         Edit::new(false, name, None)
     };
     let removals = Vec::from_iter(outcome.rule.set_request_headers.iter().filter_map(removal));
-    removals.iter().for_each(|edit| outcome.edit(edit));
+    for edit in removals.iter() {
+        outcome.edit(edit);
+    }
 }
 
 /// Whether a directive merely passes on the client's own header, as proxies do anyway. `name` is in lower case.
@@ -178,16 +180,14 @@ pub fn keeps_named_hosts(
     let is_foreign =
         matches!(Host::parse(split_port(authority).0), Host::Name(name) if name.contains('.'));
     let keeps = levels.has_exact_name && !is_foreign;
-    let (class, result) = match keeps {
-        true => (
-            Class::Approximated,
-            "so the servers receive the client's Host if `server_name` lists it",
-        ),
-        false => (
+    let (class, result) = if keeps {
+        (Class::Approximated, "so the servers receive the client's Host if `server_name` lists it")
+    } else {
+        (
             Class::LeftOut,
             "so clients may be redirected to this name; remove `Host` from `set-request-headers` if the servers \
-             accept the client's",
-        ),
+         accept the client's",
+        )
     };
     context.note(
         &pass.origin(),

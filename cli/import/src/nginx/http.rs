@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use holdfast_schema::config::limits::NAME_CHARS;
-use holdfast_schema::config::{AccessLog, ListenerProtocol, LogFormat};
+use holdfast_schema::config::{ListenerProtocol, LogFormat};
 
 use super::directives::{self, Levels, Script};
 use super::harmless::Module;
@@ -111,7 +111,9 @@ fn service<'s>(
     if !servers.iter().any(is_useful) {
         return Ok(None);
     }
-    blocks.iter().for_each(|block| _ = block.take(0));
+    for block in blocks.iter() {
+        _ = block.take(0);
+    }
     let main = servers[*default].levels.clone();
     let name = Some(main.server_name).filter(|name| name.contains(char::is_alphanumeric));
     service.name = name.unwrap_or_default().chars().take(NAME_CHARS).collect();
@@ -126,7 +128,9 @@ fn service<'s>(
         tls::terminate(context, &mut servers, *default, &mut service.options.http);
     }
     move_access_rules(context, &mut servers, &mut service);
-    closed_by.iter().for_each(|listen| service.close(context, &listen.origin(), UNKNOWN_CAUSE));
+    for listen in closed_by.iter() {
+        service.close(context, &listen.origin(), UNKNOWN_CAUSE);
+    }
     settings(context, &reader, &main, &servers, &mut service);
     scope.limit(main.last("limit_conn"), &mut service);
     let http = &service.options.http;
@@ -154,6 +158,7 @@ fn server<'s>(
     is_trusting: bool,
 ) -> Result<Server<'s>, Error> {
     names.tests.iter().for_each(|test| reader.cells.add(test));
+    names.patterns.iter().for_each(|(_, test)| reader.cells.add(test));
     names.others.iter().for_each(|_| reader.cells.add(&Test::UNKNOWN));
     let first_name = block.all("server_name").next().map_or("", |statement| statement.word(1));
     let mut levels = Levels {
@@ -175,9 +180,10 @@ fn server<'s>(
     if !locations.iter().any(|location| location.kind != Kind::Exact && location.path == "/") {
         locations.extend(reader.implicit_location(context, &levels, block, rules)?);
     }
-    let edits = match scripts.iter().any(Script::answers) {
-        true => super::headers::added_headers(context, &levels, false),
-        false => Vec::new(),
+    let edits = if scripts.iter().any(Script::answers) {
+        super::headers::added_headers(context, &levels, false)
+    } else {
+        Vec::new()
     };
     let size = edits.iter().map(Edit::size).sum();
     context.spend(block.place, size)?;
@@ -195,13 +201,17 @@ fn move_access_rules(context: &mut Context<'_>, servers: &mut [Server<'_>], serv
         }
     }
     let mut all = Vec::new();
-    servers.iter_mut().for_each(|server| collect(&mut server.locations, &mut all));
+    for server in servers.iter_mut() {
+        collect(&mut server.locations, &mut all);
+    }
     all.retain(|rules| access::verdict(rules) != Some(false));
     if all
         .first()
         .is_some_and(|first| access::verdict(first).is_none() && all.iter().all(|r| r == first))
     {
-        all.into_iter().for_each(|rules| service.rules = std::mem::take(rules));
+        for rules in all {
+            service.rules = std::mem::take(rules);
+        }
         let reason = "its `allow` and `deny` apply to the whole listener, and denied clients get no HTTP response";
         context.note(&service.origin, Class::Approximated, reason);
     }
@@ -233,7 +243,7 @@ fn settings(
         server.levels.is_on("ignore_invalid_headers");
     }
     for (levels, pass, _) in &reader.forwarding {
-        defaults::note(context, levels, pass, http);
+        defaults::note(context, levels, pass);
         if let Some(statement) = levels.last("gzip").filter(|switch| switch.take(1) == "on") {
             http.gzip = true;
             context.explain(statement, Class::Approximated, GZIP_REASON);
@@ -244,9 +254,7 @@ fn settings(
     }
     let logs = servers.iter().flat_map(|server| server.levels.all("access_log"));
     for statement in logs.filter(|statement| statement.word(1) != "off") {
-        let is_file =
-            !statement.word(1).starts_with("/dev/") && !statement.word(1).starts_with("syslog:");
-        http.access_log = if is_file { AccessLog::Files } else { AccessLog::Journal };
+        http.access_log = super::log_destination(statement);
         http.access_log_format = LogFormat::Combined;
         let reason = "became `access-log`, in the combined format and for the whole listener";
         context.explain(statement, Class::Approximated, reason);

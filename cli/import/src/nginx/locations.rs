@@ -297,9 +297,10 @@ impl<'s> Reader<'_, 's> {
         let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
         let keeps_target = rest.ends_with("$request_uri");
         let rest = rest.strip_suffix("$request_uri").unwrap_or(rest);
-        let (authority, path) = match rest.starts_with("unix:") {
-            true => (rest, ""),
-            false => rest.split_at(rest.find('/').unwrap_or(rest.len())),
+        let (authority, path) = if rest.starts_with("unix:") {
+            (rest, "")
+        } else {
+            rest.split_at(rest.find('/').unwrap_or(rest.len()))
         };
         let tls = matches!(scheme, "https" | "grpcs");
         let target = (!authority.contains('$')).then(|| {
@@ -317,15 +318,14 @@ impl<'s> Reader<'_, 's> {
         // Decide whether `proxy_pass` leaves the request path unchanged. If the URL has a variable, nginx replaces the
         // whole request path with the URL's path. The request path can then change even if the URL's path equals the
         // location's prefix.
-        let is_same = match keeps_target {
-            true => path == "/",
-            false => resolved.is_none() && path == location.path,
-        };
+        let is_same =
+            if keeps_target { path == "/" } else { resolved.is_none() && path == location.path };
         if !path.is_empty() && !is_same {
             let has_prefix = resolved.is_none() && location.kind != Kind::Pattern;
-            location.rewrite = match keeps_target {
-                true => Rewrite::new(pass, "/", &format!("{path}/")),
-                false => Rewrite::new(pass, location.path, path).filter(|_| has_prefix),
+            location.rewrite = if keeps_target {
+                Rewrite::new(pass, "/", &format!("{path}/"))
+            } else {
+                Rewrite::new(pass, location.path, path).filter(|_| has_prefix)
             };
             match &location.rewrite {
                 Some(rewrite) => {
@@ -493,14 +493,17 @@ impl<'s> Location<'s> {
         let is_corrected =
             outcome.rewrite.as_ref().is_some_and(|r| r.corrects.contains("backend-urls"));
         let keeps_host = is_named && self.keeps_named_hosts && !is_corrected;
-        let applies = |edit: &&Edit| match edit.in_response {
-            true => !refuses(&outcome.rule),
-            false => {
+        let applies = |edit: &&Edit| {
+            if edit.in_response {
+                !refuses(&outcome.rule)
+            } else {
                 outcome.rule.group.is_some()
                     && !(keeps_host && edit.name.eq_ignore_ascii_case("host"))
             }
         };
         let edits: Vec<_> = self.edits.iter().filter(applies).collect();
-        edits.into_iter().for_each(|edit| outcome.edit(edit));
+        for edit in edits {
+            outcome.edit(edit);
+        }
     }
 }

@@ -22,7 +22,7 @@ mod variables;
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use holdfast_schema::config::{CheckType, GroupSpec, Scheduler};
+use holdfast_schema::config::{AccessLog, CheckType, GroupSpec, Scheduler};
 use holdfast_schema::flow::Protocol;
 
 use super::Error;
@@ -140,6 +140,17 @@ fn inherited<'s>(
     block.iter().filter(move |statement| statement.keyword() == keyword)
 }
 
+/// The destination that replaces the target of an `access_log`.
+fn log_destination(statement: &Statement) -> AccessLog {
+    match statement.word(1) {
+        "off" => AccessLog::Off,
+        target if target.starts_with("/dev/") || target.starts_with("syslog:") => {
+            AccessLog::Journal
+        }
+        _ => AccessLog::Files,
+    }
+}
+
 pub fn read(context: &mut Context<'_>, statements: &[Statement]) -> Result<Model, Error> {
     let mut model = Model::default();
     for block in statements.iter().filter(|block| is_one_of(block.keyword(), "stream http")) {
@@ -191,9 +202,10 @@ fn scope(
     let scope = Scope {
         statements,
         restrictions: module.restrictions(statements, &[]),
-        settings: match http {
-            true => Settings::of_http(context, statements),
-            false => Settings::default().with(context, statements),
+        settings: if http {
+            Settings::of_http(context, statements)
+        } else {
+            Settings::default().with(context, statements)
         },
         upstreams,
         maps,
@@ -201,9 +213,10 @@ fn scope(
         direct: RefCell::default(),
         variants: RefCell::default(),
     };
-    match http {
-        true => http::read(context, &scope, model)?,
-        false => stream::read(context, &scope, model)?,
+    if http {
+        http::read(context, &scope, model)?
+    } else {
+        stream::read(context, &scope, model)?
     }
     module.explain_rest(context, statements);
     Ok(())

@@ -10,7 +10,8 @@ use super::directives::{self, Levels, Script};
 use super::locations::{Kind, Location};
 use crate::Class;
 use crate::context::Context;
-use crate::routing::{self, Cell, Edit, Outcome, Test, Truth, status};
+use crate::routing::patterns::{escape, portable};
+use crate::routing::{self, Cell, Edit, Field, Outcome, Test, Truth, status};
 use crate::statement::Statement;
 
 pub struct Server<'s> {
@@ -30,6 +31,8 @@ pub struct Server<'s> {
 #[derive(Default)]
 pub struct Names<'s> {
     pub tests: Vec<Test>,
+    /// The names that are regular expressions or end in `.*`, each with its rank. The lowest rank takes precedence.
+    pub patterns: Vec<(usize, Test)>,
     /// The server names that Holdfast's rules cannot express.
     pub others: Vec<&'s str>,
 }
@@ -51,8 +54,10 @@ impl<'s> Names<'s> {
                     None => vec![name.to_owned()],
                 };
                 let tests: Vec<_> = patterns.iter().map(|pattern| Test::host(pattern)).collect();
-                if tests.contains(&Test::UNKNOWN) {
-                    let reason = "rules match only exact names and `*.DOMAIN`";
+                if let Some(pattern) = pattern(name) {
+                    names.patterns.push(pattern);
+                } else if tests.contains(&Test::UNKNOWN) {
+                    let reason = "rules cannot match this name";
                     context.note(&statement.origin(), Class::LeftOut, reason);
                     names.others.push(name);
                 } else if patterns.iter().all(|pattern| taken.insert(pattern.to_ascii_lowercase()))
@@ -68,7 +73,8 @@ impl<'s> Names<'s> {
     pub fn exact(&self) -> Option<Vec<String>> {
         let name =
             |test: &Test| if let Test::Host(name) = test { Some(name.clone()) } else { None };
-        self.others.is_empty().then(|| self.tests.iter().map(name).collect())?
+        (self.others.is_empty() && self.patterns.is_empty())
+            .then(|| self.tests.iter().map(name).collect())?
     }
 
     /// Whether nginx may select this server by one of its untranslated names. `matched` is the translated name that
@@ -84,15 +90,47 @@ impl<'s> Names<'s> {
     }
 }
 
-/// Decides a cell's outcome. nginx selects the server by exact name, then by longest wildcard, then the default server.
+/// Translates a name such as `www.*` or `~^www\d+\.`, and ranks it.
+fn pattern(name: &str) -> Option<(usize, Test)> {
+    let (rank, regex) = match (name.strip_prefix('~'), name.strip_suffix(".*")) {
+        (Some(regex), _) if regex.contains(char::is_uppercase) => {
+            (usize::MAX, format!("(?i){}", portable(regex, "$")?))
+        }
+        (Some(regex), _) => (usize::MAX, portable(regex, "$")?),
+        (None, Some(start)) if !start.contains('*') => {
+            (usize::MAX - name.len(), format!(r"^{}\.", escape(&start.to_ascii_lowercase())))
+        }
+        _ => return None,
+    };
+    Some((rank, Field::HostPattern(regex).test())).filter(|(_, test)| *test != Test::UNKNOWN)
+}
+
+/// Finds the server whose pattern nginx would select. The error is a server whose pattern cannot be decided.
+fn by_pattern<'a, 's>(
+    servers: &'a [Server<'s>],
+    cell: &Cell<'_>,
+) -> Option<Result<&'a Server<'s>, &'a Server<'s>>> {
+    let all = servers.iter().flat_map(|s| s.names.patterns.iter().map(move |pattern| (pattern, s)));
+    let mut all = Vec::from_iter(all);
+    all.sort_by_key(|((rank, _), _)| *rank);
+    all.into_iter().find_map(|((_, test), server)| match test.at(cell) {
+        Truth::Unknown => Some(Err(server)),
+        truth => truth.holds().then_some(Ok(server)),
+    })
+}
+
+/// Decides a cell's outcome. nginx selects the server by exact name, then by longest wildcard, then by pattern, and then
+/// the default server.
 pub fn decide<'s>(servers: &[Server<'s>], default: usize, cell: &Cell<'_>) -> Outcome<'s> {
     let names =
         servers.iter().flat_map(|server| server.names.tests.iter().map(move |name| (name, server)));
     let matched =
         names.filter(|(name, _)| name.at(cell).holds()).max_by_key(|(name, _)| name.specificity());
-    let (name, server) =
-        (matched.map(|(name, _)| name), matched.map_or(&servers[default], |(_, server)| server));
+    let name = matched.map(|(name, _)| name);
+    let found = matched.map(|(_, server)| Ok(server)).or_else(|| by_pattern(servers, cell));
+    let server = found.and_then(Result::ok).unwrap_or(&servers[default]);
     let mut outcome = Outcome { certificate_test: server.certificate_test, ..Default::default() };
+    outcome.closed_by.extend(found.and_then(Result::err).map(|undecided| undecided.block));
     let (mut selected, mut rivals) = (None, Vec::new());
     if !directives::run(&server.scripts, cell, &mut outcome) {
         match select(&server.locations, cell, &mut rivals).0 {

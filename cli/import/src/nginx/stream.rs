@@ -25,6 +25,7 @@ pub struct Settings<'s> {
     tries: Option<u32>,
     responses: Option<u8>,
     limit: Option<&'s Statement>,
+    log: Option<&'s Statement>,
     preread: Option<&'s Statement>,
     verify_client: Option<&'s Statement>,
     pub rules: Vec<Rule>,
@@ -55,6 +56,7 @@ impl<'s> Settings<'s> {
                     self.responses = statement.value(1, supported).map(|n| n as u8);
                 }
                 "limit_conn" => self.limit = Some(statement),
+                "access_log" => self.log = Some(statement).filter(|log| log.word(1) != "off"),
                 "ssl_preread" => self.preread = if_on,
                 "ssl_verify_client" => {
                     self.verify_client =
@@ -76,7 +78,9 @@ pub fn read(context: &mut Context<'_>, scope: &Scope<'_>, model: &mut Model) -> 
     let address = |front: &Front| (front.host.clone(), front.ports.first(), front.protocol);
     for block in scope.statements.iter().filter(|statement| statement.keyword() == "server") {
         let listens = sockets::of_server(context, block, Module::Stream);
-        listens.iter().for_each(|listen| *counts.entry(address(&listen.front)).or_insert(0) += 1);
+        for listen in listens.iter() {
+            *counts.entry(address(&listen.front)).or_insert(0) += 1;
+        }
         // Translate the TLS and the plain addresses as separate servers, because they may need different kinds of
         // listener.
         let (secure, plain): (Vec<_>, Vec<_>) =
@@ -186,6 +190,11 @@ fn server<'s>(
         let tries = settings.tries.unwrap_or(u32::MAX).min(servers.servers.len() as u32);
         options.retries = Some(tries.saturating_sub(1).min(u8::MAX.into()) as u8);
     }
+    if let Some(statement) = settings.log {
+        options.http.access_log = super::log_destination(statement);
+        let reason = "became `access-log`, whose lines have other fields";
+        context.explain(statement, Class::Approximated, reason);
+    }
     scope.limit(settings.limit, &mut service);
     Module::Stream.explain_rest(context, &block.children);
     Ok(Some(service))
@@ -279,7 +288,9 @@ fn by_server_name(
             continue;
         }
         let pool = upstream.map_or_else(|| refusing_pool(entry, model), |upstream| upstream.pool);
-        tests.iter().for_each(|test| cells.add(test));
+        for test in tests.iter() {
+            cells.add(test);
+        }
         entries.extend(tests.into_iter().map(|test| (test, pool, upstream)));
     }
     let mut fallback = default.map(|upstream| upstream.pool);

@@ -55,7 +55,16 @@ pub fn terminate(
             ),
         }
     }
+    if !servers.iter().any(offers_http2) {
+        http.alpn = vec!["http/1.1".to_owned()];
+    }
     verify_clients(context, servers, http);
+}
+
+fn offers_http2(server: &Server<'_>) -> bool {
+    let mut parameters = server.block.all("listen").flat_map(|listen| listen.words_from(2));
+    server.levels.last("http2").is_some_and(|switch| switch.word(1) == "on")
+        || parameters.any(|word| word == "http2")
 }
 
 /// Whether nginx verifies the certificates of a server's clients.
@@ -95,7 +104,7 @@ fn verify_clients<'s>(
             statement.inspect(|statement| _ = statement.take(1));
         }
         if verifying.len() < servers.len() {
-            let reason = "the clients of the listener's other hosts are asked for a certificate too, and may omit it";
+            let reason = "the clients of other hosts may omit their certificate; they are asked for one only if they share this host's site";
             context.note(&ca.origin(), Class::Approximated, reason);
         }
         if first.levels.last("ssl_verify_depth").is_none() {
@@ -134,7 +143,7 @@ pub fn originate(
     });
     let sends_name = levels.is_on(&format!("{module}_ssl_server_name"));
     let name = setting("name").map_or(host, |statement| statement.take(1));
-    let name = Some(name).filter(|_| sends_name || ca.is_some());
+    let name = (sends_name || ca.is_some()).then_some(name);
     pool.use_tls(context, ca, name);
     let group = &mut pool.connection;
     group.backend_tls_version =

@@ -117,9 +117,10 @@ impl Test {
     }
 
     pub fn path(path: &str) -> Test {
-        match is_valid(&RuleSpec { path: Some(path.to_owned()), ..Default::default() }) {
-            true => Test::Path(path.to_owned()),
-            false => Test::UNKNOWN,
+        if is_valid(&RuleSpec { path: Some(path.to_owned()), ..Default::default() }) {
+            Test::Path(path.to_owned())
+        } else {
+            Test::UNKNOWN
         }
     }
 
@@ -182,7 +183,9 @@ impl Test {
             (Test::Field(field), Some(assumptions)) => assumptions.want(field),
             (Test::Not(test), Some(_)) => _ = test.at(cell),
             (Test::All(tests) | Test::Any(tests), Some(_)) => {
-                tests.iter().for_each(|test| _ = test.at(cell))
+                for test in tests.iter() {
+                    _ = test.at(cell);
+                }
             }
             _ => {}
         }

@@ -28,6 +28,8 @@ pub enum Field {
     Query(String),
     Clients(Vec<Prefix>),
     PathPattern(String),
+    /// A regular expression for the host name, which has lower case and no port.
+    HostPattern(String),
 }
 
 impl Field {
@@ -63,6 +65,7 @@ impl Field {
         match self {
             Field::Header(text) => Some(FieldCondition::parse(text, ':').name),
             Field::Cookie(_) => Some("cookie"),
+            Field::HostPattern(_) => Some("host"),
             _ => None,
         }
     }
@@ -85,12 +88,13 @@ impl Field {
             Field::Header(text) => rule.headers.push(text.clone()),
             Field::Cookie(text) => rule.cookies.push(text.clone()),
             Field::Query(text) => rule.query.push(text.clone()),
+            Field::HostPattern(pattern) => match rule.hosts.first() {
+                Some(host) => return Some(matching(pattern, host)),
+                None => rule.headers.push(format!("Host ~ {pattern}")),
+            },
             Field::PathPattern(pattern) => match (&rule.path, &rule.path_regex) {
                 (None, None) => rule.path_regex = Some(pattern.clone()),
-                (Some(path), _) if !path.contains('%') => {
-                    let matches = compile(pattern).is_ok_and(|p| p.is_match(path.as_bytes()));
-                    return Some(if matches { Truth::Yes } else { Truth::No });
-                }
+                (Some(path), _) if !path.contains('%') => return Some(matching(pattern, path)),
                 _ => return Some(Truth::Unknown),
             },
             Field::Methods(methods) => {
@@ -108,6 +112,10 @@ impl Field {
         }
         None
     }
+}
+
+fn matching(pattern: &str, text: &str) -> Truth {
+    if compile(pattern).is_ok_and(|p| p.is_match(text.as_bytes())) { Truth::Yes } else { Truth::No }
 }
 
 /// The canonical name of the header in a condition or an assignment.
@@ -218,7 +226,9 @@ impl Division {
             }
             return met;
         }
-        met.iter_mut().for_each(|branch| branch.fields.insert(0, field.clone()));
+        for branch in met.iter_mut() {
+            branch.fields.insert(0, field.clone());
+        }
         met.extend(others);
         met
     }

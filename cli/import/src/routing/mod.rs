@@ -9,6 +9,7 @@
 //! than the original.
 
 mod conditions;
+mod factor;
 mod fields;
 mod outcome;
 pub mod patterns;
@@ -29,7 +30,7 @@ use fields::{Branch, Division};
 pub use fields::{Field, header_name};
 pub use outcome::{Counter, Edit, Outcome, redirect, refuses, response, review, status};
 pub use rewrite::Rewrite;
-pub use variables::{has_header_variables, template};
+pub use variables::template;
 
 /// The name prefix of *review rules*, which block requests until the operator has reviewed the import.
 pub const REVIEW_PREFIX: &str = "review-";
@@ -82,7 +83,9 @@ impl<'c> Entry<'c> {
         let (mut rules, mut is_general) = (Vec::new(), true);
         for Branch { fields, outcome } in &branches {
             let mut rule = with_path(cell, outcome.rule.clone());
-            fields.iter().for_each(|field| _ = field.narrow(&mut rule));
+            for field in fields.iter() {
+                _ = field.narrow(&mut rule);
+            }
             let mut is_closed = !outcome.closed_by.is_empty();
             if let Some(rewrite) = &outcome.rewrite {
                 if !rewrite.apply(cell, &mut rule) {
@@ -152,8 +155,9 @@ pub fn apply<'s>(
         for &(is_exact, path) in &paths {
             let cell = Cell { host, path, is_exact, assumptions: None };
             let mut division = Division::default();
-            let branches =
-                division.branches(&cell, &with_path(&cell, RuleSpec::default()), &decide);
+            let name = (!host.is_empty() && !host.starts_with('.')).then(|| host.to_owned());
+            let known = RuleSpec { hosts: Vec::from_iter(name), ..Default::default() };
+            let branches = division.branches(&cell, &with_path(&cell, known), &decide);
             context.spend(service.origin.place, division.cost(cost))?;
             if division.is_partial {
                 context.note(&service.origin, Class::LeftOut, PARTIAL_REASON);
@@ -222,10 +226,15 @@ fn list(tables: Vec<(&str, Vec<Entry<'_>>)>) -> (Vec<RuleSpec>, Vec<Option<Count
             entries,
         ));
     }
+    let units = |entries: Vec<Entry<'_>>| {
+        let rules = Vec::from_iter(entries.into_iter().rev().flat_map(|entry| entry.rules));
+        Vec::from_iter(rules.chunk_by(|(rule, _), _| rule.name.is_some()).map(<[_]>::to_vec))
+    };
+    let mut tables = Vec::from_iter(merged.into_iter().map(|(hosts, own)| (hosts, units(own))));
+    let common = factor::take_common(&mut tables);
     let (mut rules, mut counters) = (Vec::new(), Vec::new());
-    for (hosts, entries) in merged {
-        let own = entries.into_iter().rev().flat_map(|entry| entry.rules);
-        for (rule, counter) in own {
+    for (hosts, units) in [(Vec::new(), common)].into_iter().chain(tables) {
+        for (rule, counter) in units.into_iter().flatten() {
             rules.push(RuleSpec { hosts: hosts.clone(), ..rule });
             counters.push(counter);
         }

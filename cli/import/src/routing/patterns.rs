@@ -30,7 +30,9 @@ fn group(rest: &mut &str, depth: usize) -> Option<Vec<String>> {
         if text.starts_with(['*', '+', '?']) || depth > 8 {
             return None;
         }
-        current.iter_mut().for_each(|start| start.push_str(text));
+        for start in current.iter_mut() {
+            start.push_str(text);
+        }
         *rest = tail;
         if let Some(tail) = tail.strip_prefix('|') {
             *rest = tail;

@@ -23,7 +23,9 @@ pub const RATE: [&str; 4] =
     ["requests-per-second", "requests-per-minute", "request-burst", "rate-header"];
 
 pub fn clear(rule: &mut RuleSpec, keys: &[&str]) {
-    keys.iter().for_each(|key| _ = rule.set(key, None));
+    for key in keys.iter() {
+        _ = rule.set(key, None);
+    }
 }
 
 /// Moves the most common rate limit from the rules to the listener, because only a listener's limit can count several

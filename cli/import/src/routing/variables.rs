@@ -1,6 +1,6 @@
 //! Translates the variables in header values and redirects.
 
-use holdfast_schema::config::{HttpOptions, Template};
+use holdfast_schema::config::Template;
 
 fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_'
@@ -38,12 +38,4 @@ fn escape(text: &str) -> String {
 
 fn is_literal(text: &str) -> bool {
     Template::parse(text).is_ok_and(|template| template.tail == text)
-}
-
-/// Whether a header of the listener or of its rules has a variable or escaped braces.
-pub fn has_header_variables(http: &HttpOptions) -> bool {
-    let of_rules =
-        http.rules.iter().flat_map(|r| [&r.set_request_headers, &r.set_response_headers]);
-    let lists = of_rules.chain([&http.set_request_headers, &http.set_response_headers]);
-    lists.flatten().any(|line| !is_literal(line))
 }

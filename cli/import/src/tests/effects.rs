@@ -16,7 +16,7 @@ fn nginx_buffers_requests_unless_it_is_told_not_to() {
     let result = imported(&format!(
         "server {{ listen 80; location / {{ {PASS} }}\nlocation /up/ {{ proxy_request_buffering off; {PASS} }} }}"
     ));
-    let http = &result.spec.listeners[0].options.http;
+    let http = result.http("h");
     assert_eq!(http.request.request_body, Some(RequestBody::Buffered));
     let rule = http.rules.iter().find(|rule| rule.path_prefix.as_deref() == Some("/up")).unwrap();
     assert_eq!(rule.request.request_body, Some(RequestBody::Streamed));
@@ -81,7 +81,7 @@ fn limits_of_servers_get_a_queue() {
         queue(&haproxy("timeout queue 30s\nserver s 10.9.1.1:80 maxconn 2")).0,
         Some(30_000)
     );
-    assert_eq!(queue(&haproxy("retries 0\nserver s 10.9.1.1:80")).0, None);
+    assert_eq!(queue(&haproxy("retries 0\nserver s 10.9.1.1:80")).0, Some(0));
 }
 
 #[test]
@@ -143,12 +143,12 @@ fn nginx_requires_certificates_only_where_it_did() {
         Certificate,
         "--crl /ca.crl",
     );
-    let rules =
-        result.spec.listeners[0].options.http.rules.iter().filter(|rule| rule.require_certificate);
-    let mut required =
-        Vec::from_iter(rules.map(|rule| (rule.hosts[0].as_str(), rule.path_prefix.as_deref())));
-    required.sort_unstable();
-    assert_eq!(required, [("closed.test", None), ("mixed.test", Some("/in"))], "{}", result.text);
+    let required = |host| {
+        let rules = result.http(host).rules.into_iter().filter(|rule| rule.require_certificate);
+        Vec::from_iter(rules.map(|rule| rule.path_prefix.unwrap_or_default()))
+    };
+    let expected = [vec![""], vec!["/in"], vec![]];
+    assert_eq!(["closed.test", "mixed.test", "h"].map(required), expected, "{}", result.text);
 }
 
 #[test]

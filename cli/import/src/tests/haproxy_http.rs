@@ -27,7 +27,7 @@ fn http_frontend_keeps_its_meaning() {
         .routes(443, &[("a/", "pages"), ("a/api/v2", "api"), ("a/api/docs", "pages"), ("a/api/v1", "api")])
         .routes(443, &[("x.media.test/api", "media"), ("x.media.test/api/v1/x", "410"), ("media.test/", "pages")])
         .routes(443, &[("older.test/api", "302 https://shop.test{path}{query}"), ("old.test/ping", "200")])
-        .has(r#"protocol = "https"; group = "pages"; idle-timeout = "90s"; scheduler = "least-connections""#)
+        .has(r#"protocol = "https"; idle-timeout = "90s"; scheduler = "least-connections""#)
         .has(r#"deny = ["10.66.0.0/16"]"#)
         .has(r#"certificates = ["shop"]; cookie = "insert"; cookie-name = "route"; cookie-lifetime = "2h"; gzip = true"#)
         .has(r#"set-request-headers = ["X-Forwarded-Port: 443"]; remove-response-headers = ["Server"]"#)
@@ -38,7 +38,7 @@ fn http_frontend_keeps_its_meaning() {
         .notes(14, Certificate, "add shop --chain /etc/tls/shop.pem --key /etc/tls/shop.pem`")
         .notes(39, Certificate, "add inner --ca /etc/tls/inner.crt`");
     assert_eq!(result.lines_of(LeftOut), [0; 0], "{:#?}", result.notes);
-    assert!(result.spec.listeners.iter().all(|l| shadowed_rules(&l.options.http.rules).is_empty()));
+    assert!(result.spec.sites.iter().all(|site| shadowed_rules(&site.http.rules).is_empty()));
 }
 
 #[test]

@@ -15,8 +15,8 @@ fn rewrite_corrects_only_what_the_original_does() {
         ("proxy_redirect / /other/; proxy_cookie_path / /other;", &[]),
     ] {
         let result = server(&format!("location /x/ {{ proxy_pass http://a/; {directives} }}"));
-        let mut rules = result.spec.listeners[0].options.http.rules.iter();
-        let corrects = rules.find_map(|rule| rule.rewrite_corrects.clone());
+        let mut rules = result.http("h").rules.into_iter();
+        let corrects = rules.find_map(|rule| rule.rewrite_corrects);
         assert_eq!(corrects, Some(expected.iter().copied().collect()), "{directives}");
         assert_eq!(result.lines_of(LeftOut).contains(&2), directives.contains("other"));
     }

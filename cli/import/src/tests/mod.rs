@@ -5,6 +5,7 @@ mod differences;
 mod effects;
 mod fuzz;
 mod haproxy_http;
+mod logs;
 mod messages;
 mod nginx_http;
 mod nginx_restrictions;
@@ -12,13 +13,14 @@ mod nginx_sites;
 mod programs;
 mod requests;
 mod saved_files;
+mod sites;
 mod vrrp;
 
 use holdfast_config::parse_cluster;
-use holdfast_schema::config::{ClusterSpec, FieldCondition, FieldTest, ListenerSpec};
+use holdfast_schema::config::{ClusterSpec, FieldCondition, FieldTest, HttpOptions, ListenerSpec};
 use holdfast_schema::pattern::compile;
 
-use super::{Class, Error, Files, Note, Options, import};
+use super::{Class, Error, Files, Imported, Note, Options, import};
 
 const KEEPALIVED: &str = include_str!("samples/keepalived.conf");
 const IPVS: &str = include_str!("samples/ipvs.txt");
@@ -46,6 +48,7 @@ struct Outcome {
     text: String,
     spec: ClusterSpec,
     notes: Vec<Note>,
+    sites: Vec<String>,
 }
 
 impl Outcome {
@@ -73,12 +76,30 @@ impl Outcome {
         self
     }
 
+    /// The settings that apply to a host at a port: those of its site, or else those of the listener.
+    fn listener(&self, port: u16, host: &str) -> ListenerSpec {
+        let front = self.spec.listeners.iter().find(|l| l.port == port).expect(&self.text);
+        let wildcards = host.match_indices('.').map(|(at, _)| format!("*{}", &host[at..]));
+        let mut patterns = [host.to_owned()].into_iter().chain(wildcards).chain([String::new()]);
+        let sites = self.spec.site_listeners();
+        let site =
+            patterns.find_map(|p| sites.of(&front.name).iter().find(|s| s.hosts.contains(&p)));
+        site.map_or(front, |site| &site.spec).clone()
+    }
+
+    /// The HTTP settings that apply to a host at the first listener's port.
+    fn http(&self, host: &str) -> HttpOptions {
+        self.listener(self.spec.listeners[0].port, host).options.http
+    }
+
     /// Describes how the listener on `port` treats a request. The result is either the word `review`, or a list of the
     /// group, status, redirect, rewrite and password file. `request` is `HOST/PATH`, optionally followed by a method, a
     /// client address and `NAME=VALUE` fields.
     fn route(&self, port: u16, request: &str) -> String {
-        let listener = self.spec.listeners.iter().find(|l| l.port == port).expect(&self.text);
-        let words = Vec::from_iter(request.split(' '));
+        let (host, _) = request.split_once('/').unwrap();
+        let listener = self.listener(port, host);
+        let with_host = format!("{request} Host={host}");
+        let words = Vec::from_iter(with_host.split(' '));
         let request = words[0];
         let method =
             words.iter().find(|word| word.chars().all(char::is_uppercase)).unwrap_or(&"GET");
@@ -107,8 +128,9 @@ impl Outcome {
                     .as_ref()
                     .is_none_or(|p| format!("{path}/").starts_with(&format!("{p}/")))
         });
+        let login = listener.options.http.request.basic_auth.clone();
         match rule {
-            None => listener.group.clone(),
+            None => [listener.group.clone()].into_iter().chain(login).collect::<Vec<_>>().join(" "),
             Some(rule) if rule.name.is_some() => "review".to_owned(),
             Some(rule) => {
                 let parts = [
@@ -116,7 +138,7 @@ impl Outcome {
                     rule.status.map(|s| s.to_string()),
                     rule.redirect.clone(),
                     rule.rewrite.clone(),
-                    rule.request.basic_auth.clone(),
+                    rule.request.basic_auth.clone().or(login),
                 ];
                 parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
             }
@@ -147,8 +169,8 @@ impl Outcome {
 
 fn attempt(bytes: &[u8], options: &Options, files: &[(&str, &str)]) -> Result<Outcome, Error> {
     let (result, notes) = import("main", bytes, options, &Memory(files));
-    let text = result?.text;
-    Ok(Outcome { spec: parse_cluster(&text, "result").unwrap(), text, notes })
+    let Imported { text, sites, .. } = result?;
+    Ok(Outcome { spec: parse_cluster(&text, "result").unwrap(), text, notes, sites })
 }
 
 #[track_caller]

@@ -49,7 +49,11 @@ fn inexpressible_restriction_gets_review_rule() {
             Some("h/y"),
         ),
         ("location /x/ { proxy_pass http://a/$arg_a/; }".to_owned(), "h/x/", Some("h/y")),
-        ("} server { server_name ~^in; location / { return 403; }".to_owned(), "in.test/", None),
+        (
+            "} server { server_name ~^(?!out); location / { return 403; }".to_owned(),
+            "in.test/",
+            None,
+        ),
     ] {
         let result = server(&directives);
         result.routes(80, &[(closed, "review")]).notes(2, LeftOut, "review-N");
@@ -77,7 +81,7 @@ fn client_certificates_stay_required() {
     server(&format!("{tls} {verify}")).has(r#"client-ca = "staff""#).routes(443, &[("h/", "a")]);
     server(&format!("{tls} }} server {{ {tls} {verify} location / {{ proxy_pass http://a; }}"))
         .has("client-certificate-optional = true")
-        .has(r#"host = ["in.test"]; group = "a"; require-certificate = true"#)
+        .has(r#"group = "a"; require-certificate = true"#)
         .routes(443, &[("in.test/", "a"), ("h/", "a")]);
 }
 

@@ -135,7 +135,7 @@ fn path_without_final_slash_is_redirected() {
 fn unmatchable_server_name_closes_default_server() {
     let second = |pass: &str| {
         server(&format!(
-            "server_name one.test; }} server {{ server_name ~^in; location / {{ {pass} }}"
+            "server_name one.test; }} server {{ server_name ~^(?!out); location / {{ {pass} }}"
         ))
     };
     second(TO_B).routes(80, &[("in.test/", "review"), ("one.test/", "a")]);
@@ -247,8 +247,8 @@ fn wildcard_does_not_take_over_specific_address() {
 #[test]
 fn server_names_keep_host_header_for_redirects() {
     let sets_host = |result: &Outcome, host: &str| {
-        let http = &result.spec.listeners[0].options.http;
-        let rule = http.rules.iter().find(|rule| rule.hosts.iter().all(|name| name == host));
+        let http = result.http(host);
+        let rule = http.rules.first();
         !http.set_request_headers.is_empty()
             || rule.is_some_and(|rule| !rule.set_request_headers.is_empty())
     };

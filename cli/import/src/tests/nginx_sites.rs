@@ -24,7 +24,7 @@ fn named_fallback_is_forwarded_after_review() {
             result.notes.iter().any(|n| n.setting == setting && n.reason.contains("review-N"))
         };
         assert!(closes("deny 10.1.0.1") && result.text.contains("X-Role: web"));
-        result.spec.listeners[0].options.http.rules.retain(|rule| rule.name.is_none());
+        result.spec.sites[0].http.rules.retain(|rule| rule.name.is_none());
         result.routes(80, &[("h/x", "a")]);
     }
     site(&format!("location / {{ {TO_A} }} location @unused {{ {TO_B} }}")).notes(

@@ -121,11 +121,9 @@ fn rewrite_follows_prefix_of_each_rule() {
 #[test]
 fn braces_in_headers_stay_text() {
     server(r#"proxy_set_header Host $host; proxy_set_header A "{host} {x} {} ${remote_addr}"; proxy_set_header B "{$host}"; proxy_set_header C $hostname;"#)
-        .has(r#"set-request-headers = ["A: {{host}} {{x}} {} {client}"]; remove-request-headers = ["B", "C"]"#)
-        .has("header-variables = true");
+        .has(r#"set-request-headers = ["A: {{host}} {{x}} {} {client}"]; remove-request-headers = ["B", "C"]"#);
     frontend("option forwardfor header X-Client\nhttp-request del-header X-Client")
-        .has(r#"set-request-headers = ["X-Client: {client}"]"#)
-        .has("header-variables = true");
+        .has(r#"set-request-headers = ["X-Client: {client}"]"#);
 }
 
 #[test]

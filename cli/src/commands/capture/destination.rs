@@ -27,12 +27,10 @@ impl Destination {
     pub fn check(path: &Path) -> Result<Destination, Failure> {
         if path.as_os_str() == "-" {
             let hint = "use `-w FILE`, or add `| tshark -r -` or `| wireshark -k -i -`";
-            return match io::stdout().is_terminal() {
-                true => Err(Failure::usage(
-                    "a capture is binary, and standard output is a terminal",
-                    hint,
-                )),
-                false => Ok(Destination::Stdout),
+            return if io::stdout().is_terminal() {
+                Err(Failure::usage("a capture is binary, and standard output is a terminal", hint))
+            } else {
+                Ok(Destination::Stdout)
             };
         }
         if fs::metadata(path).is_ok_and(|found| !found.is_file()) {

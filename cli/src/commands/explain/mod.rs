@@ -64,9 +64,10 @@ pub async fn run(context: &Context, args: ExplainArgs) -> Result<(), Failure> {
     let query = ExplainQuery { client, vip: args.vip, protocol };
     let path = format!("/v1/explain?{}", query.to_query_string());
     let response = context.client.get::<Explanation>(&path).await?;
-    let vip = match context.output.is_json() {
-        true => None,
-        false => lan_address(context, response.value.flow.vip.ip()).await,
+    let vip = if context.output.is_json() {
+        None
+    } else {
+        lan_address(context, response.value.flow.vip.ip()).await
     };
     context.output.result(&response.json, || text(&response.value, vip.as_ref()))
 }

@@ -30,7 +30,7 @@ impl Api<'_> {
         (name.to_owned(), self.get(path).await.map(redact::json))
     }
 
-    /// The status of every director, or only of this director if it is of an earlier release.
+    /// The status of every director, or only of this director if the others cannot be queried.
     async fn statuses(self) -> Vec<Item> {
         let (own, all) = tokio::join!(
             self.json("status.json", "/v1/status"),

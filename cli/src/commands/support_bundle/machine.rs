@@ -132,12 +132,19 @@ fn commands(args: &BundleArgs, node: Option<&NodeSpec>) -> Vec<(String, Vec<Stri
     commands
 }
 
+/// Removes the lines of the directors' access logs, in both formats, because they name clients.
+fn without_access_log(output: &str) -> String {
+    let names_client =
+        |line: &str| line.contains("\"client_port\":") || line.contains(" client_port=");
+    output.split_inclusive('\n').filter(|line| !names_client(line)).collect()
+}
+
 /// Collects the files. The programs run concurrently, so that a program that hangs delays no other.
 pub async fn collect(args: &BundleArgs, node: Option<&NodeSpec>, deadline: Deadline) -> Vec<Item> {
     let start = |(name, words): (String, Vec<String>)| {
         let run = async move {
             let output = deadline.limit(output_of(&words)).await?;
-            Ok(format!("$ {}\n{}", words.join(" "), redact::text(&output)))
+            Ok(format!("$ {}\n{}", words.join(" "), redact::text(&without_access_log(&output))))
         };
         (name, tokio::spawn(run))
     };

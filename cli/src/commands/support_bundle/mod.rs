@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::Args;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use holdfast_import::printable;
+use holdfast_common::text::printable;
 use holdfast_schema::config::format_millis;
 use serde_json::json;
 use time::OffsetDateTime;
@@ -81,13 +81,12 @@ pub async fn run(context: &Context, args: BundleArgs) -> Result<(), Failure> {
     let at = Instant::now() + Duration::from_millis(args.timeout.into());
     let deadline = Deadline { at, timeout_ms: args.timeout };
     let is_local = context.client.socket().is_some();
-    let (node_file, node) = match is_local {
-        true => machine::node_file(&args.node_file),
-        false => {
-            let reason =
-                "only a bundle that is made on a director has its node file, logs and interfaces";
-            (("machine".to_owned(), Err(reason.to_owned())), None)
-        }
+    let (node_file, node) = if is_local {
+        machine::node_file(&args.node_file)
+    } else {
+        let reason =
+            "only a bundle that is made on a director has its node file, logs and interfaces";
+        (("machine".to_owned(), Err(reason.to_owned())), None)
     };
     let (local, remote) = tokio::join!(
         async {

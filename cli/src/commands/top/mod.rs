@@ -24,6 +24,7 @@ use tokio::time::{MissedTickBehavior, timeout};
 use super::Context;
 use crate::client::Client;
 use crate::failure::Failure;
+use crate::operations::problems;
 use model::{Model, Snapshot};
 use screen::{Flow, Screen};
 
@@ -140,7 +141,8 @@ async fn poll(client: &Client, every: Duration, updates: &mpsc::Sender<Update>) 
             get::<Status>(client, "/v1/status"),
             get::<DirectorReports<Traffic>>(client, "/v1/traffic")
         );
-        let data = status.map(|status| Box::new(model.snapshot(&status, traffic)));
+        let data =
+            status.map(|status| Box::new(model.snapshot(&problems::complete(status), traffic)));
         if updates.send(Update::Data(data)).await.is_err() {
             return;
         }

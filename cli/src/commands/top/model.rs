@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, HashSet};
 
 use holdfast_admin::{
-    BackendStatus, ClusterStatus, DirectorReports, ListenerStatus, NodeStatus, Status, Traffic,
+    BackendStatus, ClusterStatus, DirectorReports, ListenerStatus, NodeStatus, Served, Status,
+    Traffic, Verdict,
 };
 use holdfast_schema::cluster::MemberState;
 use holdfast_schema::config::endpoint_text;
 
-use crate::describe::number_text;
+use crate::describe::{number_text, served_text};
 use crate::diff::variant_name;
 use crate::operations::problems;
 use crate::operations::rates::{self, Rates};
@@ -54,7 +55,7 @@ impl Model {
         traffic: Result<DirectorReports<Traffic>, String>,
     ) -> Snapshot {
         let mut problems = problem_rows(status);
-        let mut warn = |text| problems.push(problem(Severity::Warning, text));
+        let mut warn = |text| problems.push(problem(holdfast_admin::Severity::Warning, text));
         let current = match traffic {
             Ok(DirectorReports { directors, missing }) => {
                 for (name, reason) in missing {
@@ -79,10 +80,10 @@ impl Model {
 
 fn title(status: &Status) -> String {
     let Some(cluster) = &status.cluster else { return format!("{}, no cluster", status.director) };
-    let state = match (cluster.outages.iter().flatten().next(), cluster.settled) {
-        (Some(_), _) => "OUTAGE",
-        (None, true) => "settled",
-        (None, false) => "not settled",
+    let state = match cluster.verdicts.iter().map(|verdict| verdict.state).min() {
+        Some(worst @ (Served::Down | Served::Degraded)) => served_text(worst),
+        _ if cluster.settled => "settled",
+        _ => "not settled",
     };
     let leader = cluster.leader.as_deref().unwrap_or("none");
     format!("{}, revision {}, leader {leader}, {state}", status.director, cluster.revision)
@@ -101,7 +102,10 @@ fn rows(cluster: &ClusterStatus, rates: &Rates) -> [Vec<Row>; 5] {
             || by_backend.by_name.contains_key(row.name.as_str());
         Row { numbers: if is_counted { by_backend.get(&row.name) } else { row.numbers }, ..row }
     });
-    let listeners = listeners.iter().map(|l| listener(cluster, l, by_listener.get(&l.name)));
+    let verdicts = problems::listener_verdicts(cluster);
+    let listeners = listeners
+        .iter()
+        .map(|l| listener(l, verdicts.get(l.name.as_str()).copied(), by_listener.get(&l.name)));
     let http = cluster.http.iter().flat_map(rates::http_items).map(|(kind, name, counts)| {
         let (severity, state) =
             counts.errors().map_or((Severity::Good, "ok"), |_| (Severity::Problem, "FAILING"));
@@ -118,6 +122,7 @@ fn rows(cluster: &ClusterStatus, rates: &Rates) -> [Vec<Row>; 5] {
 
 fn director(node: &NodeStatus, rates: &Rates) -> Row {
     let (severity, state) = match (node.up, node.state, node.ready) {
+        (false, MemberState::Drained, _) => (Severity::Warning, "off".to_owned()),
         (false, ..) => (Severity::Problem, "DOWN".to_owned()),
         (_, MemberState::Active, Some(true)) => (Severity::Good, "active".to_owned()),
         (_, MemberState::Active, Some(false)) => (Severity::Problem, "NOT READY".to_owned()),
@@ -132,17 +137,17 @@ fn director(node: &NodeStatus, rates: &Rates) -> Row {
     Row { name: node.name.clone(), state, severity, numbers, detail: detail.join(", ") }
 }
 
-fn listener(cluster: &ClusterStatus, listener: &ListenerStatus, numbers: Numbers) -> Row {
-    let (severity, state) = match (&listener.problem, listener.served_by_backups) {
-        (Some(_), _) => (Severity::Problem, "DOWN".to_owned()),
-        _ if problems::http_errors(cluster, &listener.name).is_some() => {
-            (Severity::Problem, "FAILING".to_owned())
+fn listener(listener: &ListenerStatus, verdict: Option<&Verdict>, numbers: Numbers) -> Row {
+    let (severity, state) = match verdict.map(|verdict| verdict.state) {
+        Some(state @ (Served::Down | Served::Degraded)) => {
+            (Severity::Problem, served_text(state).to_owned())
         }
-        (None, true) => (Severity::Warning, "backups".to_owned()),
-        (None, false) => (Severity::Good, format!("{} up", listener.backends)),
+        _ if listener.served_by_backups => (Severity::Warning, "backups".to_owned()),
+        _ => (Severity::Good, format!("{} up", listener.backends)),
     };
+    let cause = verdict.and_then(|verdict| verdict.explanation.clone());
     let protocol = listener.proxied.unwrap_or(listener.protocol.into());
-    let detail = with_reason(format!("{protocol} {}", listener.front_text()), &listener.problem);
+    let detail = with_reason(format!("{protocol} {}", listener.front_text()), &cause);
     Row { name: listener.name.clone(), state, severity, numbers, detail }
 }
 
@@ -172,13 +177,20 @@ fn with_reason(text: String, reason: &Option<String>) -> String {
     }
 }
 
-fn problem(severity: Severity, detail: String) -> Row {
-    let state = if severity == Severity::Problem { "problem" } else { "warning" }.to_owned();
+fn problem(severity: holdfast_admin::Severity, detail: String) -> Row {
+    let state = severity.label().to_owned();
+    let severity = match severity {
+        holdfast_admin::Severity::Problem => Severity::Problem,
+        holdfast_admin::Severity::Warning => Severity::Warning,
+        holdfast_admin::Severity::Note => Severity::Good,
+    };
     Row { name: String::new(), state, severity, numbers: Numbers::default(), detail }
 }
 
 fn problem_rows(status: &Status) -> Vec<Row> {
-    let [found, warnings] = problems::all(status);
-    let found = found.into_iter().map(|text| problem(Severity::Problem, text));
-    found.chain(warnings.into_iter().map(|text| problem(Severity::Warning, text))).collect()
+    let findings = status.findings.iter().map(|found| problem(found.severity, found.to_string()));
+    let steps = status.cluster.iter().flat_map(|cluster| &cluster.in_progress);
+    findings
+        .chain(steps.map(|step| problem(holdfast_admin::Severity::Note, step.clone())))
+        .collect()
 }

@@ -23,7 +23,8 @@ fn status(backends: usize, reason: &str) -> Status {
         "listeners": [{"name": "www", "front": "203.0.113.1:80", "protocol": "tcp", "group": "web", "backends": 2}]});
     serde_json::from_value(
         json!({"director": "d1", "version": "0", "phase": "member", "cluster": cluster,
-        "not_ready": [], "xdp_mode": "native", "warnings": []}),
+        "not_ready": [], "xdp_mode": "native", "warnings": [], "findings": [{"severity": "warning", "kind": "backend",
+        "subject": "web/b0002", "message": format!("backend web/b0002 is unhealthy: {reason}"), "remedy": "repair it"}]}),
     )
     .unwrap()
 }
@@ -81,9 +82,21 @@ fn panes_show_rates_summed_over_directors() {
             "web/b0000  healthy             0      0       0         0          0      0  10.0.0.1:80",
             "web/b0001  healthy             6     20       0      160k       8.0M   2.0k  10.0.0.1:80",
             "PROBLEMS",
-            "warning: backend web/b0002 is unhealthy: connection refused",
+            "warning: backend web/b0002 is unhealthy: connection refused; remedy: repair it",
         ]
     );
+}
+
+#[test]
+fn failing_verdict_is_in_the_title_and_the_row() {
+    let mut status = status(3, "");
+    let verdict =
+        json!({"name": "www", "state": "degraded", "attempts": 9, "explanation": "3 of 9 failed"});
+    status.cluster.as_mut().unwrap().verdicts.push(serde_json::from_value(verdict).unwrap());
+    let lines = drawn(&mut running(&status).1, 140, 16);
+    assert!(lines[0].contains("leader d1, DEGRADED"), "{lines:#?}");
+    let row = words(&lines, "www");
+    assert!(row.starts_with("www DEGRADED") && row.ends_with("3 of 9 failed"), "{row}");
 }
 
 #[test]
@@ -111,16 +124,18 @@ fn unreachable_director_keeps_rows_without_numbers() {
     let lines = drawn(&mut screen, 100, 24);
     assert_eq!(lines[1], "NO DATA, retrying: there is no socket");
     assert!(words(&lines, "www").starts_with("www 2 up - - - "), "{lines:#?}");
-    screen.update(Ok(model.snapshot(&status, Err("an older director".to_owned()))));
+    screen.update(Ok(model.snapshot(&status, Err("no response".to_owned()))));
     let text = drawn(&mut screen, 100, 24).join("\n");
-    assert!(!text.contains("NO DATA") && text.contains("there are no numbers: an older director"));
+    assert!(!text.contains("NO DATA") && text.contains("there are no numbers: no response"));
 }
 
 #[test]
 fn keys_sort_and_scroll_ten_thousand_backends() {
     let (_, mut screen) = running(&status(10_000, ""));
     let mut after = |keys: &[KeyCode]| {
-        keys.iter().for_each(|key| assert_eq!(screen.press((*key).into()), Flow::Continue));
+        for key in keys.iter() {
+            assert_eq!(screen.press((*key).into()), Flow::Continue);
+        }
         let lines = drawn(&mut screen, 100, 7);
         (lines[1].rsplit(' ').next().unwrap().to_owned(), lines[2][..9].to_owned())
     };

@@ -1,6 +1,6 @@
 //! Draws the screen. Only visible rows are formatted, so the time does not grow with the number of backends.
 
-use holdfast_import::printable;
+use holdfast_common::text::printable;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style};

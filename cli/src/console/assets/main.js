@@ -188,6 +188,8 @@ function openDialog(content) {
   if (!dialog.open) dialog.showModal();
   const first = dialog.querySelector("[required]") ?? dialog.querySelector("[autofocus]");
   if (first instanceof HTMLElement) first.focus({ preventScroll: true });
+  // `showModal` scrolls to the field with `autofocus`, which follows the warnings.
+  dialog.querySelector(".body")?.scrollTo(0, 0);
 }
 
 /** @param {Element} error */

@@ -13,7 +13,7 @@ use super::{Plan, index_of};
 use crate::console::forms::fields::Fieldset;
 use crate::console::forms::{Edits, HEALTH_PREFIX};
 use crate::console::problem::Problem;
-use crate::console::visit::{Visit, child};
+use crate::console::visit::Visit;
 use crate::operations::edit::BackendId;
 
 pub async fn edit(visit: &Visit) -> Result<Plan, Problem> {
@@ -34,7 +34,7 @@ pub async fn edit(visit: &Visit) -> Result<Plan, Problem> {
         (draft.put(visit, form.title(), path, json!(backend)).await?, visit.text("group"));
     Ok(plan
         .command(&["backend", form.verb(), group, &form.name], &arguments)
-        .then(child("/groups", group)))
+        .then(visit.page_of_group()))
 }
 
 pub async fn remove(visit: &Visit) -> Result<Plan, Problem> {

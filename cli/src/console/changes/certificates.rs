@@ -9,6 +9,7 @@ use holdfast_schema::cluster::AccountBinding;
 use hyper::Method;
 use serde_json::json;
 
+use super::draft::dry_run;
 use super::operations::change;
 use super::{Force, Plan};
 use crate::console::problem::Problem;
@@ -62,21 +63,21 @@ pub fn hosts(form: &Parameters) -> Vec<String> {
     form.text("hosts").replace([',', ';'], " ").split_whitespace().map(str::to_lowercase).collect()
 }
 
-fn source(form: &Parameters) -> Result<CertificateSource, Problem> {
+fn source(form: &Parameters, hosts: &[String]) -> Result<CertificateSource, Problem> {
     let chain = || {
         pem(form, "chain")?
             .ok_or_else(|| Problem::in_field("chain", "choose a file, or paste a certificate"))
     };
     Ok(match form.text("type") {
         "ca" => CertificateSource::Ca { certificates: chain()?, revocation_lists: None },
-        "acme" if hosts(form).is_empty() => {
+        "acme" if hosts.is_empty() => {
             return Err(Problem::in_field("hosts", "ACME needs at least one host name"));
         }
         "acme" if form.text("terms").is_empty() => {
             return Err(Problem::in_field("terms", "the CA requires your agreement"));
         }
         "acme" => CertificateSource::Acme {
-            hosts: hosts(form),
+            hosts: hosts.to_vec(),
             agree_terms: true,
             directory: form.parse("directory")?.unwrap_or_else(|| DEFAULT_DIRECTORY.to_owned()),
             directory_ca: pem(form, "directory-ca")?,
@@ -87,58 +88,84 @@ fn source(form: &Parameters) -> Result<CertificateSource, Problem> {
                 .filter(|pair| *pair != ["", ""])
                 .map(|[id, key]| AccountBinding { id: id.to_owned(), key: Secret(key.to_owned()) }),
         },
-        _ => CertificateSource::Uploaded { chain: chain()?, key: pem(form, "key")?, client: false },
+        kind => CertificateSource::Uploaded {
+            chain: chain()?,
+            key: pem(form, "key")?,
+            client: kind == "client",
+        },
     })
 }
 
-/// Reads the form's certificate, and has the director check it.
+/// The field that a director's message about an invalid certificate concerns.
+fn faulty_field(source: &CertificateSource, message: &str) -> &'static str {
+    let (phrases, other) = match source {
+        CertificateSource::Acme { .. } => (
+            &[
+                ("the directory's CA", "directory-ca"),
+                ("the directory ", "directory"),
+                ("the contact ", "contact"),
+                ("the EAB key identifier", "eab-id"),
+                ("the EAB key", "eab-key"),
+            ][..],
+            "hosts",
+        ),
+        CertificateSource::Uploaded { .. } => {
+            (&[("the key ", "key"), ("private key", "key")][..], "chain")
+        }
+        CertificateSource::Ca { .. } => return "chain",
+    };
+    phrases.iter().find(|(phrase, _)| message.contains(phrase)).map_or(other, |(_, field)| field)
+}
+
+/// A form's certificate, which the director has checked.
+pub struct Checked {
+    pub source: CertificateSource,
+    pub change: Change,
+    /// The reason why a replacement needs `force`.
+    refusal: Option<String>,
+}
+
+/// Reads the form's certificate, and has the director check it. `hosts` are the names for ACME.
 pub async fn read(
     visit: &Visit,
     name: &str,
+    hosts: &[String],
     is_new: bool,
-) -> Result<(CertificateSource, Change), Problem> {
-    let (source, old) = (source(&visit.parameters)?, stored(visit, name).await?);
+) -> Result<Checked, Problem> {
+    let source = source(&visit.parameters, hosts)?;
+    let old = stored(visit, name).await?;
     if is_new && old.is_some() {
         return Err(Problem::in_field("name", format!("certificate \"{name}\" already exists")));
     }
-    let (path, mut body) = (child("/v1/certificates", name) + "/check", json!(source));
-    body["force"] = "preview in the console".into();
-    let new = match visit.login.client.send::<CertificateChanged>(Method::POST, &path, &body).await
+    let path = child("/v1/certificates", name) + "/check";
+    let body = json!(source);
+    let (new, refusal) = match dry_run::<CertificateChanged>(
+        &visit.login.client,
+        &Method::POST,
+        &path,
+        body,
+    )
+    .await
     {
-        Ok(response) => response.value.message,
-        Err(failure)
-            if matches!(failure.code(), "not-found" | "unsupported")
-                && body["binding"].is_null() =>
-        {
-            "this director checks it only when it is applied".to_owned()
-        }
-        Err(failure)
-            if failure.code() == "invalid" && !matches!(source, CertificateSource::Acme { .. }) =>
-        {
-            return Err(Problem::in_field(
-                "chain",
-                format!("{}; {}", failure.message(), failure.hint()),
-            ));
+        Ok((response, refusal)) => (response.message, refusal),
+        Err(failure) if failure.code() == "invalid" => {
+            let field = Some(faulty_field(&source, failure.message()).to_owned());
+            return Err(Problem { field, ..failure.into() });
         }
         Err(failure) => return Err(failure.into()),
     };
     let details = old.iter().map(|old| format!("before: {}", summary(old))).chain([new]).collect();
-    Ok((
-        source,
-        change(
-            if is_new { ChangeKind::Added } else { ChangeKind::Changed },
-            "certificate",
-            name,
-            details,
-        ),
-    ))
+    let kind = if is_new { ChangeKind::Added } else { ChangeKind::Changed };
+    Ok(Checked { source, change: change(kind, "certificate", name, details), refusal })
 }
 
 fn flags(source: &CertificateSource) -> Vec<String> {
     let flags = match source {
         CertificateSource::Ca { .. } => "--ca ca.pem".to_owned(),
-        CertificateSource::Uploaded { key: None, .. } => "--chain chain.pem".to_owned(),
-        CertificateSource::Uploaded { .. } => "--chain chain.pem --key key.pem".to_owned(),
+        CertificateSource::Uploaded { key, client, .. } => {
+            let key = if key.is_some() { " --key key.pem" } else { "" };
+            format!("--chain chain.pem{key}{}", if *client { " --client" } else { "" })
+        }
         CertificateSource::Acme { hosts, directory, directory_ca, contact, binding, .. } => {
             let mut flags =
                 format!("--acme {} --agree-terms --directory {directory}", hosts.join(","));
@@ -157,7 +184,8 @@ pub async fn store(visit: &Visit) -> Result<Plan, Problem> {
     let is_new = visit.text("replaces").is_empty();
     let name = visit.parameters.read(if is_new { "name" } else { "replaces" }, values::name)?;
     let name = name.ok_or_else(|| Problem::in_field("name", "the name is required"))?;
-    let (source, change) = read(visit, &name, is_new).await?;
+    let Checked { source, change, refusal } =
+        read(visit, &name, &hosts(&visit.parameters), is_new).await?;
     let mut plan = Plan::new(
         format!("Add certificate {name}"),
         Method::POST,
@@ -171,6 +199,9 @@ pub async fn store(visit: &Visit) -> Result<Plan, Problem> {
         (plan.method, plan.path) = (Method::PUT, child("/v1/certificates", &name));
     }
     plan.changes.push(change);
+    if let Some(refusal) = refusal {
+        plan.refuse(refusal.replace("was not replaced", "cannot be replaced"));
+    }
     Ok(plan
         .command(&["certificate", if is_new { "add" } else { "replace" }, &name], &flags(&source))
         .then("/certificates".to_owned()))

@@ -4,21 +4,26 @@
 use std::collections::HashSet;
 
 use holdfast_admin::{ConfigDocument, EditResponse, ItemDocument};
-use holdfast_schema::config::keys::{KEY_LEVEL, UNREPORTED_KEY_LEVEL};
+use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClusterSpec, warnings};
 use hyper::Method;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 
-use super::{Force, Plan};
-use crate::console::logins::identify;
+use super::{Force, Plan, hosts};
+use crate::client::Client;
+use crate::console::forms::faults::locate;
 use crate::console::problem::Problem;
 use crate::console::visit::Visit;
-use crate::diff;
+use crate::diff::{self, Change};
+use crate::failure::Failure;
 use crate::operations::coverage;
 use crate::operations::effects;
 
-/// An unfinished change to one configuration item.
+/// A change that spans several items, and that can be repeated on a newer configuration.
+pub type Edit = Box<dyn Fn(&mut ClusterSpec) -> Result<(), Problem>>;
+
+/// An unfinished change to the configuration.
 pub struct Draft {
     current: ConfigDocument,
     /// The configuration after the change.
@@ -35,12 +40,17 @@ impl Draft {
         if let Some(path) = path {
             match visit.get::<ItemDocument<IgnoredAny>>(path).await {
                 Ok(item) => version = item.version,
-                Err(problem) if matches!(problem.code, "not-found" | "unsupported") => {}
+                Err(problem) if problem.code == "not-found" => {}
                 Err(problem) => return Err(problem),
             }
         }
         let current: ConfigDocument = visit.get("/v1/config").await?;
         Ok(Draft { spec: current.spec.clone(), current, version })
+    }
+
+    /// The revision on which the draft is based.
+    pub fn revision(&self) -> u64 {
+        self.current.revision
     }
 
     /// Plans to create or replace the item at `path`.
@@ -65,43 +75,38 @@ impl Draft {
 
     /// Completes a plan that changes a single item, rather than replacing the whole configuration.
     pub async fn finish(self, visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
-        if let Some(key) =
-            self.spec.keys_above(self.current.key_level.unwrap_or(UNREPORTED_KEY_LEVEL)).first()
-        {
-            return Err(Problem::new(
-                "unsupported",
-                format!("the director does not support {key}"),
-                "upgrade all directors first",
-            ));
-        }
         self.describe(visit, &mut plan).await?;
         plan.body["expected_version"] = self.version.into();
-        if !has_item_routes(visit).await? {
-            let body = json!({ "expected_revision": self.current.revision, "spec": self.spec, "key_level": KEY_LEVEL });
-            (plan.method, plan.path, plan.body) = (Method::PUT, "/v1/config".to_owned(), body);
-            return check_without_count(visit, plan, "/v1/config/check").await;
-        }
-        check(visit, plan).await
+        check(visit, plan).await.map_err(|problem| locate(problem, &visit.path, &self.spec))
     }
 
-    /// Plans to replace the whole configuration. The dry run uses `trial`, a copy of the new configuration that omits
-    /// any certificate that is not stored yet.
+    /// Plans to replace the whole configuration with the result of `edit`. The dry run uses the result of `trial`, which
+    /// must name only stored certificates.
     pub async fn replace(
-        self,
+        mut self,
         visit: &Visit,
         title: String,
-        trial: ClusterSpec,
+        edit: Edit,
+        trial: impl FnOnce(&ClusterSpec) -> ClusterSpec,
     ) -> Result<Plan, Problem> {
+        edit(&mut self.spec)?;
+        let trial = trial(&self.spec);
         let body = json!({ "expected_revision": self.current.revision, "spec": trial, "key_level": KEY_LEVEL });
         let mut plan = Plan::new(title, Method::POST, "/v1/config/check".to_owned(), body);
         self.describe(visit, &mut plan).await?;
-        let mut plan = check(visit, plan).await?;
+        let mut plan =
+            check(visit, plan).await.map_err(|problem| locate(problem, &visit.path, &trial))?;
         plan.body["spec"] = json!(self.spec);
-        Ok(Plan { method: Method::PUT, path: "/v1/config".to_owned(), ..plan })
+        Ok(Plan { method: Method::PUT, path: "/v1/config".to_owned(), edit: Some(edit), ..plan })
     }
 
     async fn describe(&self, visit: &Visit, plan: &mut Plan) -> Result<(), Problem> {
-        let (old, new) = (&self.current.spec, &self.spec);
+        let old = &self.current.spec;
+        let new = &self.spec;
+        if let Some(key) = new.keys_above(self.current.key_level.unwrap_or_default()).first() {
+            let message = format!("the director does not support {key}");
+            return Err(Problem::new("unsupported", message, "upgrade all directors first"));
+        }
         plan.changes = diff::changes(old, new);
         if plan.changes.is_empty() {
             return Err(Problem::new(
@@ -116,34 +121,59 @@ impl Draft {
         plan.warnings
             .extend(added.map(|warning| format!("{} ({})", warning.message, warning.hint)));
         plan.warnings.extend(coverage::notes(&visit.login.client, old, new, false).await);
+        plan.lost_hosts = hosts::lost(old, new);
         plan.effects = effects::uncounted(old, new);
         (plan.force, plan.has_message) = (Force::IfRefused, true);
         Ok(())
     }
 }
 
-/// Whether the director is newer than release 0.3.0. The answer is not cached, because the director may have been
-/// upgraded.
-async fn has_item_routes(visit: &Visit) -> Result<bool, Problem> {
-    Ok(identify(&visit.login.client).await?.is_some())
+/// Repeats a reviewed edit on the current configuration, so that an unrelated change does not refuse it. If its
+/// differences are no longer the reviewed ones, `body` keeps its old revision, and the director reports the conflict.
+pub async fn rebase(
+    client: &Client,
+    edit: &Edit,
+    reviewed: &[Change],
+    body: &mut Value,
+) -> Result<(), Failure> {
+    let current: ConfigDocument = client.get_parsed("/v1/config").await?;
+    let mut spec = current.spec.clone();
+    let reviewed = reviewed.iter().filter(|change| change.what != "certificate");
+    if edit(&mut spec).is_ok() && diff::changes(&current.spec, &spec).iter().eq(reviewed) {
+        body["expected_revision"] = current.revision.into();
+        body["spec"] = json!(spec);
+    }
+    Ok(())
 }
 
-/// Sends the plan's request as a dry run. The dry run sets `force`, so that the director describes the harm
-/// instead of refusing the change.
+/// Sends a request that changes nothing. If the director refuses it, repeats it with `force`, so that the director
+/// describes the harm. Returns the response, and the refusal that `force` has overridden.
+pub async fn dry_run<T: DeserializeOwned>(
+    client: &Client,
+    method: &Method,
+    path: &str,
+    mut body: Value,
+) -> Result<(T, Option<String>), Failure> {
+    let refusal = match client.send(method.clone(), path, &body).await {
+        Ok(response) => return Ok((response.value, None)),
+        Err(failure) if matches!(failure.code(), "precondition" | "invalid") => failure,
+        Err(failure) => return Err(failure),
+    };
+    body["force"] = "preview in the console".into();
+    let response = client.send(method.clone(), path, &body).await?;
+    Ok((response.value, Some(refusal.message().to_owned())))
+}
+
+/// Sends the plan's request as a dry run, and adds the results to the plan.
 async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
     let mut body = plan.body.clone();
     body["dry_run"] = true.into();
-    body["force"] = "preview in the console".into();
-    let response = visit
-        .login
-        .client
-        .send::<EditResponse>(plan.method.clone(), &plan.path, &body)
-        .await?
-        .value;
-    plan.forecast = response.forecast;
-    if plan.loses_service() || plan.forecast.as_ref().is_some_and(|f| f.irreversible.is_some()) {
-        plan.force = Force::Required;
+    let (response, refusal) =
+        dry_run::<EditResponse>(&visit.login.client, &plan.method, &plan.path, body).await?;
+    if let Some(refusal) = refusal {
+        plan.refuse(refusal);
     }
+    plan.forecast = response.forecast;
     if let Some(count) = response.ended_sessions {
         if !count.missing.is_empty() {
             plan.warnings.push(format!(
@@ -151,34 +181,18 @@ async fn check(visit: &Visit, mut plan: Plan) -> Result<Plan, Problem> {
                 count.missing.join(", ")
             ));
         }
-        plan.force = if count.total > 0 { Force::Required } else { plan.force };
         plan.ended = count.total;
-    }
-    Ok(plan)
-}
-
-/// Like [`check`], for a director that returns no count of the sessions that the change would end. Such a director
-/// mentions the sessions only in its error message.
-async fn check_without_count(visit: &Visit, mut plan: Plan, path: &str) -> Result<Plan, Problem> {
-    let mut body = plan.body.clone();
-    if path == plan.path {
-        body["dry_run"] = true.into();
-    }
-    match visit.login.client.send::<Value>(Method::POST, path, &body).await {
-        Err(failure) if failure.code() == "precondition" && failure.hint().contains("--force") => {
-            plan.effects.push(failure.message().to_owned());
-            plan.force = Force::Required;
-        }
-        // Ignore `not-found`, because the earliest releases have no route for checking a change.
-        Err(failure) if failure.code() != "not-found" => return Err(failure.into()),
-        _ => {}
     }
     Ok(plan)
 }
 
 pub async fn rollback(visit: &Visit) -> Result<Plan, Problem> {
     let revision: u64 = visit.parameters.parse("revision")?.unwrap_or_default();
-    let mut draft = Draft::begin(visit, None).await?;
+    roll_back(visit, Draft::begin(visit, None).await?, revision).await
+}
+
+/// Plans to replace the draft's configuration with that of `revision`.
+pub async fn roll_back(visit: &Visit, mut draft: Draft, revision: u64) -> Result<Plan, Problem> {
     draft.spec = visit.get::<ConfigDocument>(&format!("/v1/config/history/{revision}")).await?.spec;
     let (path, body) = (
         "/v1/config/rollback",
@@ -190,8 +204,5 @@ pub async fn rollback(visit: &Visit) -> Result<Plan, Problem> {
         .command(&["config", "rollback", &revision.to_string()], &[])
         .then("/history".to_owned());
     draft.describe(visit, &mut plan).await?;
-    match has_item_routes(visit).await? {
-        true => check(visit, plan).await,
-        false => check_without_count(visit, plan, path).await,
-    }
+    check(visit, plan).await
 }

@@ -1,17 +1,16 @@
-//! Plans the changes of listeners, rules, groups and discovery sources.
-
-use std::hash::{DefaultHasher, Hash, Hasher};
+//! Plans the changes of listeners, groups and discovery sources.
 
 use holdfast_schema::config::{
-    DiscoverySpec, GroupSpec, HealthSpec, ListenerSpec, RuleSpec, Settings,
+    ClusterSpec, DiscoverySpec, Fronts, GroupSpec, HealthSpec, ListenerSpec, Settings,
 };
 use serde_json::json;
 
 use super::draft::Draft;
 use super::{Plan, index_of};
 use crate::console::forms::{Edits, HEALTH_PREFIX, OWN_PREFIX, Table};
+use crate::console::html::host_list;
 use crate::console::problem::Problem;
-use crate::console::visit::{Parameters, Visit, child};
+use crate::console::visit::{Visit, child};
 
 /// A submitted form that creates or changes a named item.
 pub struct Submission {
@@ -89,61 +88,27 @@ pub async fn listener(visit: &Visit) -> Result<Plan, Problem> {
         .then(child("/listeners", &form.name)))
 }
 
+fn require_no_sites(spec: &ClusterSpec, listener: &str) -> Result<(), Problem> {
+    let fronts = Fronts::of(spec);
+    let sites = spec.sites.iter().filter(|site| fronts.serving(site).any(|l| l.name == listener));
+    let lines: Vec<String> = sites
+        .map(|site| format!("listener {listener} serves site {} ({})", site.name, host_list(site)))
+        .collect();
+    if lines.is_empty() {
+        return Ok(());
+    }
+    let hint = "remove a site on its own page; the listener is removed with its last site";
+    Err(Problem::new("precondition", lines.join("\n"), hint))
+}
+
 pub async fn remove_listener(visit: &Visit) -> Result<Plan, Problem> {
     let (name, path) = (visit.text("name"), child("/v1/listeners", visit.text("name")));
     let mut draft = Draft::begin(visit, Some(&path)).await?;
     let at = index_of(&draft.spec.listeners, "listener", name)?;
+    require_no_sites(&draft.spec, name)?;
     draft.spec.listeners.remove(at);
     let plan = draft.remove(visit, format!("Remove listener {name}"), path).await?;
     Ok(plan.command(&["listener", "remove", name], &[]).then("/listeners".to_owned()))
-}
-
-/// Identifies a rule by its content, because a rule need not have a name and its position changes when other rules are
-/// added.
-pub fn rule_version(rule: &RuleSpec) -> String {
-    let mut hasher = DefaultHasher::new();
-    rule.to_inline().hash(&mut hasher);
-    format!("{:x}", hasher.finish())
-}
-
-/// The index of the rule that the parameters select, or `None` for a new rule.
-pub fn rule_index(parameters: &Parameters, rules: &[RuleSpec]) -> Result<Option<usize>, Problem> {
-    let Some(position) = parameters.parse::<usize>("rule")? else { return Ok(None) };
-    let is_same = |index: &usize| {
-        rules.get(*index).is_some_and(|rule| rule_version(rule) == parameters.text("version"))
-    };
-    position.checked_sub(1).filter(is_same).map(Some).ok_or_else(|| {
-        Problem::new(
-            "not-found",
-            format!("rule {position} has been changed or moved"),
-            "open it again on the listener's page",
-        )
-    })
-}
-
-/// Adds, changes or moves a rule if `keeps` is true, and otherwise removes the rule.
-pub async fn rule(visit: &Visit, keeps: bool) -> Result<Plan, Problem> {
-    let (name, path) = (visit.text("listener"), child("/v1/listeners", visit.text("listener")));
-    let mut draft = Draft::begin(visit, Some(&path)).await?;
-    let listener = index_of(&draft.spec.listeners, "listener", name)?;
-    let listener = &mut draft.spec.listeners[listener];
-    let rules = &mut listener.options.http.rules;
-    let index = rule_index(&visit.parameters, rules)?;
-    let mut rule = index.map(|index| rules.remove(index)).unwrap_or_default();
-    if keeps {
-        Edits::read::<RuleSpec>(&visit.parameters, OWN_PREFIX, index.is_none())?
-            .apply(&mut rule)?;
-        let wanted =
-            visit.parameters.parse::<usize>("position")?.map(|position| position.saturating_sub(1));
-        rules.insert(wanted.or(index).unwrap_or(usize::MAX).min(rules.len()), rule);
-    }
-    let flags: Vec<String> = match rules.is_empty() {
-        true => vec!["--unset".to_owned(), "rule".to_owned()],
-        false => rules.iter().flat_map(|rule| ["--rule".to_owned(), rule.to_inline()]).collect(),
-    };
-    let item = json!(listener);
-    let plan = draft.put(visit, format!("Change the rules of listener {name}"), path, item).await?;
-    Ok(plan.command(&["listener", "set", name], &flags).then(child("/listeners", name)))
 }
 
 pub async fn group(visit: &Visit) -> Result<Plan, Problem> {

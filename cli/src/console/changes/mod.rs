@@ -6,21 +6,25 @@
 mod backends;
 mod certificates;
 mod draft;
+mod hosts;
 mod items;
+mod new_site;
 mod operations;
 mod review;
+mod rules;
 mod site;
+mod undo;
 
 use std::rc::Rc;
 
 use holdfast_admin::{CertificateAddRequest, Forecast};
 use holdfast_schema::config::Keys;
 use hyper::Method;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::{Value, json};
 
-pub use items::{rule_index, rule_version};
 pub use review::differences;
+pub use rules::{rule_index, rule_version};
 
 use super::html::sentence;
 use super::problem::Problem;
@@ -47,6 +51,10 @@ const READINESS_TIMEOUT_MS: u32 = 20_000;
 pub struct Plan {
     title: String,
     changes: Vec<Change>,
+    /// The reasons why the director refuses the change unless it is forced.
+    refusals: Vec<String>,
+    /// Descriptions of the host names that lose their site.
+    lost_hosts: Vec<String>,
     warnings: Vec<String>,
     /// The number of sessions that the change ends at once.
     ended: u64,
@@ -68,6 +76,10 @@ pub struct Plan {
     undrained: Option<BackendId>,
     /// The certificate to store before the change is applied.
     certificate: Option<CertificateAddRequest>,
+    /// The certificate to remove after the change.
+    unused_certificate: Option<String>,
+    /// The edit that produced the body, if the request replaces the whole configuration.
+    edit: Option<draft::Edit>,
 }
 
 impl Plan {
@@ -75,6 +87,8 @@ impl Plan {
         Plan {
             title,
             changes: Vec::new(),
+            refusals: Vec::new(),
+            lost_hosts: Vec::new(),
             warnings: Vec::new(),
             ended: 0,
             effects: Vec::new(),
@@ -88,6 +102,8 @@ impl Plan {
             forecast: None,
             undrained: None,
             certificate: None,
+            unused_certificate: None,
+            edit: None,
         }
     }
 
@@ -96,6 +112,12 @@ impl Plan {
             words.iter().map(|word| (*word).to_owned()).chain(flags.iter().cloned()).collect(),
         );
         self
+    }
+
+    /// Records a refusal that the user can override with a reason.
+    fn refuse(&mut self, refusal: impl Into<String>) {
+        self.refusals.push(refusal.into());
+        self.force = Force::Required;
     }
 
     /// Whether the director predicts that the change takes the last serving backend from any group of a working
@@ -107,20 +129,25 @@ impl Plan {
         })
     }
 
-    async fn send(&self, client: &Client, body: &Value, is_forced: bool) -> Result<Value, Failure> {
+    async fn send(
+        &self,
+        client: &Client,
+        mut body: Value,
+        is_forced: bool,
+    ) -> Result<Value, Failure> {
+        if let Some(edit) = &self.edit {
+            draft::rebase(client, edit, &self.changes, &mut body).await?;
+        }
         if let Some(id) = self.undrained.as_ref().filter(|_| !is_forced) {
             readiness::wait(client, id, READINESS_TIMEOUT_MS, |_| {}).await?;
         }
         if let Some(certificate) = &self.certificate {
             client.send::<Value>(Method::POST, "/v1/certificates", certificate).await?;
         }
-        let result = client.send::<Value>(self.method.clone(), &self.path, body).await;
+        let result = client.send::<Value>(self.method.clone(), &self.path, &body).await;
         if let (Err(failure), Some(CertificateAddRequest { name, .. })) =
             (&result, &self.certificate)
-            && client
-                .send::<Value>(Method::DELETE, &child("/v1/certificates", name), &())
-                .await
-                .is_err()
+            && !remove_certificate(client, name).await
         {
             return Err(failure
                 .clone()
@@ -134,24 +161,29 @@ impl Plan {
     }
 }
 
+/// Returns whether the certificate was removed.
+async fn remove_certificate(client: &Client, name: &str) -> bool {
+    client.send::<Value>(Method::DELETE, &child("/v1/certificates", name), &()).await.is_ok()
+}
+
 fn index_of<T: Keys>(items: &[T], kind: &str, name: &str) -> Result<usize, Problem> {
     let has_name = |item: &T| item.get("name").is_some_and(|value| value.as_text() == Some(name));
     items.iter().position(has_name).ok_or_else(|| Problem::missing(kind, name))
 }
 
-/// Finds a listener, group, backend or discovery source.
+/// Finds a site, listener, group, backend or discovery source.
 pub fn find<'i, T: Keys>(items: &'i [T], kind: &str, name: &str) -> Result<&'i T, Problem> {
     Ok(&items[index_of(items, kind, name)?])
 }
 
-pub async fn post(visit: &Visit) -> Result<Markup, Problem> {
+pub async fn post(visit: &Visit) -> Result<Html, Problem> {
     if visit.path == "/apply" {
         return apply(visit).await;
     }
     let plan = match visit.path.strip_prefix("/review/").unwrap_or_default() {
         "listener" => items::listener(visit).await?,
         "remove-listener" => items::remove_listener(visit).await?,
-        kind @ ("rule" | "remove-rule") => items::rule(visit, kind == "rule").await?,
+        kind @ ("rule" | "remove-rule") => rules::change(visit, kind == "rule").await?,
         "group" => items::group(visit).await?,
         "remove-group" => items::remove_group(visit).await?,
         "source" => items::source(visit).await?,
@@ -166,13 +198,17 @@ pub async fn post(visit: &Visit) -> Result<Markup, Problem> {
             operations::drain_director(visit, kind == "drain-director").await?
         }
         kind @ ("drain-proxy" | "undrain-proxy") => {
-            operations::drain_proxy(visit, kind == "drain-proxy")?
+            operations::drain_proxy(visit, kind == "drain-proxy").await?
         }
         "certificate" => certificates::store(visit).await?,
         "remove-certificate" => certificates::remove(visit).await?,
-        "site" => site::add(visit).await?,
-        "servers" => site::add_servers(visit).await?,
+        "new-site" => new_site::add(visit).await?,
+        "servers" => new_site::add_servers(visit).await?,
+        "site" => site::edit(visit).await?,
+        "https" => site::move_to_https(visit).await?,
+        "remove-site" => site::remove(visit).await?,
         "rollback" => draft::rollback(visit).await?,
+        "undo" => undo::plan(visit).await?,
         "confirm" => operations::confirm(visit)?,
         _ => {
             return Err(Problem::new(
@@ -185,7 +221,7 @@ pub async fn post(visit: &Visit) -> Result<Markup, Problem> {
     Ok(review::dialog(visit, Rc::new(plan), None))
 }
 
-async fn apply(visit: &Visit) -> Result<Markup, Problem> {
+async fn apply(visit: &Visit) -> Result<Html, Problem> {
     let message = visit.parameters.read("message", values::message)?;
     let force = visit.parameters.read("force", values::reason)?;
     let plan = visit.login.take(visit.text("plan")).ok_or_else(|| {
@@ -202,7 +238,7 @@ async fn apply(visit: &Visit) -> Result<Markup, Problem> {
     if let Some(reason) = force.as_deref().filter(|_| plan.force != Force::Never) {
         body["force"] = reason.into();
     }
-    let response = match plan.send(&visit.login.client, &body, force.is_some()).await {
+    let response = match plan.send(&visit.login.client, body, force.is_some()).await {
         Ok(response) => response,
         Err(failure) => {
             let mut problem = Problem::from(failure);
@@ -216,6 +252,12 @@ async fn apply(visit: &Visit) -> Result<Markup, Problem> {
             return Ok(review::dialog(visit, plan, Some(&problem)));
         }
     };
+    let mut leftover = None;
+    if let Some(name) = &plan.unused_certificate
+        && !remove_certificate(&visit.login.client, name).await
+    {
+        leftover = Some(name);
+    }
     let revision = response["revision"].as_u64().filter(|_| plan.has_message);
     visit.login.monitor.catch_up(revision.unwrap_or(0)).await;
     Ok(html! {
@@ -227,6 +269,7 @@ async fn apply(visit: &Visit) -> Result<Markup, Problem> {
                 (None, Some(message)) => { (sentence(message)) }
                 (None, None) => "The drain has started.",
             }
+            @if let Some(name) = leftover { " Certificate " (name) " could not be removed." }
         }
     })
 }

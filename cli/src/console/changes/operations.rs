@@ -1,15 +1,15 @@
-//! Plans drains and confirmations. The admin API has no dry run for them, so the director validates them only when they
-//! are applied.
+//! Plans drains and confirmations. The admin API has no dry run for them, so a drain's refusals are derived from the
+//! cluster's status.
 
-use holdfast_admin::{DEFAULT_DRAIN_DEADLINE_MS, ProxyStatus};
-use holdfast_schema::config::{ReplicateAfter, format_millis};
+use holdfast_admin::{ClusterStatus, NodeStatus, ProxyStatus};
+use holdfast_schema::cluster::MemberState;
+use holdfast_schema::config::{ClusterSpec, ReplicateAfter};
 use hyper::Method;
 use serde_json::json;
 
 use super::{Force, Plan};
 use crate::console::html::count;
 use crate::console::problem::Problem;
-use crate::console::view::director_state;
 use crate::console::visit::{Visit, child};
 use crate::diff::{Change, ChangeKind};
 
@@ -33,12 +33,48 @@ fn drain(title: &str, (noun, collection): (&str, &str), name: &str, drains: bool
 }
 
 fn closing_text(proxy: &ProxyStatus) -> Option<String> {
-    let open = count(proxy.connections.filter(|open| *open > 0)? as usize, "connection");
-    let deadline = format_millis(DEFAULT_DRAIN_DEADLINE_MS);
+    proxy.connections.filter(|open| *open > 0)?;
+    let transfers = count(proxy.transfers as usize, "transfer");
+    let streams = count(proxy.streams as usize, "endless stream");
     Some(format!(
-        "proxy {} has {open}; it closes those that are still open after {deadline}",
+        "proxy {} waits for {transfers}, and closes {streams} within a minute",
         proxy.name
     ))
+}
+
+/// The refusal of a drain that takes the last serving proxies from a listener.
+fn last_proxy(
+    cluster: &ClusterStatus,
+    spec: &ClusterSpec,
+    leaves: impl Fn(&ProxyStatus) -> bool,
+) -> Option<String> {
+    let listener = spec.listeners.iter().find(|listener| listener.protocol.is_proxied())?;
+    let mut serving = cluster.proxies.iter().filter(|proxy| proxy.state.receives_connections());
+    let first = serving.next()?;
+    (leaves(first) && serving.all(leaves)).then(|| {
+        format!(
+            "{} is the last serving proxy, and listener {} needs one",
+            first.name, listener.name
+        )
+    })
+}
+
+/// The refusal of a drain that leaves no serving director, or no majority once the director is switched off.
+fn needed_director(cluster: &ClusterStatus, node: &NodeStatus) -> Option<String> {
+    let name = &node.name;
+    let mut others = cluster.nodes.iter().filter(|other| other.id != node.id);
+    if !others
+        .any(|other| other.up && other.state == MemberState::Active && other.ready != Some(false))
+    {
+        return Some(format!("director {name} is the last serving director"));
+    }
+    let all = cluster.nodes.len();
+    let running = cluster.nodes.iter().filter(|node| node.up).count();
+    (running < all && running == 2).then(|| {
+        format!(
+            "switching {name} off would leave no majority, because only 2 of {all} directors are up"
+        )
+    })
 }
 
 pub async fn drain_director(visit: &Visit, drains: bool) -> Result<Plan, Problem> {
@@ -49,7 +85,7 @@ pub async fn drain_director(visit: &Visit, drains: bool) -> Result<Plan, Problem
         .find(|node| node.name == name)
         .ok_or_else(|| Problem::missing("director", name))?;
     let mut plan = drain("director", ("node", "/v1/nodes"), name, drains);
-    plan.changes.push(state_change("director", name, director_state(node).1, drains));
+    plan.changes.push(state_change("director", name, &visit.view.director_state(node).1, drains));
     if !drains {
         return Ok(plan);
     }
@@ -62,11 +98,14 @@ pub async fn drain_director(visit: &Visit, drains: bool) -> Result<Plan, Problem
         config.spec.listeners.iter().filter(|l| l.replicate_after == ReplicateAfter::Never);
     plan.ended =
         unreplicated.filter_map(|l| Some(counters?.listeners.get(&l.name)?.sessions)).sum();
-
+    let proxy = last_proxy(cluster, &config.spec, |proxy| proxy.director.as_deref() == Some(name));
+    for refusal in needed_director(cluster, node).into_iter().chain(proxy) {
+        plan.refuse(refusal);
+    }
     Ok(plan)
 }
 
-pub fn drain_proxy(visit: &Visit, drains: bool) -> Result<Plan, Problem> {
+pub async fn drain_proxy(visit: &Visit, drains: bool) -> Result<Plan, Problem> {
     let (proxies, name) = (&visit.cluster()?.proxies, visit.text("name"));
     let proxy = proxies
         .iter()
@@ -74,7 +113,15 @@ pub fn drain_proxy(visit: &Visit, drains: bool) -> Result<Plan, Problem> {
         .ok_or_else(|| Problem::missing("proxy", name))?;
     let mut plan = drain("proxy", ("proxy", "/v1/proxies"), name, drains);
     plan.changes.push(state_change("proxy", name, &proxy.state.to_string(), drains));
-    plan.effects.extend(closing_text(proxy).filter(|_| drains));
+    if drains {
+        plan.effects.extend(closing_text(proxy));
+        let config = visit.config().await?;
+        if let Some(refusal) =
+            last_proxy(visit.cluster()?, &config.spec, |proxy| proxy.name == name)
+        {
+            plan.refuse(refusal);
+        }
+    }
     Ok(plan)
 }
 

@@ -1,11 +1,10 @@
-//! Renders the review of a plan: the configuration diff, the sessions that the change would end, and the equivalent
-//! command.
+//! Renders the review of a plan: its refusals and effects, the configuration diff, and the equivalent command.
 
 use std::rc::Rc;
 
 use holdfast_admin::Forecast;
 use holdfast_schema::cluster::MAX_MESSAGE_CHARS;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::{Force, Plan};
 use crate::console::html::{Tone, count, notice};
@@ -17,7 +16,7 @@ use crate::diff::{Change, ChangeKind};
 /// The number of changes that are visible at first. The rest are collapsed.
 const MAX_CHANGES: usize = 200;
 
-pub fn differences(changes: &[Change]) -> Markup {
+pub fn differences(changes: &[Change]) -> Html {
     let (first, further) = changes.split_at(changes.len().min(MAX_CHANGES));
     html! {
         (list(first))
@@ -27,7 +26,7 @@ pub fn differences(changes: &[Change]) -> Markup {
     }
 }
 
-fn list(changes: &[Change]) -> Markup {
+fn list(changes: &[Change]) -> Html {
     html! {
         ul.diff {
             @for change in changes {
@@ -66,11 +65,9 @@ fn quoted(word: &str) -> String {
 }
 
 /// The contents of the dialog. `refusal` is the result of an earlier attempt to apply the plan.
-pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Markup {
-    let can_be_forced =
-        |problem: &Problem| problem.code == "precondition" && problem.hint.contains("--force");
+pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Html {
     let needs_force = plan.force == Force::Required
-        || plan.force == Force::IfRefused && refusal.is_some_and(can_be_forced);
+        || plan.force == Force::IfRefused && refusal.is_some_and(Problem::can_be_forced);
     let is_unready = |forecast: &Forecast| !forecast.failed_checks.is_empty();
     let skips_checks = plan.undrained.is_some()
         && (plan.forecast.as_ref().is_some_and(is_unready)
@@ -89,20 +86,24 @@ pub fn dialog(visit: &Visit, plan: Rc<Plan>, refusal: Option<&Problem>) -> Marku
             h2 #dialog-title { (plan.title) }
             .body {
                 @if let Some(refusal) = refusal { (refusal) }
-                h3 { "Difference" }
-                (differences(&plan.changes))
+                @if !plan.refusals.is_empty() { h3 { "Refused unless you force it" } }
+                @for refusal in &plan.refusals { (notice(Tone::Bad, refusal)) }
+                @if !plan.lost_hosts.is_empty() { h3 { "Lost hosts" } }
+                @for hosts in &plan.lost_hosts { (notice(Tone::Bad, hosts)) }
                 @for warning in &plan.warnings { (notice(Tone::Warn, warning)) }
                 @if !lines.is_empty() { h3 { "New connections" } }
                 @for (is_warning, line) in &lines { (notice(if *is_warning { alarm } else { Tone::Idle }, line)) }
-                h3 { "Existing connections" }
+                @if plan.ended > 0 || !plan.effects.is_empty() || plan.refusals.is_empty() { h3 { "Existing connections" } }
                 #ended {
                     @if plan.ended > 0 {
                         (notice(Tone::Bad, &format!("this ends {}.", count(plan.ended as usize, "live session"))))
-                    } @else if plan.effects.is_empty() {
-                        (notice(Tone::Good, "no session ends."))
+                    } @else if plan.effects.is_empty() && plan.refusals.is_empty() {
+                        (notice(if plan.lost_hosts.is_empty() { Tone::Good } else { Tone::Idle }, "no session ends."))
                     }
                     @for effect in &plan.effects { (notice(Tone::Warn, effect)) }
                 }
+                h3 { "Difference" }
+                (differences(&plan.changes))
                 @if !plan.commands.is_empty() {
                     h3 { "Equivalent command" }
                     .command {

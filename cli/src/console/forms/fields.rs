@@ -2,7 +2,7 @@
 
 use holdfast_schema::config::keys::{Key, Kind, Only, Presence};
 use holdfast_schema::config::{Fields, HealthSpec, Keys, Settings, Value};
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::json;
 
 use super::topics::{TOPICS, label, topic};
@@ -129,7 +129,7 @@ impl Fieldset {
         })
     }
 
-    pub fn render(&self, title: &str) -> Markup {
+    pub fn render(&self, title: &str) -> Html {
         let (common, others): (Vec<&Field>, Vec<&Field>) =
             self.fields.iter().partition(|field| field.is_common);
         html! {
@@ -161,13 +161,16 @@ impl Fieldset {
         all.extend(
             protocols.iter().map(|words| json!([format!("{}protocol", self.prefix), words])),
         );
-        if matches!(key.name, "backend-ca" | "backend-server-name" | "backend-sni") {
+        if matches!(
+            key.name,
+            "backend-ca" | "backend-server-name" | "backend-sni" | "backend-unverified"
+        ) {
             all.push(pair(&Only::With("backend-tls")));
         }
         (!all.is_empty()).then(|| json!(all).to_string())
     }
 
-    fn field(&self, field: &Field) -> Markup {
+    fn field(&self, field: &Field) -> Html {
         let Field { key, value, default, placeholder, is_fixed, .. } = field;
         let (name, is_fixed) = (format!("{}{}", self.prefix, key.name), *is_fixed);
         let help = format!("{name}.help");

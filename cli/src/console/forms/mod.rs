@@ -4,6 +4,7 @@
 //! The browser submits only the fields that the user has changed, and an emptied field resets its key. Like a command's
 //! flags, a form therefore sets only some keys, and does not undo another user's changes to other keys.
 
+pub mod faults;
 pub mod fields;
 pub mod plain;
 mod text;
@@ -12,7 +13,7 @@ mod topics;
 use holdfast_schema::config::keys::{Key, Kind, Presence};
 use holdfast_schema::config::{
     BackendSpec, DiscoverySpec, Fields, GroupSpec, HealthSpec, ListenerProtocol, ListenerSpec,
-    RuleSpec, Settings, Value,
+    RuleSpec, Settings, SiteSpec, Value,
 };
 
 use super::problem::Problem;
@@ -42,6 +43,11 @@ pub trait Table: Settings {
 impl Table for ListenerSpec {
     const FIXED: &[&str] = flags::ChangedListener::EXCLUDED;
 
+    fn has_field(key: &Key) -> bool {
+        // The key `header-variables` has no effect.
+        !key.is_nested() && key.name != "header-variables"
+    }
+
     fn protocols(key: &Key) -> Option<Vec<&'static str>> {
         let applies = |word: &&str| {
             let mut listener = ListenerSpec::default();
@@ -52,6 +58,17 @@ impl Table for ListenerSpec {
             has_effect && !(key.name == "mode" && listener.protocol.is_proxied())
         };
         Some(ListenerProtocol::WORDS.iter().copied().filter(applies).collect())
+    }
+}
+
+impl Table for SiteSpec {
+    const FIXED: &[&str] = &["name"];
+
+    fn has_field(key: &Key) -> bool {
+        // The keys `servers` and `check` are stored as the site's group, which has its own forms.
+        !key.is_nested()
+            && !matches!(key.name, "servers" | "check")
+            && !SiteSpec::LISTENER_KEYS.contains(&key.name)
     }
 }
 
@@ -117,11 +134,13 @@ impl Edits {
                 return Err(edits.problem(key, "cannot be changed", ""));
             }
             if !input.is_empty() {
-                let (value, argument) =
-                    text::parse(key, input).map_err(|cause| match cause.starts_with("is ") {
-                        true => edits.problem(key, &cause, ""),
-                        false => Problem::in_field(field, cause),
-                    })?;
+                let (value, argument) = text::parse(key, input).map_err(|cause| {
+                    if cause.starts_with("is ") {
+                        edits.problem(key, &cause, "")
+                    } else {
+                        Problem::in_field(field, cause)
+                    }
+                })?;
                 edits.set.insert(key.name.to_owned(), value);
                 if !(is_fixed && matches!(key.presence, Presence::Required)) {
                     edits.flags.extend([format!("--{}", key.flag), argument]);

@@ -1,6 +1,7 @@
 //! Renders the fields that do not come from the key table.
 
-use maud::{Markup, html};
+use holdfast_admin::StoredCertificate;
+use maud::{Html, html};
 use serde_json::json;
 
 use crate::console::html::prose;
@@ -12,11 +13,19 @@ pub struct When<'w>(pub &'w [(&'w str, &'w [&'w str])]);
 
 pub const ALWAYS: When<'static> = When(&[]);
 
+/// Precedes a certificate's name in the field `type`, if a form chooses a stored certificate.
+pub const STORED_PREFIX: &str = "stored.";
+
+/// Whether a site can present a certificate. A client certificate has no names.
+pub fn is_for_servers(certificate: &StoredCertificate) -> bool {
+    certificate.kind != "ca" && !certificate.names.is_empty()
+}
+
 /// A field's name, label and help.
 type Names<'n> = [&'n str; 3];
 
 impl When<'_> {
-    fn field(self, [name, label, help]: Names<'_>, control: Markup) -> Markup {
+    fn field(self, [name, label, help]: Names<'_>, control: Html) -> Html {
         html! {
             .field data-only=(json!(self.0).to_string()) data-ignored-if-hidden {
                 label for=(name) { (label) }
@@ -25,7 +34,7 @@ impl When<'_> {
         }
     }
 
-    pub fn input(self, kind: &str, names @ [name, ..]: Names<'_>, example: &str) -> Markup {
+    pub fn input(self, kind: &str, names @ [name, ..]: Names<'_>, example: &str) -> Html {
         let control = html! {
             input id=(name) name=(name) type=(kind) placeholder=(example) data-secret[kind == "password"]
                 autocomplete="off" autocapitalize="off" spellcheck="false" aria-describedby={ (name) ".help" };
@@ -38,7 +47,7 @@ impl When<'_> {
         names @ [name, ..]: Names<'_>,
         options: &[(&str, &str)],
         chosen: &str,
-    ) -> Markup {
+    ) -> Html {
         let control = html! {
             select id=(name) name=(name) aria-describedby={ (name) ".help" } {
                 @for (value, text) in options { option value=(value) selected[*value == chosen] { (text) } }
@@ -47,7 +56,7 @@ impl When<'_> {
         self.field(names, control)
     }
 
-    fn files(self, names @ [name, label, _]: Names<'_>) -> Markup {
+    fn files(self, names @ [name, label, _]: Names<'_>) -> Html {
         let control = html! {
             input type="file" multiple data-into=(name) aria-label={ "Files for: " (label) };
             textarea id=(name) name=(name) rows="3" spellcheck="false" autocomplete="off" data-secret
@@ -57,9 +66,10 @@ impl When<'_> {
     }
 
     /// Renders a certificate's fields, except the host names. The field `type` determines which of them are visible.
-    pub fn certificate(self) -> Markup {
-        let [files, uploaded, acme] = [&["uploaded", "ca"][..], &["uploaded"], &["acme"]]
-            .map(|types| [self.0, &[("type", types)]].concat());
+    pub fn certificate(self) -> Html {
+        let [files, uploaded, acme] =
+            [&["uploaded", "client", "ca"][..], &["uploaded", "client"], &["acme"]]
+                .map(|types| [self.0, &[("type", types)]].concat());
         let (files, uploaded, acme) = (When(&files), When(&uploaded), When(&acme));
         let usual = [
             files.files([
@@ -118,7 +128,7 @@ impl When<'_> {
 }
 
 /// Renders the fields in which the user pastes a list of servers. `port` describes the port that applies by default.
-pub fn servers(port: &str) -> Markup {
+pub fn servers(port: &str) -> Html {
     let help = "Paste addresses, host names, URLs, or rows of a spreadsheet with name, address, port and weight. A host name follows its DNS records.";
     let control = html! {
         textarea #servers name="servers" rows="4" spellcheck="false" aria-describedby="servers.help"

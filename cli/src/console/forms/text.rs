@@ -51,9 +51,10 @@ pub fn parse(key: &Key, input: &str) -> Result<(Value, String), String> {
             let is_plain = |item: &String| {
                 !item.contains([',', '[']) && !item.is_empty() && item.trim() == item
             };
-            match items.iter().all(is_plain) {
-                true => items.join(","),
-                false => key.kind.toml(&Value::List(items.into_iter().map(Value::Text).collect())),
+            if items.iter().all(is_plain) {
+                items.join(",")
+            } else {
+                key.kind.toml(&Value::List(items.into_iter().map(Value::Text).collect()))
             }
         }
         Kind::Prefixes | Kind::Tables(_) => {
@@ -61,13 +62,12 @@ pub fn parse(key: &Key, input: &str) -> Result<(Value, String), String> {
         }
         _ => input.to_owned(),
     };
-    let value = match key.is_nested() {
-        // A nested table has no flag syntax, so parse it as TOML. `parse_rule` suffices, because only a rule's form has
-        // fields for nested tables.
-        true => parse_rule(&format!("{} = [{argument}]", key.name))?
+    let value = if key.is_nested() {
+        parse_rule(&format!("{} = [{argument}]", key.name))?
             .get(key.name)
-            .ok_or("the list is empty")?,
-        false => holdfast_config::parse_flag(key, &argument)?,
+            .ok_or("the list is empty")?
+    } else {
+        holdfast_config::parse_flag(key, &argument)?
     };
     // Reject a list without items, because an empty `allow` list would admit every client.
     if value == Value::List(Vec::new()) {

@@ -2,9 +2,11 @@
 
 use std::time::Instant;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
-use crate::console::view::{BITS_IN, BITS_OUT, FAILED, OPENED, Point, SESSIONS, View, WINDOW};
+use crate::console::view::{
+    BITS_IN, BITS_OUT, ERRORS, FAILED, MEAN_MS, OPENED, Point, REQUESTS, SESSIONS, View, WINDOW,
+};
 use crate::describe::number_text;
 use crate::operations::rates::Numbers;
 
@@ -26,34 +28,31 @@ struct Series {
     values: Vec<Option<f64>>,
 }
 
+impl Series {
+    fn of(view: &View, label: &str, class: &str, value: impl Fn(&Point) -> Option<f64>) -> Series {
+        let values = view.history.iter().map(|point| value(point)).collect();
+        Series { label: label.to_owned(), class: class.to_owned(), values }
+    }
+}
+
 /// A graph of the sessions of each director. The series are stacked, so the top edge shows the total, which a failover
 /// does not change.
-pub fn sessions_by_director(view: &View) -> Markup {
+pub fn sessions_by_director(view: &View) -> Html {
     let nodes = view.cluster().into_iter().flat_map(|cluster| &cluster.nodes);
     let series = nodes.enumerate().map(|(index, node)| {
         let value = |point: &Point| match point.directors.get(&node.name) {
             Some(numbers) => numbers[SESSIONS],
             None => (!point.directors.is_empty()).then_some(0.0),
         };
-        let values = view.history.iter().map(|point| value(point)).collect();
-        Series { label: node.name.clone(), class: colour(index), values }
+        Series::of(view, &node.name, &colour(index), value)
     });
     draw(view, "Sessions by director", &series.collect::<Vec<_>>(), true)
 }
 
 /// Draws the graphs of sessions, connections and throughput. `select` extracts the values from each point of the
 /// history.
-pub fn traffic(
-    view: &View,
-    sessions: Option<Markup>,
-    select: &dyn Fn(&Point) -> Numbers,
-) -> Markup {
-    let numbers: Vec<Numbers> = view.history.iter().map(|point| select(point)).collect();
-    let series = |label: &str, class: &str, index: usize| Series {
-        label: label.to_owned(),
-        class: class.to_owned(),
-        values: numbers.iter().map(|numbers| numbers[index]).collect(),
-    };
+pub fn traffic(view: &View, sessions: Option<Html>, select: &dyn Fn(&Point) -> Numbers) -> Html {
+    let series = |label, class, index| Series::of(view, label, class, |point| select(point)[index]);
     html! {
         #graphs {
             (sessions.unwrap_or_else(|| draw(view, "Sessions", &[series("open", "c0", SESSIONS)], false)))
@@ -68,6 +67,20 @@ pub fn traffic(
     }
 }
 
+/// Draws the graphs of requests, errors and response times. `select` extracts the values from each point of the history.
+pub fn requests(view: &View, select: &dyn Fn(&Point) -> Numbers) -> Html {
+    let graph = |title, label, class, index: usize| {
+        draw(view, title, &[Series::of(view, label, class, |point| select(point)[index])], false)
+    };
+    html! {
+        #graphs {
+            (graph("Requests per second", "all", "c0", REQUESTS))
+            (graph("Errors per second", "5xx", "bad", ERRORS))
+            (graph("Response time in ms", "mean", "c1", MEAN_MS))
+        }
+    }
+}
+
 /// Returns the top of the vertical axis: `highest` rounded up to 2, 4, 6, 8 or 10 times a power of ten.
 fn scale(highest: f64) -> f64 {
     let magnitude = 10_f64.powf(highest.max(2.0).log10().floor());
@@ -75,7 +88,7 @@ fn scale(highest: f64) -> f64 {
     steps.into_iter().find(|step| *step >= highest).unwrap_or(highest)
 }
 
-fn draw(view: &View, title: &str, series: &[Series], is_stacked: bool) -> Markup {
+fn draw(view: &View, title: &str, series: &[Series], is_stacked: bool) -> Html {
     let end = view.history.back().map_or_else(Instant::now, |point| point.at);
     // Shorten the time axis while the history is shorter than `WINDOW`, so that the graph is not mostly empty.
     let known = view.history.front().map_or(0, |point| (end - point.at).as_secs() + 1);

@@ -1,17 +1,17 @@
 //! Renders the document, the login page, and the frame around every other page.
 
-use holdfast_admin::Route;
-use maud::{DOCTYPE, Markup, html};
+use holdfast_admin::{Route, Severity};
+use maud::{DOCTYPE, Html, html};
 
 use super::{Tone, badge, count, prose, review_button, sentence, span};
-use crate::operations::problems::pending_text;
-
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, url};
+use crate::describe::progress::pending_text;
 
 /// Each section's URL path, label and icon outline.
-const SECTIONS: [(&str, &str, &str); 10] = [
+const SECTIONS: [(&str, &str, &str); 11] = [
     ("/", "Overview", "M2 10h4l2-6 4 12 2-6h4"),
+    ("/sites", "Sites", "M2 4h16v12H2zM2 8h16M5 6h1"),
     ("/directors", "Directors", "M10 2l7 4v8l-7 4-7-4V6zM10 8v4M8 10h4"),
     ("/listeners", "Listeners", "M2 10h10M9 6l4 4-4 4M13 3h4v14h-4"),
     ("/groups", "Groups", "M3 3h5v5H3zM12 3h5v5h-5zM3 12h5v5H3zM12 12h5v5h-5z"),
@@ -37,9 +37,9 @@ pub struct Page {
     /// The path of the section that the page belongs to.
     pub section: &'static str,
     pub title: String,
-    pub summary: Markup,
-    pub actions: Markup,
-    pub body: Markup,
+    pub summary: Html,
+    pub actions: Html,
+    pub body: Html,
     pub refresh: Refresh,
 }
 
@@ -48,22 +48,22 @@ impl Page {
         section: &'static str,
         title: impl Into<String>,
         refresh: Refresh,
-        body: Markup,
+        body: Html,
     ) -> Page {
         Page { section, title: title.into(), summary: html! {}, actions: html! {}, body, refresh }
     }
 
-    pub fn summary(self, summary: Markup) -> Page {
+    pub fn summary(self, summary: Html) -> Page {
         Page { summary, ..self }
     }
 
-    pub fn actions(self, actions: Markup) -> Page {
+    pub fn actions(self, actions: Html) -> Page {
         Page { actions, ..self }
     }
 }
 
 /// Renders the HTML document that is served for every page URL. It contains no data.
-pub fn document() -> Markup {
+pub fn document() -> Html {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -93,11 +93,11 @@ pub fn document() -> Markup {
     }
 }
 
-fn brand() -> Markup {
+fn brand() -> Html {
     html! { span.brand { img src="/assets/icon.svg" alt="" width="26" height="26"; "Holdfast" } }
 }
 
-pub fn login(is_team: bool, problem: Option<&Problem>) -> Markup {
+pub fn login(is_team: bool, problem: Option<&Problem>) -> Html {
     html! {
         #app data-title="Log in" {
             main #login .gate {
@@ -122,7 +122,7 @@ pub fn login(is_team: bool, problem: Option<&Problem>) -> Markup {
     }
 }
 
-pub fn frame(visit: &Visit, page: Page) -> Markup {
+pub fn frame(visit: &Visit, page: Page) -> Html {
     let identity = &visit.login.identity;
     let refresh_ms = match page.refresh {
         Refresh::Live => Some(0),
@@ -179,29 +179,23 @@ pub fn frame(visit: &Visit, page: Page) -> Markup {
 }
 
 /// Renders the cluster status that appears at the top of every page.
-pub fn status(visit: &Visit) -> Markup {
+pub fn status(visit: &Visit) -> Html {
     let view = &visit.view;
-    let rows = view.problems();
-    let problems = rows.iter().filter(|(tone, _)| *tone == Tone::Bad).count();
-    let nodes = view.cluster().into_iter().flat_map(|cluster| &cluster.nodes);
-    let down: Vec<&str> = nodes.filter(|node| !node.up).map(|node| node.name.as_str()).collect();
-    let state = match (problems, rows.len()) {
+    let number = |severity| view.findings().iter().filter(|f| f.severity == severity).count();
+    let state = match (number(Severity::Problem), number(Severity::Warning)) {
         _ if view.failure.is_some() => (Tone::Bad, "No connection".to_owned()),
-        _ if !down.is_empty() => (
-            Tone::Bad,
-            format!("{} {} down", down.join(", "), if down.len() == 1 { "is" } else { "are" }),
-        ),
         (0, 0) => (Tone::Good, "Healthy".to_owned()),
         (0, warnings) => (Tone::Warn, count(warnings, "warning")),
         (problems, _) => (Tone::Bad, count(problems, "problem")),
     };
+    let first = view.findings().first().filter(|found| found.severity != Severity::Note);
     html! {
         header #status {
             .bar {
-                a #state href="/#problems" {
+                a #state href="/" {
                     span aria-live="polite" { (badge(state)) }
-                    @if let Some((_, text)) = rows.first().filter(|_| down.is_empty() && view.failure.is_none()) {
-                        span.first.wide { (sentence(text).replace('`', "")) }
+                    @if let Some(finding) = first.filter(|_| view.failure.is_none()) {
+                        span.first.wide { (sentence(&finding.message).replace('`', "")) }
                     }
                 }
                 @if let (Some(status), Some(cluster)) = (&view.status, view.cluster()) {

@@ -1,28 +1,72 @@
 //! Searches, sorts and pages long lists, so that a browser never receives more than one page of rows.
 
-use maud::{Markup, html};
+use holdfast_admin::HttpCounts;
+use maud::{Html, html};
 
 use super::{Tone, count, empty, heading_cells};
-use crate::console::view::{BITS_IN, BITS_OUT, FAILED, OPENED, SESSIONS};
+use crate::console::view::{
+    BITS_IN, BITS_OUT, ERRORS, FAILED, MEAN_MS, OPENED, REQUESTS, SESSIONS,
+};
 use crate::console::visit::Visit;
 use crate::describe::number_text;
-use crate::operations::rates::Numbers;
+use crate::operations::rates::{self, Numbers};
 
 const PAGE_ROWS: usize = 50;
 
-/// The numeric columns. Each has its index in [`Numbers`], its name in the `sort` parameter, and its heading.
-const COLUMNS: [(usize, &str, &str); 5] = [
-    (SESSIONS, "sessions", "Sessions"),
-    (OPENED, "new", "New/s"),
-    (FAILED, "failed", "Failed/s"),
-    (BITS_IN, "in", "In bit/s"),
-    (BITS_OUT, "out", "Out bit/s"),
+/// The source and the index of a column's numbers.
+#[derive(Clone, Copy, PartialEq)]
+enum Figure {
+    Traffic(usize),
+    Http(usize),
+}
+
+/// A numeric column: its figure, its name in the `sort` parameter, and its heading.
+type Column = (Figure, &'static str, &'static str);
+
+const COLUMNS: [Column; 8] = [
+    (Figure::Traffic(SESSIONS), "sessions", "Sessions"),
+    (Figure::Traffic(OPENED), "new", "New/s"),
+    (Figure::Traffic(FAILED), "failed", "Failed/s"),
+    (Figure::Traffic(BITS_IN), "in", "In bit/s"),
+    (Figure::Traffic(BITS_OUT), "out", "Out bit/s"),
+    (Figure::Http(REQUESTS), "requests", "Requests/s"),
+    (Figure::Http(ERRORS), "errors", "5xx/s"),
+    (Figure::Http(MEAN_MS), "time", "Mean ms"),
 ];
+
+impl Figure {
+    /// Whether narrow screens omit the column.
+    fn is_secondary(self) -> bool {
+        !matches!(self, Figure::Traffic(SESSIONS) | Figure::Http(REQUESTS))
+    }
+}
 
 pub struct Row<T> {
     pub item: T,
     pub tone: Tone,
     pub numbers: Numbers,
+    /// The recent requests, if proxies serve the item.
+    pub requests: Option<HttpCounts>,
+}
+
+impl<T> Row<T> {
+    fn get(&self, figure: Figure) -> Option<f64> {
+        match figure {
+            Figure::Traffic(index) => self.numbers[index],
+            Figure::Http(index) => rates::http(&self.requests?)[index],
+        }
+    }
+}
+
+/// The columns that apply to a list. Requests take the place of the bit rates.
+fn columns<T>(rows: &[Row<T>]) -> Vec<Column> {
+    let has_requests = rows.iter().any(|row| row.requests.is_some());
+    let applies = |(figure, ..): &Column| match figure {
+        Figure::Http(_) => has_requests,
+        Figure::Traffic(BITS_IN | BITS_OUT) => !has_requests,
+        Figure::Traffic(_) => !has_requests || rows.iter().any(|row| row.get(*figure).is_some()),
+    };
+    COLUMNS.into_iter().filter(applies).collect()
 }
 
 /// Selects one page of a list, according to a query parameter.
@@ -45,13 +89,14 @@ impl<'v> Pager<'v> {
     }
 
     /// The number of rows, and the links to the adjacent pages.
-    pub fn render(&self, noun: &str) -> Markup {
+    pub fn render(&self, noun: &str) -> Html {
         let pages = self.rows.div_ceil(PAGE_ROWS);
         let step = |label: &str, page: usize| {
             let url = self.visit.url_with(&[(self.parameter, &page.to_string())]);
-            match (1..=pages).contains(&page) {
-                true => html! { a.button data-in-place href=(url) { (label) } },
-                false => html! { button type="button" disabled { (label) } },
+            if (1..=pages).contains(&page) {
+                html! { a.button data-in-place href=(url) { (label) } }
+            } else {
+                html! { button type="button" disabled { (label) } }
             }
         };
         html! {
@@ -68,6 +113,7 @@ pub struct Listing<'v, T> {
     visit: &'v Visit,
     noun: &'static str,
     pub rows: Vec<Row<T>>,
+    columns: Vec<Column>,
     pager: Pager<'v>,
     pub total: usize,
 }
@@ -81,6 +127,7 @@ impl<'v, T> Listing<'v, T> {
         text: impl Fn(&T) -> String,
     ) -> Self {
         let (total, search) = (rows.len(), visit.text("q").to_lowercase());
+        let columns = columns(&rows);
         if !visit.text("faulty").is_empty() {
             rows.retain(|row| row.tone <= Tone::Warn);
         }
@@ -90,15 +137,23 @@ impl<'v, T> Listing<'v, T> {
                 search.split_whitespace().all(|word| text.contains(word))
             });
         }
-        if let Some((index, ..)) = COLUMNS.iter().find(|(_, name, _)| *name == visit.text("sort")) {
-            let number = |row: &Row<T>| row.numbers[*index].unwrap_or(-1.0);
+        if let Some((figure, ..)) = COLUMNS.iter().find(|(_, name, _)| *name == visit.text("sort"))
+        {
+            let number = |row: &Row<T>| row.get(*figure).unwrap_or(-1.0);
             rows.sort_by(|a, b| number(b).total_cmp(&number(a)));
         }
         let pager = Pager::new(visit, "page", rows.len());
-        Listing { visit, noun, rows: pager.select(rows.into_iter()).collect(), pager, total }
+        Listing {
+            visit,
+            noun,
+            rows: pager.select(rows.into_iter()).collect(),
+            columns,
+            pager,
+            total,
+        }
     }
 
-    pub fn search(&self) -> Markup {
+    pub fn search(&self) -> Html {
         let visit = self.visit;
         html! {
             form #search .search role="search" action=(visit.path) data-instant {
@@ -114,8 +169,8 @@ impl<'v, T> Listing<'v, T> {
     }
 
     /// Renders the table and the links to other pages. `before` and `after` are the headings to the left and right of
-    /// the [`number_cells`] columns.
-    pub fn table(&self, before: &[&str], after: &[&str], rows: Markup) -> Markup {
+    /// the [`Listing::numbers`] columns.
+    pub fn table(&self, before: &[&str], after: &[&str], rows: Html) -> Html {
         let visit = self.visit;
         if self.rows.is_empty() {
             return empty(
@@ -127,9 +182,9 @@ impl<'v, T> Listing<'v, T> {
             .scroll { table.listing {
                 thead { tr {
                     (heading_cells(before))
-                    @for (index, name, label) in COLUMNS {
+                    @for &(figure, name, label) in &self.columns {
                         @let is_sorted = visit.text("sort") == name;
-                        th.number.wide[index != SESSIONS] scope="col" aria-sort=[is_sorted.then_some("descending")] {
+                        th.number.wide[figure.is_secondary()] scope="col" aria-sort=[is_sorted.then_some("descending")] {
                             @let sort = if is_sorted { "" } else { name };
                             a data-in-place href=(visit.url_with(&[("sort", sort), ("page", "")])) { (label) }
                         }
@@ -141,14 +196,16 @@ impl<'v, T> Listing<'v, T> {
             (self.pager.render(self.noun))
         }
     }
-}
 
-pub fn number_cells(numbers: &Numbers) -> Markup {
-    html! {
-        @for (index, _, label) in COLUMNS {
-            @let is_zero = numbers[index].is_none_or(|number| number == 0.0);
-            td.number.wide[index != SESSIONS].muted[is_zero].failing[index == FAILED && !is_zero] data-label=(label) {
-                (number_text(numbers[index]))
+    /// Renders a row's numeric cells.
+    pub fn numbers(&self, row: &Row<T>) -> Html {
+        html! {
+            @for &(figure, _, label) in &self.columns {
+                @let number = row.get(figure);
+                @let is_zero = number.is_none_or(|number| number == 0.0);
+                @let counts_failures = matches!(figure, Figure::Traffic(FAILED) | Figure::Http(ERRORS));
+                td.number.wide[figure.is_secondary()].muted[is_zero].failing[counts_failures && !is_zero]
+                    data-label=(label) { (number_text(number)) }
             }
         }
     }

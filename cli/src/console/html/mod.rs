@@ -4,8 +4,8 @@ pub mod graph;
 pub mod layout;
 pub mod listing;
 
-use holdfast_schema::config::Settings;
-use maud::{Markup, Render, html};
+use holdfast_schema::config::{Settings, SiteSpec};
+use maud::{Html, ToHtml, html};
 
 use super::visit::Denial;
 
@@ -29,12 +29,12 @@ impl Tone {
     }
 }
 
-pub fn badge((tone, text): (Tone, impl Render)) -> Markup {
+pub fn badge((tone, text): (Tone, impl ToHtml)) -> Html {
     html! { span.badge.(tone.class()) { (text) } }
 }
 
 /// Renders a message. Text in backticks is shown as code.
-pub fn prose(text: &str) -> Markup {
+pub fn prose(text: &str) -> Html {
     html! {
         @for (index, part) in text.split('`').enumerate() {
             @if index % 2 == 1 { code { (part) } } @else { (part) }
@@ -46,12 +46,13 @@ pub fn prose(text: &str) -> Markup {
 pub fn sentence(text: &str) -> String {
     let text = text.trim();
     let first = text.split([' ', ':', ',']).next().unwrap_or_default();
-    match !first.is_empty()
+    if !first.is_empty()
         && !first.starts_with("holdfast")
         && first.bytes().all(|byte| byte.is_ascii_lowercase())
     {
-        true => text[..1].to_ascii_uppercase() + &text[1..],
-        false => text.to_owned(),
+        text[..1].to_ascii_uppercase() + &text[1..]
+    } else {
+        text.to_owned()
     }
 }
 
@@ -62,6 +63,11 @@ pub fn count(number: usize, noun: &str) -> String {
         digits.insert(at, ',');
     }
     format!("{digits} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
+/// Lists a site's host names.
+pub fn host_list(site: &SiteSpec) -> String {
+    if site.hosts.is_empty() { "all other names".to_owned() } else { site.hosts.join(", ") }
 }
 
 /// Formats a duration in its largest unit.
@@ -76,7 +82,7 @@ pub fn span(seconds: u64) -> String {
 }
 
 /// A button that opens the review of a change.
-pub fn review_button(label: &str, url: &str, denial: &Denial) -> Markup {
+pub fn review_button(label: &str, url: &str, denial: &Denial) -> Html {
     html! {
         button.danger[label == "Remove"] type="button" data-review=(url) disabled[denial.is_some()] title=[denial] {
             (label)
@@ -85,7 +91,7 @@ pub fn review_button(label: &str, url: &str, denial: &Denial) -> Markup {
 }
 
 /// A link that looks like a button.
-pub fn link_button(label: &str, url: &str, denial: &Denial) -> Markup {
+pub fn link_button(label: &str, url: &str, denial: &Denial) -> Html {
     let is_primary = label.starts_with("New ");
     html! {
         @if denial.is_some() {
@@ -98,7 +104,7 @@ pub fn link_button(label: &str, url: &str, denial: &Denial) -> Markup {
 
 /// A titled box. Its ID derives from the title, so that the box keeps its state when other boxes are inserted before
 /// it.
-pub fn card(title: &str, actions: Markup, body: Markup) -> Markup {
+pub fn card(title: &str, actions: Html, body: Html) -> Html {
     html! {
         section.card id=(title.to_lowercase().replace(' ', "-")) {
             header { h2 { (title) } .actions { (actions) } }
@@ -108,7 +114,7 @@ pub fn card(title: &str, actions: Markup, body: Markup) -> Markup {
 }
 
 /// An edit form with Cancel and Review buttons.
-pub fn editor(action: &str, back: &str, fields: Markup) -> Markup {
+pub fn editor(action: &str, back: &str, fields: Html) -> Html {
     html! {
         form #editor method="post" action=(action) {
             (fields)
@@ -117,20 +123,20 @@ pub fn editor(action: &str, back: &str, fields: Markup) -> Markup {
     }
 }
 
-pub fn empty(title: &str, text: &str) -> Markup {
+pub fn empty(title: &str, text: &str) -> Html {
     html! { .empty { strong { (title) } p { (prose(text)) } } }
 }
 
-pub fn notice(tone: Tone, text: &str) -> Markup {
+pub fn notice(tone: Tone, text: &str) -> Html {
     html! { .notice.(tone.class()) { p { (prose(&sentence(text))) } } }
 }
 
 /// A table. A heading that begins with `>` is aligned right, and one that ends with `~` is hidden on narrow screens.
-pub fn table(headings: &[&str], rows: Markup) -> Markup {
+pub fn table(headings: &[&str], rows: Html) -> Html {
     html! { .scroll tabindex="0" { table { thead { tr { (heading_cells(headings)) } } tbody { (rows) } } } }
 }
 
-fn heading_cells(headings: &[&str]) -> Markup {
+fn heading_cells(headings: &[&str]) -> Html {
     html! {
         @for heading in headings {
             th.number[heading.starts_with('>')].wide[heading.ends_with('~')] scope="col" {
@@ -141,7 +147,7 @@ fn heading_cells(headings: &[&str]) -> Markup {
 }
 
 /// Lists the keys of a table that differ from their defaults, and the keys in `always`.
-pub fn settings<T: Settings>(settings: &T, always: &[&str]) -> Markup {
+pub fn settings<T: Settings>(settings: &T, always: &[&str]) -> Html {
     let defaults = T::default();
     let keys = T::section().keys().filter(|key| {
         let is_shown = always.contains(&key.name) || !settings.same(&defaults, key.name);
@@ -157,7 +163,7 @@ pub fn settings<T: Settings>(settings: &T, always: &[&str]) -> Markup {
 }
 
 /// A labelled text field of a query form.
-pub fn query_field(name: &str, label: &str, example: &str, value: &str) -> Markup {
+pub fn query_field(name: &str, label: &str, example: &str, value: &str) -> Html {
     html! {
         label {
             span { (label) }
@@ -168,7 +174,7 @@ pub fn query_field(name: &str, label: &str, example: &str, value: &str) -> Marku
 }
 
 /// A labelled drop-down list for a query form. Its first option, "any", has an empty value.
-pub fn query_choice(name: &str, label: &str, words: &[&str], value: &str) -> Markup {
+pub fn query_choice(name: &str, label: &str, words: &[&str], value: &str) -> Html {
     html! {
         label {
             span { (label) }

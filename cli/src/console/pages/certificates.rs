@@ -1,9 +1,9 @@
 //! Renders the stored certificates, and the form that uploads one.
 
 use holdfast_admin::{CertificateList, Route, StoredCertificate};
-use maud::{Markup, html};
+use maud::{Html, html};
 
-use crate::console::forms::plain::{ALWAYS, When};
+use crate::console::forms::plain::{ALWAYS, When, is_for_servers};
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::{
     Tone, badge, editor, empty, link_button, prose, review_button, span, table,
@@ -17,16 +17,15 @@ const SHOWN_NAMES: usize = 3;
 pub async fn list(visit: &Visit) -> Result<Page, Problem> {
     let mut certificates = visit.get::<CertificateList>("/v1/certificates").await?.certificates;
     certificates.sort_by_key(|certificate| certificate.expires_in_s);
-    let rows = html! { @for certificate in &certificates { (row(visit, certificate)) } };
     let body = html! {
         section #list .card {
             @if certificates.is_empty() {
                 (empty(
                     "No certificates yet",
-                    "Upload one for an https listener, or obtain one with ACME.",
+                    "Upload one for a site, or obtain one with ACME.",
                 ))
             } @else {
-                (table(&["Certificate", "State", "Expires", "Names~", "Issuer~", "Used by~", ""], rows))
+                (listing(visit, &certificates))
             }
         }
     };
@@ -40,7 +39,12 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
     )))
 }
 
-fn some(names: &[String]) -> Markup {
+pub fn listing(visit: &Visit, certificates: &[StoredCertificate]) -> Html {
+    let rows = html! { @for certificate in certificates { (row(visit, certificate)) } };
+    table(&["Certificate", "State", "Expires", "Names~", "Issuer~", "Used by~", ""], rows)
+}
+
+pub fn some(names: &[String]) -> Html {
     html! {
         (names[..names.len().min(SHOWN_NAMES)].join(", "))
         @if names.len() > SHOWN_NAMES { " and " (names.len() - SHOWN_NAMES) " more" }
@@ -48,18 +52,23 @@ fn some(names: &[String]) -> Markup {
     }
 }
 
-fn row(visit: &Visit, certificate: &StoredCertificate) -> Markup {
-    let tone = match certificate.state.as_str() {
+pub fn tone(certificate: &StoredCertificate) -> Tone {
+    match certificate.state.as_str() {
         "valid" | "renewing" => Tone::Good,
         "expired" | "failing" => Tone::Bad,
         _ => Tone::Warn,
-    };
-    let fields = [("name", certificate.name.as_str()), ("type", &certificate.kind)];
+    }
+}
+
+fn row(visit: &Visit, certificate: &StoredCertificate) -> Html {
+    let is_for_clients = certificate.kind == "uploaded" && !is_for_servers(certificate);
+    let kind = if is_for_clients { "client" } else { &certificate.kind };
+    let fields = [("name", certificate.name.as_str()), ("type", kind)];
     html! {
         tr id={ "certificate-" (certificate.name) } {
-            th scope="row" { (certificate.name) span.tag { (certificate.kind) } }
+            th scope="row" { (certificate.name) span.tag { (kind) } }
             td {
-                (badge((tone, &certificate.state)))
+                (badge((tone(certificate), &certificate.state)))
                 @for problem in &certificate.problems {
                     p.reason { (prose(problem)) }
                 }
@@ -97,11 +106,12 @@ pub fn upload(visit: &Visit) -> Result<Page, Problem> {
     let types = [
         ("uploaded", "Server certificate from files"),
         ("acme", "Server certificate from ACME"),
+        ("client", "Client certificate for backends"),
         ("ca", "Trusted CA"),
     ];
     let fields = html! {
         section.card {
-            @if name.is_empty() { (ALWAYS.input("text", ["name", "Name", "Listeners and groups use this name."], "")) }
+            @if name.is_empty() { (ALWAYS.input("text", ["name", "Name", "Sites, listeners and groups use this name."], "")) }
             (ALWAYS.choice(["type", "Type", ""], &types, visit.text("type")))
             (When(&[("type", &["acme"])]).input("text", ["hosts", "Host names", ""], "example.com, www.example.com"))
             (ALWAYS.certificate())

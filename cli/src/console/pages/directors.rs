@@ -2,17 +2,18 @@
 
 use holdfast_admin::{ClusterStatus, DrainStatus, NodeStatus, ProxyCondition, ProxyStatus, Route};
 use holdfast_schema::cluster::MemberState;
-use maud::{Markup, html};
+use maud::{Html, html};
 
+use super::events;
 use crate::console::html::graph::colour;
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::{Tone, badge, card, count, empty, review_button, sentence, table};
 use crate::console::problem::Problem;
-use crate::console::view::{BITS_IN, BITS_OUT, Handover, OPENED, SESSIONS, director_state};
+use crate::console::view::{BITS_IN, BITS_OUT, OPENED, SESSIONS};
 use crate::console::visit::{Visit, url};
 use crate::describe::number_text;
+use crate::describe::progress::{drain_activity, switch_off_advice};
 use crate::describe::router_cells;
-use crate::operations::problems::{drain_activity, switch_off_advice};
 
 const DRAIN_STEPS: [&str; 9] = [
     "waiting",
@@ -36,6 +37,7 @@ pub fn page(visit: &Visit) -> Result<Page, Problem> {
             tr {
                 th scope="row" { (node.name) }
                 td { (node.address) }
+                td { (node.version.as_deref().unwrap_or("-")) }
                 td { (node.announcement.map_or("-", |state| state.label())) }
                 td.wide { (node.lips.join(", ")) }
                 td.number { @match node.revision { Some(revision) => { (revision) } None => "-", } }
@@ -47,15 +49,16 @@ pub fn page(visit: &Visit) -> Result<Page, Problem> {
             }
         }
     };
-    let proxies = match cluster.proxies.is_empty() {
-        true => empty(
+    let proxies = if cluster.proxies.is_empty() {
+        empty(
             "No proxies",
             "Proxies serve http, https and tls listeners. `holdfast proxy add` enrols one.",
-        ),
-        false => table(
+        )
+    } else {
+        table(
             &["Proxy", "State", "Address~", "Machine of~", "Version~", ">Connections", ""],
             html! { @for proxy in &cluster.proxies { (proxy_row(visit, proxy)) } },
-        ),
+        )
     };
     let body = html! {
         (cards(visit, cluster))
@@ -63,7 +66,7 @@ pub fn page(visit: &Visit) -> Result<Page, Problem> {
             "Membership",
             html! { @if let Some(p) = &cluster.placement { span.muted { "Session copies: " (p.copies) } } },
             table(
-                &["Director", "Address", "Routes", "LIPs~", ">Revision", ">Votes~", ">Groups~", "Domain~", ">Drops/s~"],
+                &["Director", "Address", "Version", "Routes", "LIPs~", ">Revision", ">Votes~", ">Groups~", "Domain~", ">Drops/s~"],
                 members,
             ),
         ))
@@ -101,7 +104,7 @@ pub fn page(visit: &Visit) -> Result<Page, Problem> {
     Ok(Page::new("/directors", "Directors", Refresh::Live, body).summary(summary))
 }
 
-pub fn cards(visit: &Visit, cluster: &ClusterStatus) -> Markup {
+pub fn cards(visit: &Visit, cluster: &ClusterStatus) -> Html {
     html! {
         #directors {
             @for (index, node) in cluster.nodes.iter().enumerate() { (director(visit, cluster, node, index)) }
@@ -109,14 +112,19 @@ pub fn cards(visit: &Visit, cluster: &ClusterStatus) -> Markup {
     }
 }
 
-fn director(visit: &Visit, cluster: &ClusterStatus, node: &NodeStatus, index: usize) -> Markup {
+fn director(visit: &Visit, cluster: &ClusterStatus, node: &NodeStatus, index: usize) -> Html {
     let view = &visit.view;
     let is_silent = view.failure.is_some()
+        && node.state != MemberState::Drained
         && view.status.as_ref().is_some_and(|status| status.director == node.name);
-    let state = if is_silent { (Tone::Bad, "no response") } else { director_state(node) };
+    let state =
+        if is_silent { (Tone::Bad, "no response".to_owned()) } else { view.director_state(node) };
     let numbers =
         view.rates.directors.get(&node.name).filter(|_| node.up).copied().unwrap_or_default();
     let throughput = numbers[BITS_IN].zip(numbers[BITS_OUT]).map(|(a, b)| a + b);
+    let mut failures = cluster.unprotected.iter().filter(|entry| entry.is_failure);
+    let is_unprotected =
+        state.1 != "unprotected" && failures.any(|entry| entry.directors.contains(&node.name));
     let (label, action, route) = match node.state {
         MemberState::Draining | MemberState::Drained => {
             ("Undrain", "/review/undrain-director", Route::UndrainNode)
@@ -130,9 +138,7 @@ fn director(visit: &Visit, cluster: &ClusterStatus, node: &NodeStatus, index: us
             header {
                 h2.swatch.(colour(index)) { (node.name) }
                 (badge(state))
-                @if cluster.unprotected.iter().any(|entry| entry.is_failure && entry.directors.contains(&node.name)) {
-                    (badge((Tone::Bad, "unprotected")))
-                }
+                @if is_unprotected { (badge((Tone::Bad, "unprotected"))) }
                 @if cluster.leader.as_ref() == Some(&node.name) && node.up { span.muted { "leader" } }
                 .actions {
                     @if node.up { (review_button(label, &url(action, &[("name", &node.name)]), &visit.denial(route))) }
@@ -152,7 +158,7 @@ fn director(visit: &Visit, cluster: &ClusterStatus, node: &NodeStatus, index: us
             @if let Some(drain) = view.drains.get(&node.name).filter(|_| node.state == MemberState::Draining) {
                 (progress(drain))
             }
-            @if let Some(handover) = view.handovers.get(&node.name) { p.note.handover { (handover_text(handover)) } }
+            (events::account(view.events.as_deref(), &node.name))
             @if node.up && node.state == MemberState::Drained {
                 p.note { (switch_off_advice(cluster, &node.name)) "." }
             }
@@ -160,25 +166,12 @@ fn director(visit: &Visit, cluster: &ClusterStatus, node: &NodeStatus, index: us
     }
 }
 
-fn progress(drain: &DrainStatus) -> Markup {
+fn progress(drain: &DrainStatus) -> Html {
     let step = DRAIN_STEPS.iter().position(|step| *step == drain.step).unwrap_or(0) + 1;
     html! {
         progress value=(step) max=(DRAIN_STEPS.len()) aria-label="Progress of the drain" {}
         p.note { (sentence(drain_activity(&drain.step))) "; " (count(drain.owned as usize, "session")) " left." }
         @for note in &drain.notes { p.note { (sentence(note)) } }
-    }
-}
-
-fn handover_text(handover: &Handover) -> String {
-    let gains: Vec<String> =
-        handover.gains.iter().map(|(name, gain)| format!("{name} +{gain}")).collect();
-    let had = format!("It had {}.", count(handover.had as usize, "session"));
-    if handover.had == 0 {
-        had
-    } else if gains.is_empty() {
-        format!("{had} Replicated sessions move with their next packet.")
-    } else {
-        format!("{had} Since then: {}.", gains.join(", "))
     }
 }
 
@@ -191,7 +184,7 @@ pub fn proxy_tone(proxy: &ProxyStatus) -> Tone {
     }
 }
 
-fn proxy_row(visit: &Visit, proxy: &ProxyStatus) -> Markup {
+fn proxy_row(visit: &Visit, proxy: &ProxyStatus) -> Html {
     let (label, action, route) = match proxy.state {
         ProxyCondition::Draining | ProxyCondition::Drained => {
             ("Undrain", "/review/undrain-proxy", Route::UndrainProxy)

@@ -1,10 +1,11 @@
-//! Renders the forms that create or change a listener, rule, group, backend or discovery source.
+//! Renders the forms that create or change a site, listener, rule, group, backend or discovery source.
 
 use holdfast_admin::Route;
 use holdfast_schema::cluster::is_owned;
 use holdfast_schema::config::HealthSpec;
-use maud::{Markup, html};
+use maud::{Html, html};
 
+use super::sites;
 use crate::console::changes::{find, rule_index};
 use crate::console::forms::fields::Fieldset;
 use crate::console::forms::{HEALTH_PREFIX, OWN_PREFIX, Table};
@@ -30,9 +31,18 @@ pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
             let back = if is_new { "/listeners".to_owned() } else { child("/listeners", name) };
             ("/listeners", back, own(Fieldset::of(OWN_PREFIX, listener)))
         }
+        "site" => {
+            let site = sites::find(spec, name)?;
+            ("/sites", child("/sites", name), own(Fieldset::of(OWN_PREFIX, Some(&site))))
+        }
         "rule" => {
-            let listener = find(&spec.listeners, "listener", visit.text("listener"))?;
-            let rules = &listener.options.http.rules;
+            let (section, owner, rules) = match visit.text("site") {
+                "" => {
+                    let listener = find(&spec.listeners, "listener", visit.text("listener"))?;
+                    ("/listeners", listener.name.as_str(), &listener.options.http.rules)
+                }
+                site => ("/sites", site, &sites::find(spec, site)?.http.rules),
+            };
             let index = rule_index(&visit.parameters, rules)?;
             let original =
                 from.parse().ok().and_then(|position: usize| rules.get(position.checked_sub(1)?));
@@ -40,7 +50,7 @@ pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
                 (position(index.unwrap_or(rules.len()) + 1, rules.len() + usize::from(is_new)))
                 (own(Fieldset::of(OWN_PREFIX, index.map(|index| &rules[index]).or(original))))
             };
-            ("/listeners", child("/listeners", &listener.name), fields)
+            (section, child(section, owner), fields)
         }
         "group" => {
             let group = existing(&spec.groups, kind, shown)?;
@@ -61,7 +71,7 @@ pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
             let fields = html! {
                 (own(Fieldset::of(OWN_PREFIX, backend))) (overrides.render("Overrides of the group's health check"))
             };
-            ("/groups", child("/groups", &group.name), fields)
+            ("/groups", visit.page_of_group(), fields)
         }
         "source" => {
             let source = existing(&group()?.discovery, kind, shown)?;
@@ -77,7 +87,8 @@ pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
             footer { a.button href=(back) { "Cancel" } button.primary { "Review" } }
         }
     };
-    let owner = [visit.text("listener"), visit.text("group")].concat();
+    let owner = ["listener", "group", "site"].map(|field| visit.text(field));
+    let owner = owner.into_iter().find(|name| !name.is_empty()).unwrap_or_default();
     let title = if is_new {
         format!("New {kind}")
     } else {
@@ -86,7 +97,7 @@ pub async fn page(visit: &Visit, kind: &str) -> Result<Page, Problem> {
     let title = if owner.is_empty() { title } else { format!("{title} of {owner}") };
     let summary = html! { "An empty field has its default. Nothing changes before you have reviewed the difference." };
     let duplicate = html! {
-        @if !name.is_empty() { (link_button("Duplicate", &visit.url_with(&[("name", ""), ("from", name)]), &None)) }
+        @if !name.is_empty() && kind != "site" { (link_button("Duplicate", &visit.url_with(&[("name", ""), ("from", name)]), &None)) }
     };
     Ok(Page::new(section, title, Refresh::Never, body).summary(summary).actions(duplicate))
 }
@@ -100,7 +111,7 @@ fn existing<'i, T: Table>(
     (!name.is_empty()).then(|| find(items, kind, name)).transpose()
 }
 
-fn position(position: usize, last: usize) -> Markup {
+fn position(position: usize, last: usize) -> Html {
     html! {
         section.card { .field {
             label for="position" { "Position" }

@@ -2,7 +2,7 @@
 
 use holdfast_admin::{Event, EventList};
 use holdfast_schema::cluster::name_list;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::listing::Pager;
@@ -11,21 +11,37 @@ use crate::console::problem::Problem;
 use crate::console::visit::Visit;
 use crate::describe::history::time_text;
 
-pub fn entries<'e>(events: impl Iterator<Item = &'e Event>) -> Markup {
+fn details(event: &Event) -> Html {
+    html! {
+        p.help {
+            (time_text(event.time_s).unwrap_or_default()) " UTC, "
+            @if let Some(author) = &event.author { "by " (author) " on " } @else { "seen by " }
+            (name_list(event.directors.iter().map(String::as_str)))
+            @if let Some(reason) = &event.reason { ": " (reason) }
+        }
+    }
+}
+
+/// The account of a director's latest failover, if it has had one.
+pub fn account(list: Option<&EventList>, director: &str) -> Html {
+    html! {
+        @if let Some(event) = list.and_then(|list| list.failovers.get(director)) {
+            div.account { p { (sentence(&event.text)) } (details(event)) }
+        }
+    }
+}
+
+pub fn entries<'e>(events: impl Iterator<Item = &'e Event>) -> Html {
     let events = Vec::from_iter(events);
     html! {
-        @if events.is_empty() { (empty("No events yet", "Failures and recoveries appear here.")) }
+        @if events.is_empty() { (empty("No events yet", "Failures, recoveries and changes appear here.")) }
         ul.entries {
             @for event in events {
                 li {
                     span.dot.bad[event.is_failure].good[!event.is_failure] {}
                     div {
                         p { (sentence(&event.text)) }
-                        p.help {
-                            (time_text(event.time_s).unwrap_or_default()) " UTC, seen by "
-                            (name_list(event.directors.iter().map(String::as_str)))
-                            @if let Some(reason) = &event.reason { ": " (reason) }
-                        }
+                        (details(event))
                     }
                 }
             }
@@ -34,12 +50,12 @@ pub fn entries<'e>(events: impl Iterator<Item = &'e Event>) -> Markup {
 }
 
 pub async fn page(visit: &Visit) -> Result<Page, Problem> {
-    let EventList { events, missing } = visit.get("/v1/events?limit=1000").await?;
+    let EventList { events, missing, .. } = visit.get("/v1/events?limit=1000").await?;
     let pager = Pager::new(visit, "page", events.len());
     let body = html! {
         @for (name, reason) in missing { (notice(Tone::Warn, &format!("the events of {name} are missing: {reason}"))) }
         section #list .card { (entries(pager.select(events.iter()))) (pager.render("event")) }
     };
-    let summary = html! { "The failures and recoveries that the directors had recorded when this page was opened." };
+    let summary = html! { "The failures, recoveries and changes that the directors had recorded when this page was opened." };
     Ok(Page::new("/events", "Events", Refresh::Never, body).summary(summary))
 }

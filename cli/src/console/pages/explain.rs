@@ -4,7 +4,7 @@ use holdfast_admin::{ExplainQuery, Explanation, Route};
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::proxy::RequestQuery;
 use hyper::Method;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::{Tone, card, empty, notice, prose, query_choice, query_field};
@@ -40,7 +40,7 @@ pub async fn page(visit: &Visit) -> Result<Page, Problem> {
     Ok(Page::new("/explain", "Explain", Refresh::Never, body).summary(summary))
 }
 
-async fn connection(visit: &Visit) -> Result<Markup, Problem> {
+async fn connection(visit: &Visit) -> Result<Html, Problem> {
     let client = visit
         .parameters
         .parse("client")?
@@ -69,7 +69,7 @@ async fn connection(visit: &Visit) -> Result<Markup, Problem> {
     })
 }
 
-async fn http_request(visit: &Visit, url: &str) -> Result<Markup, Problem> {
+async fn http_request(visit: &Visit, url: &str) -> Result<Html, Problem> {
     let (client, vip) = (visit.parameters.parse("client")?, visit.parameters.parse("vip")?);
     let query =
         RequestQuery { url: url.to_owned(), method: None, headers: Vec::new(), client, vip };

@@ -2,14 +2,14 @@
 
 use std::collections::HashMap;
 
-use holdfast_admin::{Route, SourceList};
+use holdfast_admin::{HttpCounts, Route, SourceList};
 use holdfast_schema::config::{ClusterSpec, GroupSpec};
-use maud::{Markup, html};
+use maud::{Html, html};
 
-use super::backends::{self, Scope, Traffic, backend_state};
+use super::backends::{self, Scope, Traffic};
 use super::listeners::{links, owner_tag};
 use crate::console::html::layout::{Page, Refresh};
-use crate::console::html::listing::{Listing, Row, number_cells};
+use crate::console::html::listing::{Listing, Row};
 use crate::console::html::{Tone, badge, card, empty, link_button, review_button, settings, table};
 use crate::console::problem::Problem;
 use crate::console::visit::{Visit, child, url};
@@ -18,14 +18,15 @@ use crate::operations::rates::{Numbers, add};
 
 /// The backends of a group.
 #[derive(Clone, Copy, Default)]
-struct Tally {
+pub struct Tally {
     all: usize,
     serving: usize,
     numbers: Numbers,
+    requests: Option<HttpCounts>,
 }
 
 impl Tally {
-    fn state(&self) -> (Tone, String) {
+    pub fn state(&self) -> (Tone, String) {
         let tone = match self.serving {
             _ if self.all == 0 => return (Tone::Idle, "empty".to_owned()),
             0 => Tone::Bad,
@@ -36,14 +37,21 @@ impl Tally {
     }
 }
 
-fn tallies<'v>(visit: &'v Visit, spec: &ClusterSpec) -> Result<HashMap<&'v str, Tally>, Problem> {
+pub fn tallies<'v>(
+    visit: &'v Visit,
+    spec: &ClusterSpec,
+) -> Result<HashMap<&'v str, Tally>, Problem> {
     let (cluster, mut tallies) = (visit.cluster()?, HashMap::<&str, Tally>::new());
     let traffic = Traffic::new(&visit.view, cluster, spec);
     for backend in &cluster.backends {
         let tally = tallies.entry(&backend.group).or_default();
         tally.all += 1;
-        tally.serving += usize::from(backend_state(backend).0 == Tone::Good);
-        add(&mut tally.numbers, traffic.of(backend));
+        let row = traffic.of(backend);
+        tally.serving += usize::from(row.tone == Tone::Good);
+        add(&mut tally.numbers, row.numbers);
+        tally.requests = row
+            .requests
+            .map(|own| own.combine(tally.requests.unwrap_or_default(), u64::saturating_add));
     }
     Ok(tallies)
 }
@@ -51,9 +59,10 @@ fn tallies<'v>(visit: &'v Visit, spec: &ClusterSpec) -> Result<HashMap<&'v str, 
 /// The listeners of each group.
 fn users(spec: &ClusterSpec) -> HashMap<&str, Vec<&str>> {
     let mut users: HashMap<&str, Vec<&str>> = HashMap::new();
-    for listener in &spec.listeners {
-        for group in listener.groups() {
-            users.entry(group).or_default().push(&listener.name);
+    for (group, listener) in spec.group_uses() {
+        let listeners = users.entry(group).or_default();
+        if !listeners.contains(&listener.name.as_str()) {
+            listeners.push(&listener.name);
         }
     }
     users
@@ -64,19 +73,25 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
     let (tallies, users) = (tallies(visit, &config.spec)?, users(&config.spec));
     let rows = config.spec.groups.iter().map(|group| {
         let tally = tallies.get(group.name.as_str()).copied().unwrap_or_default();
-        Row { item: (group, tally), tone: tally.state().0, numbers: tally.numbers }
+        Row {
+            item: (group, tally),
+            tone: tally.state().0,
+            numbers: tally.numbers,
+            requests: tally.requests,
+        }
     });
     let mut rows: Vec<_> = rows.collect();
     rows.sort_by(|a, b| a.item.0.name.cmp(&b.item.0.name));
     let listing = Listing::new(visit, "group", rows, |(group, _)| group.name.clone());
     let rows = html! {
-        @for Row { item: (group, tally), numbers, .. } in &listing.rows {
+        @for row in &listing.rows {
+            @let (group, tally) = row.item;
             tr id={ "group-" (group.name) } {
                 th scope="row" { a href=(child("/groups", &group.name)) { (group.name) } }
                 td { (badge(tally.state())) }
                 td.wide title=(diff::health(&group.health)) { (group.health.check.kind.word()) }
                 td.wide { (links("/listeners", users.get(group.name.as_str()).map_or(&[][..], Vec::as_slice))) }
-                (number_cells(numbers))
+                (listing.numbers(row))
             }
         }
     };
@@ -91,7 +106,8 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
         }
     };
     let page = Page::new("/groups", "Groups", Refresh::Live, body);
-    let page = page.summary(html! { "The sets of backends that listeners send their traffic to." });
+    let page = page
+        .summary(html! { "The sets of backends that sites and listeners send their traffic to." });
     Ok(page.actions(link_button("New group", "/edit/group", &visit.denial(Route::PutGroup))))
 }
 
@@ -105,7 +121,6 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
         .ok_or_else(|| Problem::missing("group", name))?;
     let body = html! {
         (backends::section(visit, spec, Scope::Group(group))?)
-        (super::requests::section(visit, |kind, of| kind == "backend" && of == name))
         #reports {
             (card(
                 "Health check",
@@ -116,9 +131,12 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
         }
         (sources(visit, group).await)
     };
+    let sites = spec.sites.iter().filter(|site| site.groups().any(|group| group == name));
+    let sites = Vec::from_iter(sites.map(|site| site.name.as_str()));
     let summary = html! {
         (badge(tallies(visit, spec)?.get(name).copied().unwrap_or_default().state()))
-        (owner_tag(name)) "Listeners: " (links("/listeners", users(spec).get(name).map_or(&[][..], Vec::as_slice)))
+        (owner_tag(name)) @if !sites.is_empty() { "Sites: " (links("/sites", &sites)) ". " }
+        "Listeners: " (links("/listeners", users(spec).get(name).map_or(&[][..], Vec::as_slice)))
     };
     let denial = |route| visit.item_denial(name, route);
     let actions = html! {
@@ -131,7 +149,7 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
     Ok(Page::new("/groups", name, Refresh::Live, body).summary(summary).actions(actions))
 }
 
-async fn sources(visit: &Visit, group: &GroupSpec) -> Markup {
+pub async fn sources(visit: &Visit, group: &GroupSpec) -> Html {
     let denial = visit.item_denial(&group.name, Route::PutGroup);
     let add = link_button("Add source", &url("/edit/source", &[("group", &group.name)]), &denial);
     if group.discovery.is_empty() {

@@ -2,7 +2,7 @@
 
 use holdfast_admin::{ConfigDocument, RevisionList, Route};
 use holdfast_schema::cluster::RevisionInfo;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::console::changes::differences;
 use crate::console::html::layout::{Page, Refresh};
@@ -12,9 +12,9 @@ use crate::console::visit::{Visit, url};
 use crate::describe::history::{message_text, notes_text, time_text, user_text};
 use crate::diff;
 
-fn rollback_button(visit: &Visit, label: &str, revision: u64) -> Markup {
+fn rollback_button(visit: &Visit, revision: u64) -> Html {
     review_button(
-        label,
+        "Roll back to this",
         &url("/review/rollback", &[("revision", &revision.to_string())]),
         &visit.denial(Route::Rollback),
     )
@@ -36,7 +36,7 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
                         @if index == 0 {
                             (badge((Tone::Good, "current")))
                         } @else {
-                            (rollback_button(visit, "Roll back to this", info.revision))
+                            (rollback_button(visit, info.revision))
                         }
                     }
                 }
@@ -89,15 +89,12 @@ pub async fn one(visit: &Visit, revision: &str) -> Result<Page, Problem> {
     };
     let body = html! {
         (card("Description", html! {}, facts))
-        (card(if previous.is_some() { "Difference" } else { "Contents" }, html! {}, match changes.is_empty() {
-            true => empty("No difference", "The revision changes no setting that your role can read."),
-            false => html! { .text { (differences(&changes)) } },
-        }))
+        (card(if previous.is_some() { "Difference" } else { "Contents" }, html! {}, if changes.is_empty() { empty("No difference", "The revision changes no setting that your role can read.") } else { html! { .text { (differences(&changes)) } } }))
     };
-    let actions = match (index, previous) {
-        (0, Some(previous)) => rollback_button(visit, "Undo this change", previous.revision),
-        (0, None) => html! {},
-        _ => rollback_button(visit, "Roll back to this", info.revision),
+    let undo = url("/review/undo", &[("revision", &info.revision.to_string())]);
+    let actions = html! {
+        @if previous.is_some() { (review_button("Undo this change", &undo, &visit.denial(Route::Rollback))) }
+        @if index > 0 { (rollback_button(visit, info.revision)) }
     };
     Ok(Page::new("/history", format!("Revision {}", info.revision), Refresh::Never, body)
         .actions(actions))

@@ -1,52 +1,68 @@
 //! Renders the list of listeners, and the page of one listener.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use holdfast_admin::{ListenerStatus, Route, SynStatus};
+use holdfast_admin::{ListenerStatus, Route, SynStatus, Verdict};
 use holdfast_schema::cluster::ServiceName;
-use holdfast_schema::config::{ListenerSpec, bypassed_rules, shadowed_rules};
-use maud::{Markup, html};
+use holdfast_schema::config::{ClusterSpec, Fronts, ListenerSpec};
+use maud::{Html, html};
 
-use super::{backends, requests};
-use crate::console::changes::rule_version;
+use super::{backends, requests, rules};
 use crate::console::html::layout::{Page, Refresh};
-use crate::console::html::listing::{Listing, Pager, Row, number_cells};
+use crate::console::html::listing::{Listing, Row};
 use crate::console::html::{
-    Tone, badge, card, empty, graph, link_button, notice, prose, review_button, settings, table,
+    Tone, badge, card, empty, graph, link_button, notice, review_button, settings, table,
 };
 use crate::console::problem::Problem;
-use crate::console::view::Point;
+use crate::console::view::{Point, verdict_state};
 use crate::console::visit::{Visit, child, url};
-use crate::describe::rule::sentence;
 use crate::describe::syn_floods;
-use crate::operations::problems::http_errors;
+use crate::operations::problems::{listener_verdicts, verdict_text};
 
 /// The number of groups that are shown in a listener's row. The rest appear as a count.
 const MAX_GROUPS: usize = 3;
 
-fn problem(visit: &Visit, status: Option<&ListenerStatus>) -> Option<String> {
-    status?.problem.clone().or_else(|| http_errors(visit.view.cluster()?, &status?.name))
+fn state(status: Option<&ListenerStatus>, verdict: Option<&Verdict>) -> (Tone, &'static str) {
+    let state = verdict_state(verdict);
+    match status.filter(|_| state.0 != Tone::Bad) {
+        Some(status) if status.served_by_backups => (Tone::Warn, "on backups"),
+        status => status.and_then(syn_floods::state).map_or(state, |state| (Tone::Warn, state)),
+    }
 }
 
-fn state(visit: &Visit, status: Option<&ListenerStatus>) -> (Tone, &'static str) {
-    match status {
-        None => (Tone::Idle, "unknown"),
-        Some(status) if status.problem.is_some() => (Tone::Bad, "down"),
-        _ if problem(visit, status).is_some() => (Tone::Bad, "failing"),
-        Some(status) if status.served_by_backups => (Tone::Warn, "on backups"),
-        Some(status) => {
-            syn_floods::state(status).map_or((Tone::Good, "serving"), |state| (Tone::Warn, state))
+/// Explains a verdict other than `served`.
+pub fn verdict_notice(verdict: Option<&Verdict>) -> Html {
+    let failing = verdict.filter(|_| verdict_state(verdict).0 == Tone::Bad);
+    html! { #problem { @if let Some(verdict) = failing { (notice(Tone::Bad, &verdict_text(verdict))) } } }
+}
+
+/// The groups of each listener, including those of its sites.
+pub struct Groups<'s>(HashMap<&'s str, Vec<&'s str>>);
+
+impl<'s> Groups<'s> {
+    pub fn new(spec: &'s ClusterSpec) -> Groups<'s> {
+        let mut groups: HashMap<&str, Vec<&str>> = HashMap::new();
+        let mut seen = HashSet::new();
+        for (group, listener) in spec.group_uses() {
+            if seen.insert((group, &listener.name)) {
+                groups.entry(&listener.name).or_default().push(group);
+            }
         }
+        Groups(groups)
+    }
+
+    pub fn of(&self, listener: &ListenerSpec) -> &[&'s str] {
+        self.0.get(listener.name.as_str()).map_or(&[], Vec::as_slice)
     }
 }
 
 /// Names the owner of a listener or group that belongs to a service.
-pub fn owner_tag(item: &str) -> Markup {
+pub fn owner_tag(item: &str) -> Html {
     html! { @if let Some(service) = ServiceName::of(item) { span.tag { "owner " (service.owner) } } }
 }
 
 /// Renders links to the first `MAX_GROUPS` of `names`, followed by the number of remaining names.
-pub fn links(path: &str, names: &[&str]) -> Markup {
+pub fn links(path: &str, names: &[&str]) -> Html {
     html! {
         @for (index, name) in names.iter().take(MAX_GROUPS).enumerate() {
             @if index > 0 { ", " } a href=(child(path, name)) { (name) }
@@ -65,34 +81,39 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
         .flatten()
         .map(|status| (status.name.as_str(), status))
         .collect();
+    let verdicts = listener_verdicts(visit.cluster()?);
     let rows = config.spec.listeners.iter().map(|listener| {
-        let status = statuses.get(listener.name.as_str()).copied();
+        let name = listener.name.as_str();
+        let state = state(statuses.get(name).copied(), verdicts.get(name).copied());
         Row {
-            item: (listener, status),
-            tone: state(visit, status).0,
+            item: (listener, state),
+            tone: state.0,
             numbers: visit.view.rates.listeners.get(&listener.name),
+            requests: None,
         }
     });
+    let groups = Groups::new(&config.spec);
     let mut rows: Vec<_> = rows.collect();
     rows.sort_by(|a, b| a.item.0.name.cmp(&b.item.0.name));
     let listing = Listing::new(visit, "listener", rows, |(l, _)| {
         let hosts =
             Vec::from_iter(l.options.http.rules.iter().map(|rule| rule.hosts.join(" "))).join(" ");
-        format!("{} {} {} {} {hosts}", l.name, l.protocol, l.front(), l.groups().join(" "))
+        format!("{} {} {} {} {hosts}", l.name, l.protocol, l.front(), groups.of(l).join(" "))
     });
     let rows = html! {
-        @for Row { item: (listener, status), numbers, .. } in &listing.rows {
+        @for row in &listing.rows {
+            @let (listener, state) = &row.item;
             tr id={ "listener-" (listener.name) } {
                 th scope="row" { a href=(child("/listeners", &listener.name)) { (listener.name) } }
                 td {
-                    (badge(state(visit, *status)))
-                    @if let Some(problem) = problem(visit, *status) {
-                        p.reason { (problem) }
+                    (badge(*state))
+                    @if let Some(cause) = verdicts.get(listener.name.as_str()).and_then(|v| v.explanation.as_ref()) {
+                        p.reason { (cause) }
                     }
                 }
                 td { span.tag { (listener.protocol.word()) } (listener.front()) }
-                td.wide { (links("/groups", &listener.groups())) }
-                (number_cells(numbers))
+                td.wide { (links("/groups", groups.of(listener))) }
+                (listing.numbers(row))
             }
         }
     };
@@ -127,17 +148,25 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
         .find(|l| l.name == name)
         .ok_or_else(|| Problem::missing("listener", name))?;
     let status = visit.cluster()?.listeners.iter().flatten().find(|status| status.name == name);
+    let verdict = listener_verdicts(visit.cluster()?).remove(name);
     visit.view.display(name);
     let numbers =
         |point: &Point| point.listeners.get(name).copied().unwrap_or(point.other_listeners);
-    let groups = listener.groups();
+    let groups = Groups::new(&config.spec);
+    let groups = groups.of(listener);
+    let fronts = Fronts::of(&config.spec);
+    let sites = config.spec.sites.iter();
+    let sites = sites.filter(|site| {
+        fronts.serving(site).chain(fronts.redirecting(site)).any(|l| l.name == name)
+    });
+    let sites = Vec::from_iter(sites.map(|site| site.name.as_str()));
     let body = html! {
-        #problem { @if let Some(problem) = problem(visit, status) { (notice(Tone::Bad, &problem)) } }
+        (verdict_notice(verdict))
         @if let Some(syns) = status.and_then(|s| s.syns.as_ref()) { (syn_defence(syns)) }
         (graph::traffic(&visit.view, None, &numbers))
-        (requests::section(visit, |kind, of| if kind == "backend" { groups.contains(&of) } else { of == name }))
-        @if !groups.is_empty() { (backends::section(visit, &config.spec, backends::Scope::Groups(&groups))?) }
-        @if listener.protocol.is_proxied() { (rules(visit, listener)) }
+        (requests::section(visit, |_, item| requests::belongs_to(item, name)))
+        @if !groups.is_empty() { (backends::section(visit, &config.spec, backends::Scope::Groups(groups))?) }
+        @if listener.protocol.is_proxied() { (rules::section(visit, ("listener", name), &listener.options.http.rules)) }
         (card(
             "Settings",
             html! {},
@@ -155,13 +184,14 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
         ))
     };
     let summary = html! {
-        (badge(state(visit, status))) (owner_tag(name)) span.tag { (listener.protocol.word()) } (listener.front())
-        @if !groups.is_empty() { " to " (links("/groups", &groups)) }
+        (badge(state(status, verdict))) (owner_tag(name)) span.tag { (listener.protocol.word()) } (listener.front())
+        @if !groups.is_empty() { " to " (links("/groups", groups)) }
+        @if !sites.is_empty() { ". Sites: " (links("/sites", &sites)) }
     };
     Ok(Page::new("/listeners", name, Refresh::Live, body).summary(summary).actions(actions))
 }
 
-fn syn_defence(syns: &SynStatus) -> Markup {
+fn syn_defence(syns: &SynStatus) -> Html {
     let [defence, numbers @ ..] = syn_floods::cells(syns);
     let row = html! { tr { td { (defence) } @for number in &numbers { td.number { (number) } } } };
     let headings = ["Defence", ">SYN flood", ">Sent", ">Accepted", ">Rejected"];
@@ -177,47 +207,4 @@ fn syn_defence(syns: &SynStatus) -> Markup {
 /// The listener's address as a filter for the session list. The port is omitted if the listener has the key `ports`.
 fn vip_filter(listener: &ListenerSpec) -> String {
     if listener.options.ports.is_some() { listener.vip.to_string() } else { listener.front() }
-}
-
-fn rules(visit: &Visit, listener: &ListenerSpec) -> Markup {
-    let (rules, denial) = (&listener.options.http.rules, visit.denial(Route::PutListener));
-    let pager = Pager::new(visit, "rules", rules.len());
-    let [shadowed, bypassed] =
-        [shadowed_rules, bypassed_rules].map(|find| HashMap::<_, _>::from_iter(find(rules)));
-    let rows = html! {
-        @for (index, rule) in pager.select(rules.iter().enumerate()) {
-            @let (position, version) = ((index + 1).to_string(), rule_version(rule));
-            @let fields = [("listener", listener.name.as_str()), ("rule", &position), ("version", &version)];
-            tr {
-                td.number.fit { (position) }
-                td.wrap {
-                    @if let Some(name) = &rule.name { strong { (name) ": " } }
-                    (prose(&sentence(rule)))
-                    @if let Some(earlier) = shadowed.get(&index) {
-                        (notice(Tone::Warn, &format!("never matches: rule {} matches its requests first.", earlier + 1)))
-                    } @else if let Some(later) = bypassed.get(&index) {
-                        (notice(Tone::Warn, &format!("bypasses the restriction of rule {}.", later + 1)))
-                    }
-                }
-                td { .actions {
-                    (link_button("Edit", &url("/edit/rule", &fields), &denial))
-                    (link_button("Duplicate", &url("/edit/rule", &[fields[0], ("from", &position)]), &denial))
-                    (review_button("Remove", &url("/review/remove-rule", &fields), &denial))
-                } }
-            }
-        }
-    };
-    let actions =
-        link_button("Add rule", &url("/edit/rule", &[("listener", &listener.name)]), &denial);
-    card(
-        "Rules",
-        actions,
-        match rules.is_empty() {
-            true => empty(
-                "No rules",
-                "Rules send some requests to other groups, redirect them, or restrict them.",
-            ),
-            false => html! { (table(&[">No.", "Rule", ""], rows)) (pager.render("rule")) },
-        },
-    )
 }

@@ -11,20 +11,24 @@ mod history;
 mod listeners;
 mod overview;
 mod requests;
+mod rules;
 mod sessions;
-mod site;
+mod site_forms;
+mod sites;
 mod traffic_path;
 
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::html::layout::{self, Page, Refresh};
 use super::problem::Problem;
 use super::visit::Visit;
 
-pub async fn get(visit: &Visit) -> Result<Markup, Problem> {
+pub async fn get(visit: &Visit) -> Result<Html, Problem> {
     let page = match visit.path.split('/').skip(1).collect::<Vec<_>>()[..] {
         ["status"] => return Ok(layout::status(visit)),
         [""] => overview::page(visit).await?,
+        ["sites"] => sites::list(visit).await?,
+        ["sites", name] => sites::one(visit, name).await?,
         ["directors"] => directors::page(visit)?,
         ["listeners"] => listeners::list(visit).await?,
         ["listeners", name] => listeners::one(visit, name).await?,
@@ -37,8 +41,9 @@ pub async fn get(visit: &Visit) -> Result<Markup, Problem> {
         ["history"] => history::list(visit).await?,
         ["history", revision] => history::one(visit, revision).await?,
         ["events"] => events::page(visit).await?,
-        ["edit", "site"] => site::page(visit).await?,
-        ["edit", "servers"] => site::servers(visit)?,
+        ["edit", "site"] if visit.text("name").is_empty() => site_forms::new(visit).await?,
+        ["edit", "https"] => site_forms::https(visit).await?,
+        ["edit", "servers"] => site_forms::servers(visit)?,
         ["edit", "certificate"] => certificates::upload(visit)?,
         ["edit", kind] => editors::page(visit, kind).await?,
         _ => return Err(unknown_page()),
@@ -51,7 +56,7 @@ fn unknown_page() -> Problem {
 }
 
 /// The error page for a page that could not be rendered.
-pub fn failed(visit: &Visit, problem: &Problem) -> Markup {
+pub fn failed(visit: &Visit, problem: &Problem) -> Html {
     let (title, refresh) = match problem.code {
         "not-found" => ("Not found", Refresh::Slow),
         "not-allowed" => ("Not permitted", Refresh::Never),

@@ -1,7 +1,7 @@
-//! Renders the recent HTTP requests of listeners, rules and backends.
+//! Renders the recent HTTP requests of listeners, sites and rules, and the queues of groups.
 
-use holdfast_admin::HttpTraffic;
-use maud::{Markup, html};
+use holdfast_admin::{ClusterStatus, HttpTraffic};
+use maud::{Html, html};
 
 use crate::console::html::listing::Pager;
 use crate::console::html::{card, table};
@@ -9,23 +9,27 @@ use crate::console::visit::{Visit, child};
 use crate::describe::number_text;
 use crate::operations::rates;
 
-/// Renders the table of HTTP request statistics. `is_shown` filters the rows: it receives an item's kind and the name
-/// of the item's listener or group.
-pub fn section(visit: &Visit, is_shown: impl Fn(&str, &str) -> bool) -> Markup {
+/// Whether an item's name is `parent`, or begins with `parent/`.
+pub fn belongs_to(name: &str, parent: &str) -> bool {
+    name.strip_prefix(parent).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// Renders the table of HTTP request statistics. `is_shown` filters the rows: it receives an item's kind and name.
+pub fn section(visit: &Visit, is_shown: impl Fn(&str, &str) -> bool) -> Html {
     let Some(traffic) = visit.view.cluster().and_then(|cluster| cluster.http.as_ref()) else {
         return html! {};
     };
-    let items = rates::http_items(traffic)
-        .map(|(kind, name, counts)| (kind, name.split('/').next().unwrap_or(name), name, counts));
-    let mut items: Vec<_> = items.filter(|(kind, parent, ..)| is_shown(kind, parent)).collect();
+    let items = rates::http_items(traffic);
+    let mut items: Vec<_> =
+        items.filter(|(kind, name, _)| *kind != "backend" && is_shown(kind, name)).collect();
     items.sort_by_key(|(.., counts)| counts.errors().is_none());
     let pager = Pager::new(visit, "requests", items.len());
     let rows = html! {
-        @for (kind, parent, name, counts) in pager.select(items.iter()) {
+        @for (kind, name, counts) in pager.select(items.iter()) {
             @let [all, failed, mean_ms, ok, redirects, refused] = rates::http(counts).map(number_text);
-            @let section = if *kind == "backend" { "/groups" } else { "/listeners" };
+            @let listener = name.split('/').next().unwrap_or(name);
             tr {
-                th scope="row" { a href=(child(section, parent)) { (name) } span.tag { (kind) } }
+                th scope="row" { a href=(child("/listeners", listener)) { (name) } span.tag { (kind) } }
                 td.number { (all) }
                 @for rate in [ok, redirects, refused] { td.number.wide { (rate) } }
                 td.number.failing[counts.classes[4] > 0] { (failed) }
@@ -39,14 +43,13 @@ pub fn section(visit: &Visit, is_shown: impl Fn(&str, &str) -> bool) -> Markup {
     };
     html! {
         @if !items.is_empty() { (card("HTTP requests", scope, html! { (table(&headings, rows)) (pager.render("item")) })) }
-        (queues(traffic, is_shown))
     }
 }
 
 /// Renders the groups whose requests have recently waited for a backend.
-fn queues(traffic: &HttpTraffic, is_shown: impl Fn(&str, &str) -> bool) -> Markup {
-    let shown =
-        Vec::from_iter(traffic.queues.iter().filter(|(group, _)| is_shown("backend", group)));
+pub fn queues(cluster: &ClusterStatus, is_shown: impl Fn(&str) -> bool) -> Html {
+    let queues = cluster.http.iter().flat_map(|traffic| &traffic.queues);
+    let shown = Vec::from_iter(queues.filter(|(group, _)| is_shown(group)));
     let rows = html! {
         @for (group, counts) in &shown {
             tr {

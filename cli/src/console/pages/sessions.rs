@@ -1,7 +1,7 @@
 //! Renders the sessions that match a filter.
 
 use holdfast_admin::{Route, SESSION_STATES, SessionEntry, SessionList, SessionQuery};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use crate::console::html::layout::{Page, Refresh};
 use crate::console::html::{
@@ -41,7 +41,7 @@ async fn fetch(visit: &Visit) -> Result<SessionList, Problem> {
     visit.get(&format!("/v1/sessions?{}", query.to_query_string())).await
 }
 
-fn results(list: &SessionList) -> Markup {
+fn results(list: &SessionList) -> Html {
     let headings = [
         "Client",
         "Listener",
@@ -78,7 +78,7 @@ fn results(list: &SessionList) -> Markup {
     }
 }
 
-fn row(session: &SessionEntry) -> Markup {
+fn row(session: &SessionEntry) -> Html {
     let (record, key) = (&session.record, &session.record.key);
     let (client, vip, protocol) =
         (key.source().to_string(), key.destination().to_string(), key.protocol.to_string());

@@ -6,14 +6,15 @@ use std::collections::{BTreeMap, HashSet};
 
 use holdfast_admin::{ClusterStatus, Route};
 use holdfast_schema::config::{ClusterSpec, ListenerSpec};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 use super::backends::backend_state;
+use super::listeners::Groups;
 use crate::console::html::graph::colour;
 use crate::console::html::{Tone, card, count, empty, link_button};
-use crate::console::view::{SESSIONS, director_state};
+use crate::console::view::{SESSIONS, verdict_state};
 use crate::console::visit::{Visit, child};
-use crate::operations::problems::http_errors;
+use crate::operations::problems::listener_verdicts;
 
 /// The number of listeners, and of groups, that are drawn.
 const MAX_ROWS: usize = 6;
@@ -43,7 +44,7 @@ struct Line {
     sessions: u64,
 }
 
-pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Markup {
+pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Html {
     if spec.listeners.is_empty() {
         let add = link_button("New site", "/edit/site", &visit.denial(Route::PutConfig));
         return card(
@@ -56,25 +57,24 @@ pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Mar
         );
     }
     let view = &visit.view;
-    let statuses = cluster.listeners.iter().flatten();
-    let failing: HashSet<&str> = statuses
-        .filter(|l| l.problem.is_some() || http_errors(cluster, &l.name).is_some())
-        .map(|l| l.name.as_str())
-        .collect();
+    let verdicts = listener_verdicts(cluster);
+    let tone =
+        |listener: &ListenerSpec| verdict_state(verdicts.get(listener.name.as_str()).copied()).0;
     let sessions = |listener: &ListenerSpec| {
         view.rates.listeners.get(&listener.name)[SESSIONS].unwrap_or(0.0) as u64
     };
     let mut listeners: Vec<&ListenerSpec> = spec.listeners.iter().collect();
-    listeners.sort_by_cached_key(|l| (!failing.contains(l.name.as_str()), Reverse(sessions(l))));
+    listeners.sort_by_cached_key(|l| (tone(l), Reverse(sessions(l))));
     listeners.truncate(MAX_ROWS);
     // Sort the selected listeners again by kind and name, so that the boxes do not move when the traffic changes.
     listeners.sort_by(|a, b| {
         (a.protocol.is_proxied(), &a.name).cmp(&(b.protocol.is_proxied(), &b.name))
     });
+    let uses = Groups::new(spec);
     let mut seen = HashSet::new();
     let groups: Vec<&str> = listeners
         .iter()
-        .flat_map(|l| l.groups())
+        .flat_map(|l| uses.of(l).iter().copied())
         .filter(|g| seen.insert(*g))
         .take(MAX_ROWS)
         .collect();
@@ -96,14 +96,15 @@ pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Mar
         None => lines.push(Line { from, to, class: class.to_owned(), sessions }),
     };
     for (row, listener) in listeners.iter().enumerate() {
-        let targets: Vec<Place> = listener.groups().into_iter().filter_map(group_place).collect();
+        let targets: Vec<Place> =
+            uses.of(listener).iter().copied().filter_map(group_place).collect();
         for (index, node) in cluster.nodes.iter().enumerate().filter(|(_, node)| node.up) {
             let counters = view
                 .counters
                 .get(&node.name)
                 .and_then(|traffic| traffic.listeners.get(&listener.name));
             let sessions = counters.map_or(0, |counters| counters.sessions);
-            if sessions == 0 && director_state(node).0 == Tone::Idle {
+            if sessions == 0 && view.director_state(node).0 == Tone::Idle {
                 continue;
             }
             let director = place(DIRECTORS, index, cluster.nodes.len());
@@ -126,10 +127,12 @@ pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Mar
         groups.iter().map(|name| (*name, Vec::new())).collect();
     for backend in &cluster.backends {
         if let Some(tones) = tones.get_mut(backend.group.as_str()) {
-            tones.push(backend_state(backend).0);
+            tones.push(backend_state(cluster, backend).0);
         }
     }
-    tones.values_mut().for_each(|tones| tones.sort());
+    for tones in tones.values_mut() {
+        tones.sort();
+    }
     let serving = cluster.proxies.iter().filter(|proxy| proxy.state.receives_connections()).count();
     let drawing = html! {
         @let height = TOP + ROW * rows as f64;
@@ -143,19 +146,18 @@ pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Mar
             }
             g { @for line in &lines { (curve(line, busiest)) } }
             @for (row, listener) in listeners.iter().enumerate() {
-                @let tone = if failing.contains(listener.name.as_str()) { Tone::Bad } else { Tone::Good };
                 @let detail = format!("{} {}", listener.protocol, listener.front());
                 (labelled_box(
                     place(LISTENERS, row, listeners.len()),
                     &child("/listeners", &listener.name),
-                    tone,
+                    tone(listener),
                     &listener.name,
                     &detail,
                 ))
             }
             @for (index, node) in cluster.nodes.iter().enumerate() {
-                @let (tone, state) = director_state(node);
-                (labelled_box(place(DIRECTORS, index, cluster.nodes.len()), "/directors", tone, &node.name, state))
+                @let (tone, state) = view.director_state(node);
+                (labelled_box(place(DIRECTORS, index, cluster.nodes.len()), "/directors", tone, &node.name, &state))
             }
             @if has_proxies {
                 @let detail = format!("{serving} of {} serving", cluster.proxies.len());
@@ -180,7 +182,7 @@ pub fn render(visit: &Visit, cluster: &ClusterStatus, spec: &ClusterSpec) -> Mar
     card("Traffic path", selection, drawing)
 }
 
-fn curve(line: &Line, busiest: u64) -> Markup {
+fn curve(line: &Line, busiest: u64) -> Html {
     let (((left, width), y1), ((x2, _), y2)) = (line.from, line.to);
     let (x1, middle) = (left + width, (left + width + x2) / 2.0);
     let thickness = format!("{:.1}", 1.0 + 7.0 * line.sessions as f64 / busiest as f64);
@@ -192,7 +194,7 @@ fn curve(line: &Line, busiest: u64) -> Markup {
     }
 }
 
-fn group(place: Place, name: &str, backends: &[Tone]) -> Markup {
+fn group(place: Place, name: &str, backends: &[Tone]) -> Html {
     let ((left, width), y) = place;
     let healthy = backends.iter().filter(|tone| **tone == Tone::Good).count();
     let tone = if healthy == 0 { Tone::Bad } else { backends[0] };
@@ -222,13 +224,16 @@ fn labelled_box(
     tone: Tone,
     name: &str,
     detail: &str,
-) -> Markup {
+) -> Html {
     // Truncate the labels here, because SVG does not truncate text. A group's label has less room, because the right
     // part of its box holds the backends' dots.
     let room = ((width.min(if left == GROUPS.0 { 170.0 } else { width }) - 24.0) / 7.0) as usize;
-    let fitted = |text: &str| match text.chars().count() > room {
-        true => text.chars().take(room - 1).chain(['…']).collect(),
-        false => text.to_owned(),
+    let fitted = |text: &str| {
+        if text.chars().count() > room {
+            text.chars().take(room - 1).chain(['…']).collect()
+        } else {
+            text.to_owned()
+        }
     };
     html! {
         a.box.(tone.class()) href=(link) {

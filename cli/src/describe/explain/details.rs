@@ -39,9 +39,10 @@ fn facts(explanation: &Explanation, listener: &ExplainedListener) -> String {
     };
     let (protocol, mode, scheduler) =
         (listener.protocol.word(), listener.mode.word(), listener.scheduler.word());
-    let forwarding = match listener.protocol.is_proxied() {
-        true => "served by proxies".to_owned(),
-        false => format!("{mode}, scheduler {scheduler}, group {}", listener.groups.join(", ")),
+    let forwarding = if listener.protocol.is_proxied() {
+        "served by proxies".to_owned()
+    } else {
+        format!("{mode}, scheduler {scheduler}, group {}", listener.groups.join(", "))
     };
     line("listener", format!("{}: {protocol}, {forwarding}", listener.name));
     line("lists", listener.access.map_or("none".to_owned(), access));

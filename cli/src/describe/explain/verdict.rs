@@ -117,17 +117,18 @@ fn syn_handling(explanation: &Explanation) -> Option<String> {
 
 fn no_listener(explanation: &Explanation) -> String {
     let flow = &explanation.flow;
-    match explanation.other_listeners.is_empty() {
-        true => format!(
+    if explanation.other_listeners.is_empty() {
+        format!(
             "{} is not a VIP of this cluster. `holdfast listener list` shows the VIPs.",
             flow.vip.ip()
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "No listener serves {} port {} of this VIP, so directors drop the packets. The VIP has: {}.",
             flow.protocol,
             flow.vip.port(),
             explanation.other_listeners.join(", ")
-        ),
+        )
     }
 }
 

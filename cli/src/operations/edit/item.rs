@@ -1,7 +1,7 @@
 //! Changes one listener, group or backend through the admin API's routes for single items.
 //!
 //! A command expresses its change as a function that modifies a configuration. That function normally runs on an
-//! excerpt that holds only the item. It runs on the whole configuration in two cases: the director lacks these routes,
+//! excerpt that holds only the item. It runs on the whole configuration in two cases: the director may lack a key,
 //! or the change was refused and the error message needs details from other items.
 
 use std::fmt::Write;
@@ -23,9 +23,8 @@ use crate::failure::Failure;
 use crate::operations::coverage;
 use crate::values;
 
-/// The `KEY_LEVEL` (the version of the set of configuration keys) of the first release with API routes for single
-/// items.
-const FIRST_KEY_LEVEL: u16 = 6;
+/// The `KEY_LEVEL` (the version of the set of configuration keys) of the previous release, which every director supports.
+const OLDEST_KEY_LEVEL: u16 = 8;
 
 #[derive(clap::Args, Debug)]
 pub struct BackendId {
@@ -66,21 +65,13 @@ struct Excerpt {
 /// Percent-encodes a path segment. This is needed because the name of a discovered backend contains an address.
 fn segment(name: &str) -> String {
     name.bytes().fold(String::new(), |mut text, byte| {
-        match byte.is_ascii_alphanumeric() || b"-._@:".contains(&byte) {
-            true => text.push(byte.into()),
-            false => _ = write!(text, "%{byte:02X}"),
+        if byte.is_ascii_alphanumeric() || b"-._@:".contains(&byte) {
+            text.push(byte.into());
+        } else {
+            _ = write!(text, "%{byte:02X}");
         }
         text
     })
-}
-
-/// Whether a request failed because the item does not exist, rather than because the director lacks the API route.
-fn lacks_item(failure: &Failure) -> bool {
-    failure.code() == "not-found" && failure.message().starts_with("there is no ")
-}
-
-fn lacks_route(failure: &Failure) -> bool {
-    matches!(failure.code(), "not-found" | "unsupported") && !lacks_item(failure)
 }
 
 impl Excerpt {
@@ -95,7 +86,7 @@ impl Excerpt {
                 (self.revision, self.version, self.key_level) = (revision, version, key_level);
                 Ok(Some(spec))
             }
-            Err(failure) if lacks_item(&failure) => {
+            Err(failure) if failure.code() == "not-found" => {
                 self.version.clear();
                 Ok(None)
             }
@@ -105,7 +96,7 @@ impl Excerpt {
 
     async fn of(client: &Client, item: Item<'_>) -> Result<Excerpt, Failure> {
         let (spec, version) = Default::default();
-        let mut excerpt = Excerpt { spec, version, revision: 0, key_level: FIRST_KEY_LEVEL };
+        let mut excerpt = Excerpt { spec, version, revision: 0, key_level: OLDEST_KEY_LEVEL };
         match item {
             Item::Listener(_) => {
                 excerpt.spec.listeners = Vec::from_iter(excerpt.fetch(client, item).await?).into();
@@ -114,9 +105,10 @@ impl Excerpt {
                 excerpt.spec.groups = Vec::from_iter(excerpt.fetch(client, item).await?);
             }
             Item::Backend { id, needs_group } => {
-                let group = match needs_group {
-                    true => excerpt.fetch(client, Item::Group(&id.group)).await?,
-                    false => Some(GroupSpec::new(&id.group)),
+                let group = if needs_group {
+                    excerpt.fetch(client, Item::Group(&id.group)).await?
+                } else {
+                    Some(GroupSpec::new(&id.group))
                 };
                 let backends = Vec::from_iter(excerpt.fetch(client, item).await?);
                 excerpt
@@ -171,17 +163,16 @@ impl<'c> Editor<'c> {
         change: impl Change,
     ) -> Result<Committed, Failure> {
         let mut attempt = 1;
-        let committed = loop {
+        loop {
             match self.try_edit(item, &change).await {
-                Ok(committed) => break committed,
+                Ok(committed) => return Ok(committed),
                 Err(failure) if failure.code() == "revision-conflict" && attempt < MAX_ATTEMPTS => {
                     pause(attempt).await;
                     attempt += 1;
                 }
-                Err(failure) => break self.recover(failure, &change).await?,
+                Err(failure) => return Err(self.explain(failure, &change).await),
             }
-        };
-        Ok(committed)
+        }
     }
 
     async fn try_edit(
@@ -215,8 +206,8 @@ impl<'c> Editor<'c> {
     }
 
     /// Drains or undrains a backend, or sets its weight. The role `deployer` may make only these changes. If
-    /// `adjustment` sets no deadline, a drain that is already running keeps its deadline. `change` is the fallback, and
-    /// must make the same adjustment by editing the configuration.
+    /// `adjustment` sets no deadline, a drain that is already running keeps its deadline. `change` explains a refusal,
+    /// and must make the same adjustment by editing the configuration.
     pub async fn adjust(
         &mut self,
         id: &BackendId,
@@ -236,7 +227,7 @@ impl<'c> Editor<'c> {
         };
         match adjusted.await {
             Ok(committed) => Ok(committed),
-            Err(failure) => self.recover(failure, &change).await,
+            Err(failure) => Err(self.explain(failure, &change).await),
         }
     }
 
@@ -254,30 +245,22 @@ impl<'c> Editor<'c> {
         let Response { json, value } = self.client.send(method, path, request).await?;
         let EditResponse { revision, message, unchanged, notes, .. } = value;
         self.notes.extend(notes);
-        Ok(match unchanged {
-            true => Committed::Unchanged(revision),
-            false => {
-                Committed::Changed(Response { json, value: ChangeResponse { revision, message } })
-            }
+        Ok(if unchanged {
+            Committed::Unchanged(revision)
+        } else {
+            Committed::Changed(Response { json, value: ChangeResponse { revision, message } })
         })
     }
 
-    /// Handles a failed request for a single item. If the director lacks the route, edits the whole configuration
-    /// instead. Otherwise returns the failure, with suggestions and hints derived from the whole configuration.
-    async fn recover(
-        &mut self,
-        failure: Failure,
-        change: &impl Change,
-    ) -> Result<Committed, Failure> {
-        if lacks_route(&failure) {
-            return self.edit_whole(change).await;
-        }
+    /// Improves the failure of a request for a single item, with suggestions and hints from the whole configuration.
+    async fn explain(&self, failure: Failure, change: &impl Change) -> Failure {
         if matches!(failure.code(), "not-found" | "invalid")
             && let Ok(current) = super::current(self.client).await
+            && let Err(detailed) = changed_spec(&current.value.spec, change)
         {
-            changed_spec(&current.value.spec, change)?;
+            return detailed;
         }
-        Err(failure)
+        failure
     }
 }
 

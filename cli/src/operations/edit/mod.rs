@@ -10,7 +10,7 @@ use holdfast_admin::{
     ChangeNote, ChangeResponse, ConfigChange, ConfigDocument, EditResponse, Status,
 };
 use holdfast_schema::cluster::check_message;
-use holdfast_schema::config::keys::{KEY_LEVEL, UNREPORTED_KEY_LEVEL};
+use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::config::{ClusterSpec, SpecError, validate, warnings};
 use hyper::Method;
 pub use item::{BackendId, Editor, Item};
@@ -18,10 +18,6 @@ pub use item::{BackendId, Editor, Item};
 use crate::client::{Client, Response};
 use crate::failure::Failure;
 use crate::operations::coverage;
-
-/// The lowest `KEY_LEVEL` (the version of the set of configuration keys) that supports forecasts and ACME external
-/// account binding.
-pub const FORECAST_KEY_LEVEL: u16 = 7;
 
 /// Maximum number of attempts when other clients change the configuration concurrently.
 const MAX_ATTEMPTS: u32 = 5;
@@ -39,13 +35,6 @@ impl Options {
     pub fn note(&self) -> ChangeNote {
         ChangeNote { message: self.message.clone(), sudo_user: sudo_user() }
     }
-
-    /// Returns a note for the user if the change has a message but the cluster keeps no history in which to record it.
-    pub fn unrecorded(&self, current: &ConfigDocument) -> Option<String> {
-        (self.message.is_some() && !current.keeps_history).then(|| {
-            "the message is not recorded: the cluster keeps a history only from format 6".to_owned()
-        })
-    }
 }
 
 /// The user who ran this command with `sudo`.
@@ -58,17 +47,6 @@ pub async fn current(client: &Client) -> Result<Response<ConfigDocument>, Failur
     client.get("/v1/config").await
 }
 
-/// Fails if the director's release predates a feature, because the director would silently ignore the feature's fields.
-pub async fn require_level(client: &Client, level: u16, feature: &str) -> Result<(), Failure> {
-    if client.get_parsed::<ConfigDocument>("/v1/config").await?.key_level >= Some(level) {
-        return Ok(());
-    }
-    Err(Failure::precondition(
-        format!("this director does not support {feature}"),
-        "upgrade all directors first; nothing was changed",
-    ))
-}
-
 /// Builds the request that replaces the configuration in `current`. Fails if the director does not support one of the
 /// keys, because the director would ignore that key.
 async fn request(
@@ -77,7 +55,7 @@ async fn request(
     spec: ClusterSpec,
     options: Options,
 ) -> Result<ConfigChange, Failure> {
-    if let Some(key) = spec.keys_above(current.key_level.unwrap_or(UNREPORTED_KEY_LEVEL)).first() {
+    if let Some(key) = spec.keys_above(current.key_level.unwrap_or_default()).first() {
         let director = client.get::<Status>("/v1/status").await?.value.director;
         let message = format!("director {director} does not support {key}");
         return Err(Failure::precondition(
@@ -85,15 +63,8 @@ async fn request(
             "upgrade all directors first; nothing was changed",
         ));
     }
-    let note = current.keeps_history.then(|| options.note());
+    let note = Some(options.note());
     let Options { force, confirm_within_ms, .. } = options;
-    // An earlier release would ignore the field, and keep the change although it was never confirmed.
-    if confirm_within_ms.is_some() && !current.keeps_history {
-        return Err(Failure::precondition(
-            "--confirm-within needs format 6, which this cluster does not use yet",
-            "upgrade all directors, and check the format in `holdfast status`; nothing was changed",
-        ));
-    }
     Ok(ConfigChange {
         expected_revision: current.revision,
         spec,
@@ -114,20 +85,21 @@ pub async fn put(
     client.send(Method::PUT, "/v1/config", &request(client, current, spec, options).await?).await
 }
 
+/// The director's remarks about a change.
+pub fn notes_of(response: &Response<ChangeResponse>) -> Vec<String> {
+    serde_json::from_value(response.json["notes"].clone()).unwrap_or_default()
+}
+
 /// Asks the cluster whether it would accept this configuration. A rejection is returned as the same error that [`put`]
-/// would return. Returns `Ok(None)` if the director's version of Holdfast does not support this check.
+/// would return.
 pub async fn validate_on_cluster(
     client: &Client,
     current: &ConfigDocument,
     spec: ClusterSpec,
     options: Options,
-) -> Result<Option<EditResponse>, Failure> {
+) -> Result<EditResponse, Failure> {
     let change = request(client, current, spec, options).await?;
-    match client.send(Method::POST, "/v1/config/check", &change).await {
-        Ok(response) => Ok(Some(response.value)),
-        Err(failure) if failure.code() == "not-found" => Ok(None),
-        Err(failure) => Err(failure),
-    }
+    Ok(client.send(Method::POST, "/v1/config/check", &change).await?.value)
 }
 
 /// A function that applies a command's change to a configuration.
@@ -183,9 +155,8 @@ impl Editor<'_> {
                 Ok(response) => {
                     let notes =
                         notes.iter().map(|note| format!("{} ({})", note.message, note.hint));
-                    self.notes.extend(
-                        options.unrecorded(&document).into_iter().chain(notes).chain(uncovered),
-                    );
+                    self.notes.extend(notes_of(&response));
+                    self.notes.extend(notes.chain(uncovered));
                     return Ok(Committed::Changed(response));
                 }
                 Err(failure) if failure.code() == "revision-conflict" && attempt < MAX_ATTEMPTS => {
@@ -213,8 +184,14 @@ fn new_errors(
     errors
 }
 
-/// Fails if a listener or one of its rules uses the group.
+/// Fails if a site, a listener or one of their rules uses the group.
 pub fn require_unused(spec: &ClusterSpec, name: &str) -> Result<(), Failure> {
+    if let Some(site) = spec.sites.iter().find(|site| site.groups().any(|group| group == name)) {
+        return Err(Failure::precondition(
+            format!("group \"{name}\" is used by site {}", site.name),
+            format!("`holdfast site remove {}` removes both", site.name),
+        ));
+    }
     let users = spec.listeners.iter().filter(|listener| listener.groups().contains(&name));
     match users.map(|listener| listener.name.as_str()).collect::<Vec<_>>() {
         none if none.is_empty() => Ok(()),

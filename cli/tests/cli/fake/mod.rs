@@ -3,6 +3,8 @@
 //!
 //! The server implements HTTP/1.1 by hand, so that it shares no code with the command under test.
 
+mod stored;
+
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -13,8 +15,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use holdfast_admin::{
-    BackendStatus, CertificateStatus, ClusterStatus, ErrorBody, ErrorCode, NodeStatus,
-    PlannedStatus, RaftGroupStatus, SessionEntry, Status,
+    BackendStatus, CertificateStatus, ClusterStatus, ErrorBody, ErrorCode, FindingKind, NodeStatus,
+    PlannedStatus, RaftGroupStatus, Served, SessionEntry, Status, Verdict,
 };
 use holdfast_config::{parse_cluster, reference::EXAMPLE_CLUSTER};
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId, MemberState, PlannedKind};
@@ -26,6 +28,7 @@ use holdfast_schema::session::{
 };
 use serde::Serialize;
 use serde_json::{Value, json};
+pub use stored::Stored;
 use tempfile::TempDir;
 
 /// A recorded request.
@@ -108,6 +111,16 @@ impl FakeDirector {
 
     pub fn request_lines(&self) -> Vec<String> {
         self.requests().iter().map(Request::line).collect()
+    }
+
+    /// The body of the last request that was not a GET.
+    pub fn last_change(&self) -> Value {
+        self.requests().into_iter().rfind(|request| request.method != "GET").unwrap().body
+    }
+
+    /// The configuration that the director returns.
+    pub fn spec(&self) -> Value {
+        self.json(&["config", "show"]).value()["spec"].take()
     }
 
     /// Runs `holdfast` against this fake director.
@@ -257,33 +270,11 @@ pub fn read_item(spec: &ClusterSpec, request: &Request) -> Option<Reply> {
     })
 }
 
-/// Starts a fake director that stores a configuration and rejects writes with a wrong revision. Like release 0.3.0, it
-/// has no routes for single items. It also reports a revision conflict for the first `conflicts` writes.
+/// Starts a fake director that stores a configuration and rejects writes with a wrong revision. It also reports a
+/// revision conflict for the first `conflicts` writes.
 pub fn with_config(spec: ClusterSpec, conflicts: u32) -> FakeDirector {
-    let state = Mutex::new((7u64, serde_json::to_value(spec).unwrap(), conflicts));
-    FakeDirector::start(move |request| {
-        let (revision, spec, conflicts) = &mut *state.lock().unwrap();
-        match request.line().as_str() {
-            "GET /v1/config" => {
-                ok(&json!({ "revision": *revision, "spec": *spec, "key_level": KEY_LEVEL }))
-            }
-            "PUT /v1/config" => {
-                let expected = request.body["expected_revision"].as_u64();
-                if *conflicts > 0 {
-                    *conflicts -= 1;
-                    *revision += 1;
-                }
-                if expected != Some(*revision) {
-                    let message = format!("the configuration is at revision {revision}");
-                    return error(ErrorCode::RevisionConflict, &message, "read it again");
-                }
-                *revision += 1;
-                *spec = request.body["spec"].clone();
-                done(*revision, "configuration replaced")
-            }
-            other => error(ErrorCode::NotFound, &format!("the admin API has no `{other}`"), ""),
-        }
-    })
+    let stored = Mutex::new(Stored::new(spec, conflicts));
+    FakeDirector::start(move |request| stored.lock().unwrap().answer(request))
 }
 
 /// Returns the status of a two-director cluster that is not in a steady state ("settled"). One director is being
@@ -298,6 +289,7 @@ pub fn status() -> Status {
         ready: up.then_some(true),
         announcement: up.then_some(holdfast_admin::Announcement::Announced),
         revision: None,
+        version: up.then(|| "0.7.0".into()),
         incarnation: 1,
         lips: vec![format!("198.51.100.{id}")],
         sessions: up.then_some(u64::from(id) * 100),
@@ -331,7 +323,7 @@ pub fn status() -> Status {
     };
     Status {
         director: "d1".into(),
-        version: "0.1.0".into(),
+        version: "0.7.0".into(),
         phase: "member".into(),
         cluster: Some(ClusterStatus {
             services_version: None,
@@ -370,16 +362,23 @@ pub fn status() -> Status {
             routers: Vec::new(),
             http: None,
             tie_breaker: None,
+            verdicts: Vec::new(),
+            in_progress: vec!["d2 is draining".into()],
             settled: false,
             unsettled: vec!["d2 is draining".into(), "shard-1 has no leader".into()],
         }),
         not_ready: vec![],
+        obstacle: None,
         tables: None,
         xdp_mode: "skb".into(),
         hooks: Vec::new(),
         fast_lane: None,
         leading_drop: None,
         lan: None,
+        findings: vec![
+            FindingKind::NoMajority.problem("", "shard-1 has no leader", "start d2"),
+            FindingKind::Resource.warning("d1", "huge pages are not available", "reserve some"),
+        ],
         warnings: vec!["huge pages are not available".into()],
     }
 }
@@ -389,7 +388,15 @@ pub fn healthy() -> Status {
     let mut status = status();
     let cluster = status.cluster.as_mut().unwrap();
     (cluster.settled, cluster.unsettled) = (true, vec![]);
+    cluster.in_progress.clear();
+    status.findings.clear();
     status
+}
+
+/// The verdict on a listener.
+pub fn verdict(name: &str, state: Served) -> Verdict {
+    let explanation = (state != Served::Served).then(|| "the cause".to_owned());
+    Verdict { name: name.into(), is_site: false, state, attempts: 9, failures: vec![], explanation }
 }
 
 /// A session from 192.0.2.77 to the `web` listener, owned by d1.

@@ -125,7 +125,8 @@ impl Bench {
     }
 
     fn ipvs(&mut self, direct: bool) -> Result<Rate> {
-        let (vip, director) = (Family::V4.vip(), &self.link.director);
+        let vip = Family::V4.vip();
+        let director = &self.link.director;
         director.ip(&format!("address add {}/32 dev d0", vip.ip()));
         // IPVS keeps the connections of a deleted service, and would reuse them with their old forwarding method. This
         // setting makes it schedule their packets again.
@@ -174,7 +175,8 @@ impl Bench {
         // Opening the sessions at full speed can overload the worker, which then drops first packets.
         let before = director.counters()?.packets;
         let rate = self.warm_up_and_measure(|| director.fast_lane().0.to_backend_packets)?;
-        let (counters, sessions) = (director.counters()?.packets, director.sessions().sessions());
+        let counters = director.counters()?.packets;
+        let sessions = director.sessions().sessions();
         let dropped = counters.dropped_packets() - before.dropped_packets();
         let forwarded = counters.forwarded_packets() - before.forwarded_packets();
         ensure!(
@@ -188,7 +190,7 @@ impl Bench {
     /// Establishes each session with a reply from its backend.
     fn send_replies(&mut self, director: &Director) -> Result<()> {
         let mut replies: Vec<Flow> = Vec::new();
-        director.sessions().for_each(0, |session, _| {
+        director.sessions().inspection().for_each(0, |session, _| {
             let reply = &session.reply;
             replies.push((
                 (reply.src.to_ip(), reply.src_port).into(),
@@ -205,12 +207,19 @@ impl Bench {
         wait_for("the link's NAPI thread starts", || !cpu::napi_threads("d0").is_empty());
         let mut forwarder = cpu::napi_threads("d0");
         forwarder.extend(cpu::threads("hf-worker-"));
-        forwarder.iter().for_each(|thread| cpu::bind(*thread, self.forwarder_cpu));
-        cpu::napi_threads("p0").iter().for_each(|thread| cpu::bind(*thread, SENDER_CPU));
+        for thread in forwarder.iter() {
+            cpu::bind(*thread, self.forwarder_cpu);
+        }
+        for thread in cpu::napi_threads("p0").iter() {
+            cpu::bind(*thread, SENDER_CPU);
+        }
         self.traffic.send(2 * self.flows as u64)?;
-        let (before, fast_before) = (self.traffic.arrived()?, in_fast_lane());
-        let (start, spent) = (Instant::now(), cpu::spent_ns(&forwarder));
-        let (mut sent, mut lost) = (0, 0);
+        let before = self.traffic.arrived()?;
+        let fast_before = in_fast_lane();
+        let start = Instant::now();
+        let spent = cpu::spent_ns(&forwarder);
+        let mut sent = 0;
+        let mut lost = 0;
         while sent == 0 || start.elapsed() < self.time {
             lost += self.traffic.send(PACKETS_PER_CLOCK_READ)?;
             sent += PACKETS_PER_CLOCK_READ;

@@ -7,6 +7,7 @@ use holdfast_schema::config::Scheduler;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::ForwardingMode;
 
+use crate::core::context::Context;
 use crate::drop_reason::DropReason;
 use crate::load::{Counted, Load};
 use crate::tables::{BackendEntry, ForwardingTables, ListenerEntry};
@@ -96,7 +97,27 @@ pub(super) struct Chooser<'t, 'c> {
     pub(super) excluded: &'c dyn Fn(BackendId) -> bool,
 }
 
-impl<'t> Chooser<'t, '_> {
+impl<'t, 'c> Chooser<'t, 'c> {
+    /// A chooser that excludes no backend.
+    pub(super) fn new(
+        ctx: &'c Context<'t>,
+        listener: &'c ListenerEntry,
+        key: &'c FlowKey,
+    ) -> Chooser<'t, 'c> {
+        Chooser {
+            tables: ctx.tables,
+            load: ctx.sessions.load(),
+            listener,
+            key,
+            excluded: &|_| false,
+        }
+    }
+
+    /// The backend that the hash selects as the first choice.
+    pub(super) fn hashed(&self) -> Option<&'t BackendEntry> {
+        self.choose(Method::hashed(self.tables, self.listener, self.key)).ok()
+    }
+
     /// Returns the backend, or the reason why there is none.
     pub(super) fn choose(&self, method: Method) -> Result<&'t BackendEntry, DropReason> {
         // A bound client keeps its backend even at the backend's connection limit.
@@ -108,13 +129,13 @@ impl<'t> Chooser<'t, '_> {
         }
         // Handshakes in progress count towards a backend's limit, so that a burst is spread over the backends. They may
         // be forged, so they never cause a refusal.
-        self.with_room(method, Counted::Open).map_or_else(
-            || match self.listener.limits_backends {
-                true => self.with_room(method, Counted::Connected).ok_or(DropReason::BackendLimit),
-                false => Err(DropReason::NoBackend),
-            },
-            Ok,
-        )
+        if let Some(backend) = self.with_room(method, Counted::Open) {
+            return Ok(backend);
+        }
+        if !self.listener.limits_backends {
+            return Err(DropReason::NoBackend);
+        }
+        self.with_room(method, Counted::Connected).ok_or(DropReason::BackendLimit)
     }
 
     /// Whether there are eligible backends, and all of them have reached their connection limit.

@@ -1,5 +1,4 @@
-//! Connects the packet core to `holdfast explain` and `holdfast capture`. The core records why each new session got its
-//! backend, and keeps captured sessions out of the fast lane.
+//! Records for `holdfast explain` why each new session got its backend.
 
 use std::sync::Arc;
 
@@ -8,27 +7,21 @@ use holdfast_schema::config::Scheduler;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::inspect::{Choice, ChoiceMethod};
 
+use super::Admission;
 use super::choice::Method;
 use super::open_session::Request;
-use crate::core::{BatchContext, Core};
+use crate::core::context::Context;
 use crate::drop_reason::DropReason;
-use crate::inspect::{Filter, Journal};
-use crate::session::{Session, Slot};
+use crate::inspect::Journal;
+use crate::session::Session;
 use crate::tables::{ForwardingTables, ListenerEntry};
-
-/// The core's part in operators' inspections.
-#[derive(Default)]
-pub(in crate::core) struct Inspection {
-    journal: Option<Arc<Journal>>,
-    /// The filter of the running capture.
-    captured: Option<Filter>,
-}
 
 /// Describes why `method` led to `backend`. `waited` is whether the packet waited for other directors.
 pub(super) fn describe_choice(
     tables: &ForwardingTables,
     listener: &ListenerEntry,
-    (method, backend): (Method, BackendId),
+    method: Method,
+    backend: BackendId,
     waited: bool,
 ) -> Choice {
     let persistent = listener.affinity.is_some();
@@ -55,45 +48,34 @@ pub(super) fn describe_choice(
     Choice { method, skipped: first.is_some_and(|first| first != backend), retried: false }
 }
 
-impl Core {
-    /// Sets the journal that receives the reason for each new session's backend.
-    pub fn set_journal(&mut self, journal: Arc<Journal>) {
-        self.inspection.journal = Some(journal);
-    }
-
-    /// Sets the filter of the sessions that must not enter the fast lane, because a capture needs their packets.
-    pub fn set_captured(&mut self, filter: Option<Filter>) {
-        self.inspection.captured = filter;
-    }
-
-    /// Whether a running capture needs the packets of a session.
-    #[inline]
-    pub(in crate::core) fn is_captured(
-        &self,
-        ctx: &BatchContext<'_>,
-        session: &Session<'_>,
-    ) -> bool {
-        let filter = self.inspection.captured.as_ref();
-        filter.is_some_and(|filter| filter.matches_session(ctx.tables, session))
+impl Admission {
+    pub(crate) fn set_journal(&mut self, journal: Arc<Journal>) {
+        self.journal = Some(journal);
     }
 
     /// Records why a client is reset. This needs an explicit call, because the worker records a reason only for dropped
     /// packets.
-    pub(super) fn record_refusal(&self, ctx: &BatchContext<'_>, key: &FlowKey, reason: DropReason) {
-        if let Some(journal) = &self.inspection.journal {
+    pub(crate) fn record_refusal(&self, ctx: &Context, key: &FlowKey, reason: DropReason) {
+        if let Some(journal) = &self.journal {
             journal.record_drop(key, reason, false, ctx.now_ns);
         }
     }
 
     /// Records why a new session got its backend.
-    pub(super) fn record_choice(&self, ctx: &BatchContext<'_>, request: &Request<'_>, slot: Slot) {
-        let Some(journal) = &self.inspection.journal else { return };
-        let backend = self.table.session(slot).backend();
+    pub(super) fn record_choice(
+        &self,
+        ctx: &Context,
+        request: &Request<'_>,
+        session: &Session<'_>,
+    ) {
+        let Some(journal) = &self.journal else { return };
+        let backend = session.backend();
         let waited = ctx.placed().is_some();
         let mut choice =
-            describe_choice(ctx.tables, request.listener, (request.method, backend), waited);
+            describe_choice(ctx.tables, request.listener, request.method, backend, waited);
         if !request.refusals.backends().is_empty() {
-            (choice.retried, choice.skipped) = (true, false);
+            choice.retried = true;
+            choice.skipped = false;
         }
         journal.record_opened(request.key, backend, choice, ctx.now_ns);
     }

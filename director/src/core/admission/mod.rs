@@ -1,18 +1,59 @@
 //! Admits new flows and chooses their backends, and chooses another backend when a flow's backend has failed.
 
+mod allocation;
 pub(super) mod backend_choice;
 mod choice;
 pub(super) mod dead_backend;
-mod draining_backend;
-mod fenced_backend;
-mod handshake;
+pub(super) mod draining_backend;
+pub(super) mod fenced_backend;
+pub(super) mod handshake;
 mod hashed_ack;
-mod hashed_syn;
-mod holding;
-pub(super) mod inspection;
-mod limits;
+pub(super) mod hashed_syn;
+pub(super) mod holding;
+mod inspection;
+pub(super) mod limits;
 pub(super) mod open_session;
-mod overload;
+pub(super) mod overload;
 pub(super) mod prediction;
 pub(super) mod time_wait;
-mod udp_replies;
+pub(super) mod udp_replies;
+
+use std::sync::Arc;
+
+use crate::inspect::Journal;
+use crate::session::Slot;
+use crate::tables::{ForwardingTables, SynCopy};
+
+/// The part of the core that opens sessions.
+pub(crate) struct Admission {
+    /// The `settings_version` of the forwarding tables during the latest batch of packets.
+    settings_version: Option<u64>,
+    /// Until this time, in milliseconds, a SYN may repeat one that was placed under an earlier configuration.
+    reconfigured_until_ms: u64,
+    next_lip: usize,
+    /// The SYNs that have met an earlier connection, and wait to be repeated.
+    repeats: Vec<(Slot, SynCopy)>,
+    /// Receives the reason for each new session's backend.
+    journal: Option<Arc<Journal>>,
+}
+
+impl Admission {
+    pub(crate) fn new() -> Admission {
+        Admission {
+            settings_version: None,
+            reconfigured_until_ms: 0,
+            next_lip: 0,
+            repeats: Vec::with_capacity(time_wait::MAX_REPEATS),
+            journal: None,
+        }
+    }
+
+    #[inline]
+    pub(crate) fn follow_settings(&mut self, tables: &ForwardingTables, now_ms: u64) {
+        let version = tables.settings_version;
+        if self.settings_version.replace(version).is_some_and(|last| last != version) {
+            self.reconfigured_until_ms =
+                now_ms + u64::from(holdfast_schema::session::HALF_OPEN_LINGER_MS);
+        }
+    }
+}

@@ -8,10 +8,10 @@ use holdfast_schema::persistence::Binding;
 use holdfast_schema::prefix::PrefixList;
 use holdfast_schema::session::ForwardingMode;
 
+use super::allocation::BACKEND_TRIES;
 use super::choice::{Chooser, Method, hash};
 use super::inspection::describe_choice;
-use super::open_session::BACKEND_TRIES;
-use crate::core::recovery::unknown_session::may_be_client;
+use crate::core::context::may_be_client;
 use crate::drop_reason::DropReason;
 use crate::load::{Cell, Counted};
 use crate::session::SessionTable;
@@ -144,7 +144,7 @@ impl Inquiry<'_> {
         self.choose().unwrap_or_else(Forecast::Refused)
     }
 
-    /// Follows the order of `Core::open`.
+    /// Follows the order of `Admission::open`.
     fn choose(&self) -> Result<Forecast, DropReason> {
         let (tables, listener, key) = (self.tables, self.listener, &self.key);
         if tables.access().denying(key).is_some() {
@@ -172,7 +172,7 @@ impl Inquiry<'_> {
         if listener.mode == ForwardingMode::FullNat && tables.own_lips().is_empty() {
             return Err(DropReason::NoLip);
         }
-        let choice = describe_choice(tables, listener, (method, backend), false);
+        let choice = describe_choice(tables, listener, method, backend, false);
         let is_alone = listener.schedule().is_some_and(|schedule| schedule.eligible().len() == 1);
         if choice.method == ChoiceMethod::FlowHash && key.src_port == 0 && !is_alone {
             return Ok(Forecast::NeedsPort);
@@ -190,7 +190,7 @@ impl Inquiry<'_> {
             let excluded = &|id| tried.contains(&id);
             let chosen = Chooser { tables, load, listener, key, excluded }.choose(method);
             match chosen {
-                Ok(backend) if tables.route_to(&backend.addr).hop().is_some() => {
+                Ok(backend) if tables.routes().route_to(&backend.addr).hop().is_some() => {
                     return Ok(backend.id);
                 }
                 Ok(backend) => tried.push(backend.id),

@@ -7,45 +7,42 @@
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
-use crate::core::counters::Count;
-use crate::core::packet::frame::{Frame, HEADROOM, Verdict};
-use crate::core::packet::packet_meta::{Class, Content, Meta, classify};
-use crate::core::recovery::duplicate_session::is_of_earlier_connection;
-use crate::core::{BatchContext, Core, Release};
+use super::Admission;
+use crate::core::context::{Context, Found};
+use crate::core::egress::resets::repeat_reset;
+use crate::core::packet::Packet;
+use crate::core::sequence::handshake::is_of_earlier_connection;
+use crate::core::step::Step;
 use crate::session::{MIN_UNANSWERED_SYN_MS, Side, Slot};
-use crate::tables::{ForwardingTables, SynCopy};
+use crate::tables::SynCopy;
 
-/// The maximum number of SYNs that wait for [`Core::repeat_syns`].
-pub(in crate::core) const MAX_REPEATS: usize = 256;
+/// The maximum number of SYNs that wait to be repeated.
+pub(super) const MAX_REPEATS: usize = 256;
 
-/// Room for a copied SYN, and for the headers and options that forwarding may add.
-const SYN_ROOM: usize = 256;
-
-impl Core {
+impl Admission {
     /// Handles a packet of an unanswered session if an earlier connection blocks the session's port. Returns `None` for
     /// any other packet.
     #[inline(never)]
-    pub(in crate::core) fn clear_blocked_port(
+    pub(crate) fn clear_blocked_port(
         &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &mut Frame<'_>,
-        (key, meta): (&FlowKey, &Meta),
-        (slot, side): (Slot, Side),
-    ) -> Option<Verdict> {
-        let Content::Transport(segment) = &meta.content else { return None };
-        let session = self.table.session(slot);
+        ctx: &Context,
+        packet: &mut Packet,
+        found: Found,
+    ) -> Option<Step> {
+        let meta = packet.meta;
+        let session = &found.session;
         let incarnation = session.incarnation();
         // The handshake of an older session may have completed through other directors, so its backend is not reset.
         let is_new = session.age_ms(ctx.now_ms) < MIN_UNANSWERED_SYN_MS;
-        let applies = match side {
+        let applies = match found.side {
             Side::Backend => {
-                is_new && meta.is_midstream() && is_of_earlier_connection(&session, segment)
+                is_new && meta.is_midstream() && is_of_earlier_connection(session, &meta.segment)
             }
-            Side::Client => !is_new && meta.opens() && segment.seq == incarnation.isn,
+            Side::Client => !is_new && meta.opens() && meta.segment.seq == incarnation.isn,
         };
         if !applies
             || session.mode() != ForwardingMode::FullNat
-            || incarnation.creator != self.table.me()
+            || !ctx.has_created(session)
             || session.had_foreign_syn()
             || session.was_probed()
             || session.flags().is_verified()
@@ -53,54 +50,27 @@ impl Core {
             return None;
         }
         let copies = ctx.tables.syn_copies()?;
-        if side == Side::Client {
+        if found.is_from_client() {
             let is_blocked = copies.get(incarnation.counter)?.is_repeated;
-            return is_blocked.then(|| self.reopen(ctx, frame, key, meta, segment, slot));
+            return is_blocked.then_some(Step::Reopen(found.slot()));
         }
         if self.repeats.len() == MAX_REPEATS {
             return None;
         }
-        self.repeats.push((slot, copies.repeat(incarnation.counter)?));
-        Some(self.repeat_reset(ctx, frame, key))
+        self.repeats.push((found.slot(), copies.repeat(incarnation.counter)?));
+        Some(repeat_reset(ctx, packet).into())
     }
 
-    /// Repeats the SYNs that have met an earlier connection. Call this method once per worker iteration, after the
-    /// batch with the resets has been transmitted.
-    pub fn repeat_syns(
-        &mut self,
-        tables: &ForwardingTables,
-        now_ns: u64,
-        release: &mut Release<'_>,
-    ) {
-        while let Some((slot, copy)) = self.repeats.pop() {
-            let ctx = self.begin_batch(tables, now_ns);
-            self.repeat_syn(&ctx, slot, &copy, release);
-            self.end_batch();
-        }
+    /// Takes a SYN that is to be repeated, together with its session.
+    pub(crate) fn next_repeat(&mut self) -> Option<(Slot, SynCopy)> {
+        self.repeats.pop()
     }
+}
 
-    fn repeat_syn(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        slot: Slot,
-        copy: &SynCopy,
-        release: &mut Release<'_>,
-    ) {
-        let Ok(Class::Flow(key, meta)) = classify(copy.frame()) else { return };
-        let is_awaited = self.table.verify(slot, Side::Client, &key).is_some_and(|session| {
-            session.incarnation().counter == copy.session
-                && !session.flags().has(SessionFlags::BACKEND_ANSWERED)
-        });
-        if !is_awaited {
-            return;
-        }
-        let mut bytes = [0; HEADROOM + SYN_ROOM];
-        let mut frame = Frame::new(&mut bytes, HEADROOM, copy.frame().len());
-        frame.packet_mut().iter_mut().zip(copy.frame()).for_each(|(to, from)| *to = *from);
-        self.counters.add(Count::SynsRepeated, 1);
-        match self.process_known(ctx, &mut frame, &key, &meta, (slot, Side::Client)) {
-            Verdict::Parked => {}
-            verdict => release(&mut frame, verdict),
-        }
-    }
+/// Whether the session for which a SYN was copied still waits for its backend's answer.
+pub(crate) fn awaits_answer(ctx: &Context, slot: Slot, key: &FlowKey, copy: &SynCopy) -> bool {
+    ctx.sessions.verify(slot, Side::Client, key).is_some_and(|session| {
+        session.incarnation().counter == copy.session
+            && !session.flags().has(SessionFlags::BACKEND_ANSWERED)
+    })
 }

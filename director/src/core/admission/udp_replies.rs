@@ -3,186 +3,140 @@
 //! An ended flow is a closed session, which still forwards late replies and their fragments. A socket's successive flows
 //! use the same local port. Otherwise a busy socket would fill its port class with closed sessions.
 
-use holdfast_schema::flow::{FlowKey, Protocol};
-use holdfast_schema::session::SessionFlags;
+use holdfast_schema::flow::FlowKey;
 
+use super::Admission;
+use super::allocation::fixed_reply_key;
 use super::choice::{Chooser, Method, hash};
-use super::open_session::{Request, fixed_reply_key};
-use crate::core::counters::Count;
-use crate::core::packet::frame::{Frame, Verdict};
-use crate::core::packet::packet_meta::{Meta, Segment};
-use crate::core::{BatchContext, Core};
+use super::limits::limit_reached;
+use super::open_session::{Request, check_first_packet};
+use crate::core::context::{Context, Found};
+use crate::core::packet::Packet;
+use crate::core::protection::Protection;
+use crate::core::step::Step;
+use crate::core::support::Support;
 use crate::drop_reason::DropReason;
-use crate::session::{NewSession, Side, Slot};
-use crate::tables::{BackendEntry, Refusals, block_of};
+use crate::session::{Session, Side, Slot};
+use crate::tables::{BackendEntry, block_of};
 
 /// After this many milliseconds, a flow without replies no longer waits for a datagram's last fragment.
 const LAST_FRAGMENT_MS: u64 = 1_000;
 
-impl Core {
-    /// The `udp-replies` of a session's listener.
-    #[inline]
-    pub(in crate::core) fn udp_replies(
-        &self,
-        ctx: &BatchContext<'_>,
-        key: &FlowKey,
-        slot: Slot,
-    ) -> Option<u8> {
-        if key.protocol != Protocol::Udp {
-            return None;
+/// Counts a forwarded datagram or first fragment. `replies` is the listener's `udp-replies`.
+pub(crate) fn count_datagram(
+    ctx: &Context,
+    protection: &mut Protection,
+    found: Found,
+    replies: u8,
+    is_fragment: bool,
+) {
+    let session = &found.session;
+    let ends = match (found.side, replies) {
+        // The flow must last until the last fragment, so that all fragments reach one backend.
+        (Side::Client, 0) => {
+            session.add_awaited(is_fragment.into()) == Some(0)
+                || !is_fragment && session.age_ms(ctx.now_ms) >= LAST_FRAGMENT_MS
         }
-        let session = self.table.session(slot);
-        ctx.tables.listener_by_id(session.listener())?.udp_replies(session.key().dst_port)
+        (Side::Backend, 0) => false,
+        (Side::Client, _) => session.add_awaited(replies.into()) == Some(0),
+        (Side::Backend, _) => session.add_awaited(-1) == Some(0),
+    };
+    if ends {
+        end_flow(ctx, protection, session);
     }
+}
 
-    /// Counts a forwarded datagram or first fragment.
-    pub(in crate::core) fn count_datagram(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        (slot, side): (Slot, Side),
-        replies: u8,
-        is_fragment: bool,
-    ) {
-        let session = self.table.session(slot);
-        let ends = match (side, replies) {
-            // The flow must last until the last fragment, so that all fragments reach one backend.
-            (Side::Client, 0) => {
-                session.add_awaited(is_fragment.into()) == Some(0)
-                    || !is_fragment && session.age_ms(ctx.now_ms) >= LAST_FRAGMENT_MS
-            }
-            (Side::Backend, 0) => false,
-            (Side::Client, _) => session.add_awaited(replies.into()) == Some(0),
-            (Side::Backend, _) => session.add_awaited(-1) == Some(0),
-        };
-        if ends {
-            self.end_flow(slot);
-        }
+/// Counts the forwarded last fragment of a client's datagram.
+pub(crate) fn count_last_fragment(
+    ctx: &Context,
+    protection: &mut Protection,
+    key: &FlowKey,
+    session: &Session<'_>,
+) {
+    if ctx.udp_replies(key, session) == Some(0)
+        && (session.add_awaited(-1) == Some(0) || session.age_ms(ctx.now_ms) >= LAST_FRAGMENT_MS)
+    {
+        end_flow(ctx, protection, session);
     }
+}
 
-    /// Counts the forwarded last fragment of a client's datagram.
-    pub(in crate::core) fn count_last_fragment(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        key: &FlowKey,
-        slot: Slot,
-    ) {
-        let session = self.table.session(slot);
-        if self.udp_replies(ctx, key, slot) == Some(0)
-            && (session.add_awaited(-1) == Some(0)
-                || session.age_ms(ctx.now_ms) >= LAST_FRAGMENT_MS)
-        {
-            self.end_flow(slot);
-        }
-    }
+fn end_flow(ctx: &Context, protection: &mut Protection, session: &Session<'_>) {
+    session.end_flow();
+    // The same packet may have opened or established the flow, which queues a registration too.
+    protection.register_once(ctx, session.slot());
+}
 
-    fn end_flow(&mut self, slot: Slot) {
-        self.table.session(slot).end_flow();
-        // The same packet may have opened or established the flow, which queues a registration too.
-        if self.young.last() != Some(&slot) {
-            self.queue_registration(slot);
-        }
-    }
-
+impl Admission {
     /// Opens a session for a datagram whose socket's previous flow has ended.
-    pub(in crate::core) fn open_next_flow(
+    pub(crate) fn open_next_flow(
         &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &mut Frame<'_>,
-        (key, meta, segment): (&FlowKey, &Meta, &Segment),
-        ended: Slot,
-    ) -> Verdict {
+        ctx: &Context,
+        support: &mut Support,
+        packet: &mut Packet,
+        ended: &Session<'_>,
+    ) -> Step {
+        let key = packet.key;
         let tables = ctx.tables;
-        let Some(listener) = tables.listener(&key.dst, key.dst_port, key.protocol) else {
-            return self.drop(DropReason::NoListener);
+        let Some(listener) = ctx.listener_at(key) else {
+            return ctx.drop(DropReason::NoListener).into();
         };
-        if listener.has_limits && self.limit_reached(ctx, listener, &key.src, None).is_some() {
+        if listener.has_limits && limit_reached(ctx, listener, &key.src, None).is_some() {
             // Refuse the datagram in the usual way.
-            return self.open(ctx, frame, key, meta, segment, listener, Some(ended));
+            return Step::Reopen(ended.slot());
         }
-        if let Some(verdict) = self.check_first_packet(ctx, frame, key, meta) {
-            return verdict;
+        if let Some(verdict) = check_first_packet(ctx, &mut support.egress, packet) {
+            return verdict.into();
         }
-        let method = match Method::by_server_id(tables, listener, key, frame.packet())
-            .map_or_else(|| self.place(ctx, frame, (key, segment), listener, None), Ok)
-            .and_then(|method| self.check_reply_key(ctx, frame, key, listener, method))
-        {
-            Ok(method) => method,
-            Err(verdict) => return verdict,
-        };
+        let named = Method::by_server_id(tables, listener, key, packet.bytes());
+        let method =
+            match self.choose_method(ctx, &mut support.waiting, packet, listener, named, None) {
+                Ok(method) => method,
+                Err(verdict) => return verdict.into(),
+            };
         let excluded = |id| {
             tables.ends_sessions(listener.id, id, ctx.now_ms)
                 || tables
                     .backend(id)
-                    .is_none_or(|backend| tables.next_hops(&backend.addr).is_empty())
+                    .is_none_or(|backend| tables.routes().next_hops(&backend.addr).is_empty())
         };
-        let chooser =
-            Chooser { tables, load: self.table.load(), listener, key, excluded: &excluded };
-        let Ok(backend) = chooser.choose(method) else {
-            return self.open(ctx, frame, key, meta, segment, listener, Some(ended));
-        };
-        if !self.table.session(ended).detach_flow() {
-            self.counters.add(Count::ContendedLookups, 1);
-            return self.park(ctx, frame, key);
+        let chooser = Chooser { excluded: &excluded, ..Chooser::new(ctx, listener, key) };
+        let Ok(backend) = chooser.choose(method) else { return Step::Reopen(ended.slot()) };
+        if !ended.detach_flow() {
+            return support.waiting.await_lock(ctx, packet).into();
         }
-        self.replaced = self.replaced.wrapping_add(1);
-        let request = Request {
-            key,
-            segment,
-            listener,
-            replaces: None,
-            method,
-            refusals: Refusals::default(),
-            cookie: None,
-        };
-        if let Some(slot) = self.open_on_same_port(ctx, &request, backend, ended) {
-            self.note_opened(ctx, frame, &request, slot);
-            self.queue_registration(slot);
-            return self.process_known(ctx, frame, key, meta, (slot, Side::Client));
+        ctx.note_replacement();
+        let request = Request::new(packet, listener, method);
+        if let Some(slot) = open_on_same_port(ctx, &request, backend, ended) {
+            self.note_opened(ctx, packet, &request, slot);
+            support.protection.register(ctx, slot);
+            return Step::Forward(slot, Side::Client);
         }
         let method = Method::Bound(backend.id, hash(tables, listener, key));
-        self.open_placed(ctx, frame, meta, &Request { method, ..request })
+        self.open_placed(ctx, support, packet, &Request { method, ..request })
     }
+}
 
-    /// Opens a session whose backend sees the same source address and port as the ended flow's backend did.
-    fn open_on_same_port(
-        &self,
-        ctx: &BatchContext<'_>,
-        &Request { key, listener, .. }: &Request<'_>,
-        backend: &BackendEntry,
-        ended: Slot,
-    ) -> Option<Slot> {
-        let (ended, port) =
-            (self.table.session(ended), listener.backend_port(backend, key.dst_port));
-        let reply = fixed_reply_key(listener.mode, key, (backend.addr, port)).or_else(|| {
-            let old = ended.reply();
-            let may_allocate = ended.is_from_this_process()
-                && ctx.tables.own_lips().contains(&old.dst)
-                && old.dst.is_v4() == backend.addr.is_v4()
-                && ctx.tables.ports().grant(key.protocol).usable & block_of(old.dst_port) != 0;
-            may_allocate.then_some(FlowKey { src: backend.addr, src_port: port, ..old })
-        })?;
-        self.table.free_earlier_flow(key, &reply);
-        let new = NewSession {
-            key: *key,
-            reply,
-            listener: listener.id,
-            backend: backend.id,
-            mode: listener.mode,
-            bucket: ended.bucket(),
-            idle_timeout_ms: listener.idle_timeout_ms,
-            replicate_after: listener.replicate_after,
-            stamp: self
-                .config
-                .unix_ms_at_zero
-                .wrapping_add(ctx.now_ms)
-                .max(ended.incarnation().stamp),
-            isn: 0,
-            flags: SessionFlags::CLIENT_OPENED,
-            seq_end: 0,
-            ack: 0,
-            replaces: None,
-            cookie: None,
-        };
-        self.table.open(new, ctx.now_ms).ok()
-    }
+/// Opens a session whose backend sees the same source address and port as the ended flow's backend did.
+fn open_on_same_port(
+    ctx: &Context,
+    request: &Request<'_>,
+    backend: &BackendEntry,
+    ended: &Session<'_>,
+) -> Option<Slot> {
+    let Request { key, listener, .. } = *request;
+    let reply = fixed_reply_key(listener, key, backend).or_else(|| {
+        let old = ended.reply();
+        let may_allocate = ended.is_from_this_process()
+            && ctx.tables.own_lips().contains(&old.dst)
+            && old.dst.is_v4() == backend.addr.is_v4()
+            && ctx.tables.ports().grant(key.protocol).usable & block_of(old.dst_port) != 0;
+        let src_port = listener.backend_port(backend, key.dst_port);
+        may_allocate.then_some(FlowKey { src: backend.addr, src_port, ..old })
+    })?;
+    ctx.sessions.opener().free_earlier_flow(key, &reply);
+    let stamp = ctx.unix_ms.max(ended.incarnation().stamp);
+    ctx.sessions
+        .opener()
+        .open(request.new_session(backend.id, reply, ended.bucket(), stamp), ctx.now_ms)
+        .ok()
 }

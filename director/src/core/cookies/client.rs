@@ -4,23 +4,30 @@
 //! therefore *claims* a cookie from the other directors before it opens a session. Only the first claim is granted.
 //! Until the first session [commits](super::commit) the cookie, another session can still take it over.
 
-use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::ForwardingMode;
 
+use super::Cookies;
+use super::commit::finish_commit;
 use super::pending::Stage;
+use crate::core::admission::open_session::check_first_packet;
+use crate::core::context::Context;
 use crate::core::counters::Count;
-use crate::core::packet::frame::{Frame, Verdict};
-use crate::core::packet::packet_meta::{Content, Meta, Segment};
-use crate::core::packet::tcp_edit::segment_of;
-use crate::core::recovery::kinds::Priority;
-use crate::core::recovery::revalidation::is_beyond;
-use crate::core::recovery::tcp_probe::idle_numbers;
-use crate::core::recovery::waiting_release::Outcome;
-use crate::core::recovery::waiting_room::Flow;
-use crate::core::tuning::CLAIM_NS;
-use crate::core::{BatchContext, ClaimResult, Core, MissKind, MissQuery, Release};
+use crate::core::egress::resets::repeat_reset;
+use crate::core::evidence::{add_credits, count_stateless_ack, take_credit};
+use crate::core::packet::Packet;
+use crate::core::packet::frame::Verdict;
+use crate::core::packet::packet_meta::{Meta, Segment};
+use crate::core::query::kinds::{MissKind, Priority};
+use crate::core::query::miss::{ClaimResult, MissQuery};
+use crate::core::query::outcome::{CookieOutcome, Outcome};
+use crate::core::query::tuning::CLAIM_NS;
+use crate::core::sequence::idle::idle_numbers;
+use crate::core::sequence::matching::is_beyond;
+use crate::core::step::Step;
+use crate::core::support::Support;
+use crate::core::waiting_room::Flow;
 use crate::drop_reason::DropReason;
-use crate::session::{Side, Slot};
+use crate::session::{Session, Side, Slot};
 use crate::syn_cookie::{Cookie, CookieKeys, SynOptions, write_segment};
 use crate::tables::ListenerEntry;
 use crate::wire::TcpFlags;
@@ -30,198 +37,180 @@ use crate::wire::emit::BareSegment;
 /// numbers. This holds even if the segment happens to carry a valid cookie.
 const SAME_CONNECTION_DISTANCE: u32 = 1 << 16;
 
-/// The result of claiming a SYN cookie. It applies to the segments that waited for the claim.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::core) enum CookieOutcome {
-    /// This director may open one session with the cookie.
-    Granted(Cookie),
-    /// This director or another one has used the cookie.
-    Spent(Cookie),
-    /// An unreachable director may have used the cookie.
-    Undecided(Cookie),
-    /// A director has reserved the cookie, and may have failed before it registered a session.
-    Reserved(Cookie),
-    /// The session may complete its handshake with the backend. The value is the session's incarnation stamp.
-    Committed(u64),
+/// A valid cookie that this director has yet to claim.
+struct Unclaimed<'u> {
+    cookie: Cookie,
+    /// Whether the cluster's shared keys verify the cookie, and not only those of this process.
+    is_shared: bool,
+    listener: &'u ListenerEntry,
+    /// An earlier session with the same flow key.
+    earlier: Option<&'u Session<'u>>,
 }
 
-impl CookieOutcome {
-    /// Turns `Granted` into `Spent`, after an attempt to open the cookie's session.
-    pub(in crate::core) fn used(self) -> CookieOutcome {
-        if let CookieOutcome::Granted(cookie) = self { CookieOutcome::Spent(cookie) } else { self }
-    }
-}
-
-impl Core {
+impl Cookies {
     /// Counts a SYN that would open a session, and answers it with a cookie if its listener issues cookies.
-    pub(in crate::core) fn defend_against_syn(
+    pub(crate) fn defend_against_syn(
         &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &mut Frame<'_>,
-        (key, meta, segment): (&FlowKey, &Meta, &Segment),
+        ctx: &Context,
+        packet: &mut Packet,
         listener: &ListenerEntry,
     ) -> Option<Verdict> {
         let issues = listener.has_stateless_syns() && listener.mode == ForwardingMode::FullNat;
-        let Some(keys) = issues.then(|| self.table.cookie_keys.issuing()).flatten() else {
+        let Some(keys) = issues.then(|| ctx.sessions.cookie_keys.issuing()).flatten() else {
             if ctx.waited.is_none() && listener.mode == ForwardingMode::FullNat {
                 listener.flood.count_syn();
             }
             return None;
         };
-        let options = SynOptions::parse(segment_of(frame, meta)?);
+        let key = packet.key;
+        let isn = packet.meta.segment.seq;
+        let options = SynOptions::parse(packet.transport()?);
         let reply = BareSegment {
             src: (key.dst, key.dst_port),
             dst: (key.src, key.src_port),
-            seq: keys.issue(key, segment.seq, options),
-            ack: segment.seq.wrapping_add(1),
+            seq: keys.issue(key, isn, options),
+            ack: isn.wrapping_add(1),
             flags: TcpFlags(TcpFlags::SYN.0 | TcpFlags::ACK.0),
         };
-        let is_known = self.take_credit(ctx, &key.src);
+        let is_known = take_credit(ctx, &key.src);
         if is_known || !listener.flood.is_heavy() {
             let stage = if is_known { Stage::Verified } else { Stage::Issued };
-            let id = (*key, reply.seq.wrapping_add(1));
-            self.remember_cookie(ctx.now_ms, frame, (id, reply.ack), stage);
+            self.remember(ctx, packet, reply.seq.wrapping_add(1), reply.ack, stage);
         }
         // Send the reply to the MAC address from which the SYN came, so that forged source addresses trigger no
         // neighbour resolution.
-        let [own, sender] = *frame.packet().as_chunks().0.first_chunk()?;
+        let [own, sender] = *packet.bytes().as_chunks().0.first_chunk()?;
         let options = options.reply(ctx.tables.cookie_mss(listener)).bytes();
-        if write_segment(frame, [sender, own], &reply, listener.flood.offer.window(), &options)
-            .is_none()
-        {
-            return Some(self.drop(DropReason::Internal));
+        let window = listener.flood.offer.window();
+        if write_segment(packet.frame, [sender, own], &reply, window, &options).is_none() {
+            return Some(ctx.drop(DropReason::Internal));
         }
-        let overloads = self.is_overloaded(ctx.now_ns) && listener.flood.note_overload();
+        let overloads = ctx.is_overloaded() && listener.flood.note_overload();
         if listener.flood.count_stateless(1) || overloads {
-            self.table.hooks.flood.call();
+            ctx.sessions.hooks.flood.call();
         }
-        self.counters.add(Count::AnsweredCookie, 1);
-        Some(Verdict::Transmit)
+        Some(ctx.answer(Count::AnsweredCookie))
     }
 
-    /// Handles a client's segment if it acknowledges a cookie that has not been used. `replaces` identifies any earlier
-    /// session with the same flow key.
-    pub(in crate::core) fn accept_cookie(
+    /// Handles a client's segment if it acknowledges a cookie that has not been used. `earlier` is any earlier session with
+    /// the same flow key.
+    pub(crate) fn accept(
         &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &mut Frame<'_>,
-        (key, meta, segment): (&FlowKey, &Meta, &Segment),
+        ctx: &Context,
+        support: &mut Support,
+        packet: &mut Packet,
         listener: &ListenerEntry,
-        replaces: Option<Slot>,
-    ) -> Option<Verdict> {
+        earlier: Option<&Session<'_>>,
+    ) -> Option<Step> {
         // One in 17 million arbitrary segments has a valid cookie by chance, so cookies are accepted only if a director
         // has recently issued them for this listener.
         let accepts = listener.expects_stateless_handshakes(ctx.now_ms) || ctx.claim.is_some();
-        if !accepts || listener.mode != ForwardingMode::FullNat || !meta.is_midstream() {
+        if !accepts || listener.mode != ForwardingMode::FullNat || !packet.meta.is_midstream() {
             return None;
         }
-        let id = (*key, segment.ack);
+        let Segment { seq, ack, .. } = packet.meta.segment;
+        let id = (*packet.key, ack);
+        let acknowledged = Cookie::new(ack.wrapping_sub(1));
+        let replaces = earlier.map(Session::slot);
         if let Some(first) = self.pending.granted(&id) {
-            let cookie = Cookie::new(segment.ack.wrapping_sub(1));
-            if segment.seq != first || ctx.claim == Some(CookieOutcome::Spent(cookie)) {
-                return Some(self.drop(DropReason::CookieHandshake));
+            if seq != first || ctx.claim == Some(CookieOutcome::Spent(acknowledged)) {
+                return Some(ctx.drop(DropReason::CookieHandshake).into());
             }
-            return Some(self.open_granted(
-                ctx,
-                frame,
-                (key, meta, segment),
-                (listener, replaces),
-                cookie,
-            ));
+            return Some(Step::OpenGranted(acknowledged, replaces));
         }
-        let verify = |keys: Option<CookieKeys>| keys?.verify(key, segment.seq, segment.ack);
-        let shared = verify(self.table.cookie_keys.get());
+        let verify = |keys: Option<CookieKeys>| keys?.verify(packet.key, seq, ack);
+        let shared = verify(ctx.sessions.cookie_keys.get());
         // If this director's claim to the cookie was granted, accept the cookie even if it no longer verifies. The keys
         // may have changed while the claim was pending.
-        let claimed = Some(Cookie::new(segment.ack.wrapping_sub(1)));
-        let granted = claimed.filter(|cookie| ctx.claim == Some(CookieOutcome::Granted(*cookie)));
-        let Some(cookie) = shared.or(granted).or_else(|| verify(self.table.cookie_keys.own()))
+        let granted =
+            (ctx.claim == Some(CookieOutcome::Granted(acknowledged))).then_some(acknowledged);
+        let Some(cookie) = shared.or(granted).or_else(|| verify(ctx.sessions.cookie_keys.own()))
         else {
-            if replaces.is_none() && ctx.waited.is_none() && listener.has_stateless_syns() {
+            if earlier.is_none() && ctx.waited.is_none() && listener.has_stateless_syns() {
                 listener.flood.count_rejected();
             }
             return None;
         };
         if ctx.claim == Some(CookieOutcome::Spent(cookie))
-            || replaces.is_some() && self.pending.has_failed(&id)
+            || earlier.is_some() && self.pending.has_failed(&id)
         {
             return None;
         }
         if ctx.claim != Some(CookieOutcome::Granted(cookie)) {
-            let earlier = replaces.map(|slot| self.table.session(slot));
-            let (known, is_free) = match earlier {
-                Some(session) => (Some(session.incarnation()), session.flags().closing()),
-                None => (None, ctx.outcome != Some(Outcome::Found)),
-            };
-            let [is_undecided, is_reserved] = [CookieOutcome::Undecided, CookieOutcome::Reserved]
-                .map(|claim| ctx.claim == Some(claim(cookie)));
-            let kind = match ctx.outcome {
-                // Do not take over a reserved cookie if the key has a live session. The cookie's handshake may have
-                // failed, and the client may have reused its port for a later connection.
-                _ if is_reserved && !is_free => return None,
-                None if is_undecided || is_reserved => MissKind::Reset,
-                // If it is unknown whether the cookie was used, the client is normally reset, because a new session
-                // could run its request twice. Here a director has not answered and may have the session, so just drop
-                // the segment.
-                Some(Outcome::Unanswered) if is_undecided => {
-                    return Some(self.drop(DropReason::MissTimeout));
-                }
-                _ if is_undecided => {
-                    self.pending.fail(&id);
-                    return Some(self.repeat_reset(ctx, frame, key));
-                }
-                _ => {
-                    // Validate the segment before claiming its cookie, which can be used only once. An invalid segment
-                    // would otherwise spend the cookie, and its retransmission could not open the session.
-                    if let Some(refusal) = self.check_first_packet(ctx, frame, key, meta) {
-                        return Some(refusal);
-                    }
-                    self.remember_cookie(ctx.now_ms, frame, (id, segment.seq), Stage::Verified);
-                    match is_reserved {
-                        true => MissKind::AbandonedCookie(cookie),
-                        false => shared.map_or(MissKind::OwnCookie(cookie), MissKind::Cookie),
-                    }
-                }
-            };
-            let query = MissQuery { known, ..MissQuery::new(*key, kind) };
-            let refusal = self.query_as(ctx, frame, (key, query), Priority::Verified).err();
-            if refusal.is_some() {
-                self.count_stateless_ack(listener, key, cookie.delta);
-            }
-            return Some(refusal.map_or(Verdict::Parked, |reason| self.drop(reason)));
+            let unclaimed = Unclaimed { cookie, is_shared: shared.is_some(), listener, earlier };
+            return self.claim(ctx, support, packet, &unclaimed).map(Step::Done);
         }
-        self.remember_cookie(ctx.now_ms, frame, (id, segment.seq), Stage::Granted);
-        Some(self.open_granted(ctx, frame, (key, meta, segment), (listener, replaces), cookie))
+        self.remember(ctx, packet, ack, seq, Stage::Granted);
+        Some(Step::OpenGranted(cookie, replaces))
     }
 
-    /// Tries to open the session of a cookie that was granted to this director.
-    fn open_granted(
+    /// Holds a segment for the next query that its cookie needs. Returns `None` if the cookie must not be used.
+    fn claim(
         &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &mut Frame<'_>,
-        (key, meta, segment): (&FlowKey, &Meta, &Segment),
-        (listener, replaces): (&ListenerEntry, Option<Slot>),
-        cookie: Cookie,
-    ) -> Verdict {
-        let ctx = &BatchContext { claim: Some(CookieOutcome::Granted(cookie)), ..*ctx };
-        let seq = segment.seq.wrapping_sub(1);
-        let syn = Segment { flags: TcpFlags::SYN, seq, ack: 0, len: 1, has_data: false };
-        self.open(ctx, frame, key, meta, &syn, listener, replaces)
-    }
-
-    /// Like `accept_cookie`, for a client's segment whose key already has a session. A director may answer a SYN with a
-    /// cookie without looking for a session. The existing session may therefore belong to an earlier connection, or to
-    /// an earlier copy of the SYN.
-    pub(in crate::core) fn accept_cookie_over(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &mut Frame<'_>,
-        (key, meta): (&FlowKey, &Meta),
-        slot: Slot,
+        ctx: &Context,
+        support: &mut Support,
+        packet: &mut Packet,
+        unclaimed: &Unclaimed<'_>,
     ) -> Option<Verdict> {
-        let Content::Transport(segment) = &meta.content else { return None };
-        let session = self.table.session(slot);
-        let (flags, expected) = (session.flags(), idle_numbers(&session, Side::Client).expected);
+        let Unclaimed { cookie, is_shared, listener, earlier } = *unclaimed;
+        let key = packet.key;
+        let Segment { seq, ack, .. } = packet.meta.segment;
+        let is_free = earlier.map_or(ctx.outcome != Some(Outcome::Found), |s| s.flags().closing());
+        let is_undecided = ctx.claim == Some(CookieOutcome::Undecided(cookie));
+        let is_reserved = ctx.claim == Some(CookieOutcome::Reserved(cookie));
+        let kind = match ctx.outcome {
+            // Do not take over a reserved cookie if the key has a live session. The cookie's handshake may have failed, and
+            // the client may have reused its port for a later connection.
+            _ if is_reserved && !is_free => return None,
+            None if is_undecided || is_reserved => MissKind::Reset,
+            // If it is unknown whether the cookie was used, the client is normally reset, because a new session could run
+            // its request twice. Here a director has not answered and may have the session, so just drop the segment.
+            Some(Outcome::Unanswered) if is_undecided => {
+                return Some(ctx.drop(DropReason::MissTimeout));
+            }
+            _ if is_undecided => {
+                self.pending.fail(&(*key, ack));
+                return Some(repeat_reset(ctx, packet));
+            }
+            _ => {
+                // Validate the segment before claiming its cookie, which can be used only once. An invalid segment would
+                // otherwise spend the cookie, and its retransmission could not open the session.
+                if let Some(refusal) = check_first_packet(ctx, &mut support.egress, packet) {
+                    return Some(refusal);
+                }
+                self.remember(ctx, packet, ack, seq, Stage::Verified);
+                if is_reserved {
+                    MissKind::AbandonedCookie(cookie)
+                } else if is_shared {
+                    MissKind::Cookie(cookie)
+                } else {
+                    MissKind::OwnCookie(cookie)
+                }
+            }
+        };
+        let query =
+            MissQuery { known: earlier.map(Session::incarnation), ..MissQuery::new(*key, kind) };
+        let entered = support.waiting.query_as(ctx, packet, query, Priority::Verified);
+        if entered.is_err() {
+            count_stateless_ack(ctx, listener, key, cookie.delta);
+        }
+        Some(ctx.park_or_drop(entered))
+    }
+
+    /// Like `accept`, for a client's segment whose key already has a session. A director may answer a SYN with a cookie
+    /// without looking for a session. The existing session may therefore belong to an earlier connection, or to an earlier
+    /// copy of the SYN.
+    #[inline]
+    pub(crate) fn accept_over(
+        &mut self,
+        ctx: &Context,
+        support: &mut Support,
+        packet: &mut Packet,
+        session: &Session<'_>,
+    ) -> Option<Step> {
+        let segment = &packet.meta.segment;
+        let flags = session.flags();
+        let expected = idle_numbers(session, Side::Client).expected;
         let is_open = flags.established() && !flags.ending();
         if expected.contains(&Some(segment.ack))
             || is_open && !is_beyond(SAME_CONNECTION_DISTANCE, segment.ack, expected)
@@ -229,81 +218,66 @@ impl Core {
         {
             return None;
         }
-        let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol)?;
-        if listener.mode != ForwardingMode::FullNat {
-            return None;
-        }
+        let listener = ctx.listener_at(packet.key).filter(|l| l.mode == ForwardingMode::FullNat)?;
         // Rate-limit cookie checks while the connection is open. An attacker who guessed a valid cookie would end that
         // connection.
         let is_limited = is_open && ctx.claim.is_none();
-        if is_limited && self.guess_budget.take(Some(&key.src), ctx.now_ns).is_err() {
+        if is_limited && self.guess_budget.take(Some(&packet.key.src), ctx.now_ns).is_err() {
             return None;
         }
-        self.accept_cookie(ctx, frame, (key, meta, segment), listener, Some(slot))
+        self.accept(ctx, support, packet, listener, Some(session))
     }
+}
 
-    /// Releases the segments that waited for the claim of their cookie.
-    pub(in crate::core) fn finish_claim(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        flow: &Flow,
-        result: ClaimResult,
-        release: &mut Release<'_>,
-    ) {
-        let (key, mut flow) = (&flow.key, *flow);
-        let listener = ctx.tables.listener(&key.dst, key.dst_port, key.protocol);
-        if matches!(result, ClaimResult::Granted | ClaimResult::Undecided)
-            && !matches!(flow.query.kind, MissKind::Commit(_))
-            && let Some((listener, cookie)) = listener.zip(flow.query.kind.cookie())
-        {
-            self.count_stateless_ack(listener, key, cookie.delta);
+/// Converts the result of a claim into the outcome for the segments that have waited for it.
+pub(crate) fn finish_claim(
+    ctx: &Context,
+    flow: &Flow,
+    result: ClaimResult,
+) -> Option<CookieOutcome> {
+    let kind = flow.query.kind;
+    if matches!(kind, MissKind::Commit(_)) {
+        return finish_commit(ctx, &flow.query, result);
+    }
+    let listener = ctx.listener_at(&flow.key);
+    if matches!(result, ClaimResult::Granted | ClaimResult::Undecided)
+        && let Some((listener, cookie)) = listener.zip(kind.cookie())
+    {
+        count_stateless_ack(ctx, listener, &flow.key, cookie.delta);
+    }
+    let outcome = match result {
+        ClaimResult::Granted => {
+            if let Some(listener) = listener {
+                listener.flood.count_accepted();
+                add_credits(ctx, listener, &flow.key.src);
+            }
+            CookieOutcome::Granted
         }
-        let claim = match result {
-            _ if matches!(flow.query.kind, MissKind::Commit(_)) => {
-                flow.claim = self.finish_commit(&flow.query, result);
-                return self.release_afresh(ctx, flow, release);
-            }
-            ClaimResult::Granted => {
-                if let Some(listener) = listener {
-                    listener.flood.count_accepted();
-                    self.add_credits(ctx, listener, &key.src);
-                }
-                CookieOutcome::Granted
-            }
-            ClaimResult::Reserved if matches!(flow.query.kind, MissKind::Cookie(_)) => {
-                CookieOutcome::Reserved
-            }
-            ClaimResult::Refused | ClaimResult::Reserved => {
-                self.counters.add(Count::CookiesRepeated, 1);
-                CookieOutcome::Spent
-            }
-            ClaimResult::Undecided => {
-                self.counters.add(Count::CookiesUndecided, 1);
-                // A timeout means that some directors did not answer. `Undecided` would try to reset the client, but a
-                // reset needs answers from all directors. Use `Spent` instead: it applies only to the waiting segments,
-                // so a later segment can claim the cookie again.
-                let was_unanswered = ctx.now_ns >= flow.queried_ns + CLAIM_NS;
-                if was_unanswered { CookieOutcome::Spent } else { CookieOutcome::Undecided }
-            }
-        };
-        flow.claim = flow.query.kind.cookie().map(claim);
-        self.release_afresh(ctx, flow, release);
-    }
+        ClaimResult::Reserved if matches!(kind, MissKind::Cookie(_)) => CookieOutcome::Reserved,
+        ClaimResult::Refused | ClaimResult::Reserved => {
+            ctx.count(Count::CookiesRepeated);
+            CookieOutcome::Spent
+        }
+        ClaimResult::Undecided => {
+            ctx.count(Count::CookiesUndecided);
+            // A timeout means that some directors did not answer. `Undecided` would try to reset the client, but a reset
+            // needs answers from all directors. Use `Spent` instead: it applies only to the waiting segments, so a later
+            // segment can claim the cookie again.
+            let was_unanswered = ctx.now_ns >= flow.queried_ns + CLAIM_NS;
+            if was_unanswered { CookieOutcome::Spent } else { CookieOutcome::Undecided }
+        }
+    };
+    kind.cookie().map(outcome)
+}
 
-    /// The cookie for the session that a packet is about to open. This is normally the cookie that the packet
-    /// acknowledges. If a SYN is being retried with another backend, it is the cookie of the replaced session.
-    pub(in crate::core) fn cookie_to_open(
-        &self,
-        ctx: &BatchContext<'_>,
-        (meta, segment): (&Meta, &Segment),
-        replaces: Option<Slot>,
-    ) -> Option<Cookie> {
-        match ctx.claim {
-            Some(CookieOutcome::Granted(cookie)) if meta.is_midstream() => Some(cookie),
-            _ => {
-                let old = self.table.session(replaces?);
-                old.cookie().filter(|c| !c.is_answered() && old.incarnation().isn == segment.seq)
-            }
+/// The cookie for the session that a packet is about to open. This is normally the cookie that the packet acknowledges. If
+/// a SYN is being retried with another backend, it is the cookie of the replaced session.
+pub(crate) fn cookie_to_open(ctx: &Context, meta: &Meta, replaces: Option<Slot>) -> Option<Cookie> {
+    match ctx.claim {
+        Some(CookieOutcome::Granted(cookie)) if meta.is_midstream() => Some(cookie),
+        _ => {
+            let old = ctx.session(replaces?);
+            old.cookie().filter(|c| !c.is_answered() && old.incarnation().isn == meta.segment.seq)
         }
     }
 }

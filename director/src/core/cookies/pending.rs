@@ -9,17 +9,19 @@ use std::collections::{BinaryHeap, HashMap};
 use ahash::RandomState;
 use holdfast_schema::flow::FlowKey;
 
-use super::CONNECT_TIMEOUT_MS;
+use super::{CONNECT_TIMEOUT_MS, Cookies};
+use crate::core::context::Context;
 use crate::core::counters::Count;
-use crate::core::packet::frame::{Frame, Verdict};
-use crate::core::{BATCH, Core, Release};
+use crate::core::packet::Packet;
+use crate::core::packet::frame::{Frame, Release, Verdict};
 use crate::session::Lookup;
-use crate::tables::ForwardingTables;
+use crate::syn_cookie::Cookie;
 use crate::wire::TcpFlags;
 use crate::wire::emit::{BareSegment, bare_frame};
 
 /// The shortest and the longest interval between two probes.
-const INTERVAL_MS: (u64, u64) = (1_000, 8_000);
+const MIN_INTERVAL_MS: u64 = 1_000;
+const MAX_INTERVAL_MS: u64 = 8_000;
 
 /// A client's flow key, and the acknowledgement number that the client sends for its cookie (the cookie plus one).
 type Id = (FlowKey, u32);
@@ -51,8 +53,16 @@ struct Handshake {
     has_failed: bool,
 }
 
+/// A handshake whose timer has expired.
+pub(crate) struct Due {
+    id: Id,
+    handshake: Handshake,
+    /// Whether the handshake has reached the end of its lifetime and was removed.
+    is_last: bool,
+}
+
 /// One worker's handshakes. All memory is allocated at startup.
-pub(in crate::core) struct PendingCookies {
+pub(super) struct PendingCookies {
     handshakes: HashMap<Id, Handshake, RandomState>,
     /// The handshakes' timers. Removing a handshake leaves its timer in the heap until the timer is due.
     timers: BinaryHeap<Reverse<(u64, Id)>>,
@@ -63,7 +73,7 @@ pub(in crate::core) struct PendingCookies {
 }
 
 impl PendingCookies {
-    pub(in crate::core) fn new(capacity: usize, hasher: RandomState) -> PendingCookies {
+    pub(super) fn new(capacity: usize, hasher: RandomState) -> PendingCookies {
         PendingCookies {
             // Reserve twice the capacity, because a map that is at most half full reclaims its deleted entries without
             // allocating.
@@ -74,7 +84,7 @@ impl PendingCookies {
         }
     }
 
-    pub(in crate::core) fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.handshakes.is_empty()
     }
 
@@ -98,28 +108,29 @@ impl PendingCookies {
     }
 
     /// Returns the sequence number of the client's first byte, if the handshake is in `Stage::Granted`.
-    pub(in crate::core) fn granted(&self, id: &Id) -> Option<u32> {
+    pub(super) fn granted(&self, id: &Id) -> Option<u32> {
         self.handshakes.get(id).filter(|h| h.stage == Stage::Granted).map(|h| h.first)
     }
 
     /// Marks a handshake as failed when its client is reset. The client then receives no more probes.
     pub(super) fn fail(&mut self, id: &Id) {
-        self.handshakes.get_mut(id).into_iter().for_each(|handshake| handshake.has_failed = true);
+        if let Some(handshake) = self.handshakes.get_mut(id) {
+            handshake.has_failed = true;
+        }
     }
 
     pub(super) fn has_failed(&self, id: &Id) -> bool {
         self.handshakes.get(id).is_some_and(|handshake| handshake.has_failed)
     }
 
-    pub(in crate::core) fn remove(&mut self, id: &Id) {
+    pub(super) fn remove(&mut self, id: &Id) {
         if let Some(old) = self.handshakes.remove(id) {
             self.free[old.stage as usize] += 1;
         }
     }
 
-    /// Returns a handshake whose timer has expired. The flag is true if the handshake has reached the end of its
-    /// lifetime and was removed.
-    fn next_due(&mut self, now_ms: u64) -> Option<(Id, Handshake, bool)> {
+    /// Returns a handshake whose timer has expired.
+    fn next_due(&mut self, now_ms: u64) -> Option<Due> {
         loop {
             let Reverse((due_ms, id)) = *self.timers.peek().filter(|timer| timer.0.0 <= now_ms)?;
             self.timers.pop();
@@ -129,82 +140,101 @@ impl PendingCookies {
             let (interval_ms, lifetime_ms) = match handshake.stage {
                 _ if handshake.has_failed => (age_ms, CONNECT_TIMEOUT_MS),
                 Stage::Issued if self.free[Stage::Issued as usize] < self.reserve => (0, 0),
-                Stage::Issued => (age_ms + INTERVAL_MS.0, CONNECT_TIMEOUT_MS / 4),
+                Stage::Issued => (age_ms + MIN_INTERVAL_MS, CONNECT_TIMEOUT_MS / 4),
                 Stage::Verified => (age_ms / 2, CONNECT_TIMEOUT_MS / 3),
                 Stage::Granted => (age_ms / 4, CONNECT_TIMEOUT_MS),
             };
-            handshake.due_ms = now_ms + interval_ms.clamp(INTERVAL_MS.0, INTERVAL_MS.1);
-            let (handshake, is_last) = (*handshake, age_ms >= lifetime_ms);
-            match is_last {
-                true => self.remove(&id),
-                false => self.timers.push(Reverse((handshake.due_ms, id))),
+            handshake.due_ms = now_ms + interval_ms.clamp(MIN_INTERVAL_MS, MAX_INTERVAL_MS);
+            let handshake = *handshake;
+            let is_last = age_ms >= lifetime_ms;
+            if is_last {
+                self.remove(&id)
+            } else {
+                self.timers.push(Reverse((handshake.due_ms, id)))
             }
-            return Some((id, handshake, is_last));
+            return Some(Due { id, handshake, is_last });
         }
     }
 }
 
-impl Core {
-    /// Remembers the cookie of the client that has sent `frame`.
-    pub(super) fn remember_cookie(
+impl Cookies {
+    /// Whether any cookie waits for its session.
+    pub(crate) fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// Remembers the cookie of a packet's sender. `expected` is the acknowledgement number for that cookie, and `first` the
+    /// sequence number of the client's first byte.
+    pub(super) fn remember(
         &mut self,
-        now_ms: u64,
-        frame: &Frame<'_>,
-        (id, first): (Id, u32),
+        ctx: &Context,
+        packet: &Packet,
+        expected: u32,
+        first: u32,
         stage: Stage,
     ) {
-        let Some(&macs) = frame.packet().as_chunks().0.first_chunk() else { return };
+        let Some(&macs) = packet.bytes().as_chunks().0.first_chunk() else { return };
         let new = Handshake {
             stage,
             first,
             macs,
             has_failed: false,
-            since_ms: now_ms,
-            due_ms: now_ms + INTERVAL_MS.0,
+            since_ms: ctx.now_ms,
+            due_ms: ctx.now_ms + MIN_INTERVAL_MS,
         };
-        if !self.pending.advance(id, new) {
-            self.counters.add(Count::CookiesUntracked, 1);
+        if !self.pending.advance((*packet.key, expected), new) {
+            ctx.count(Count::CookiesUntracked);
         }
     }
 
-    /// Probes the clients whose SYN cookies have no session yet. Resets a client if its cookie was granted but the
-    /// listener has refused it for too long. Call this method once per worker iteration.
-    pub fn probe_pending(
-        &mut self,
-        tables: &ForwardingTables,
-        now_ns: u64,
-        release: &mut Release<'_>,
-    ) {
-        for _ in 0..BATCH {
-            let Some((id, handshake, is_last)) = self.pending.next_due(now_ns / 1_000_000) else {
-                return;
-            };
-            let _ = self.begin_batch(tables, now_ns);
-            let ((key, expected), Handshake { stage, first, macs: [own, sender], .. }) =
-                (id, handshake);
-            let listener = tables.listener(&key.dst, key.dst_port, key.protocol);
-            let is_shed =
-                stage == Stage::Issued && listener.is_some_and(|l| l.flood.is_overloading());
-            if is_shed || self.has_verified_session(&key, first.wrapping_sub(1)) {
-                self.pending.remove(&id);
-            } else if !handshake.has_failed {
-                let (seq, flags, count) = match is_last && stage == Stage::Granted {
-                    true => (expected, TcpFlags::RST, Count::CookiesTimedOut),
-                    false => (expected.wrapping_sub(1), TcpFlags::ACK, Count::ProbesToClient),
-                };
-                let (src, dst) = ((key.dst, key.dst_port), (key.src, key.src_port));
-                let segment = BareSegment { src, dst, seq, ack: first, flags };
-                let (mut bytes, len) = bare_frame(&segment, sender, own);
-                self.counters.add(count, 1);
-                release(&mut Frame::new(&mut bytes, 0, len), Verdict::Transmit);
-            }
-            self.end_batch();
-        }
+    /// Whether a client will be prompted to acknowledge its granted cookie again.
+    pub(crate) fn will_prompt(&self, key: &FlowKey, cookie: Cookie) -> bool {
+        self.pending.granted(&(*key, cookie.delta)).is_some()
     }
 
-    fn has_verified_session(&self, key: &FlowKey, isn: u32) -> bool {
-        let Lookup::Found(slot, _) = self.table.lookup(key) else { return false };
-        let session = self.table.session(slot);
-        session.flags().is_verified() && session.incarnation().isn == isn
+    /// Forgets a cookie that has a session, or whose client is reset.
+    pub(crate) fn forget(&mut self, key: &FlowKey, cookie: Cookie) {
+        self.pending.remove(&(*key, cookie.delta));
     }
+
+    pub(crate) fn next_due(&mut self, now_ms: u64) -> Option<Due> {
+        self.pending.next_due(now_ms)
+    }
+
+    /// Probes a client whose cookie has no session yet. Resets the client if its cookie was granted but the listener has
+    /// refused it for too long.
+    pub(crate) fn probe(&mut self, ctx: &Context, due: &Due, release: &mut Release<'_>) {
+        let (key, expected) = due.id;
+        let Handshake { stage, first, macs: [own, sender], has_failed, .. } = due.handshake;
+        let is_shed = stage == Stage::Issued
+            && ctx.listener_at(&key).is_some_and(|l| l.flood.is_overloading());
+        if is_shed || has_verified_session(ctx, &key, first.wrapping_sub(1)) {
+            return self.pending.remove(&due.id);
+        }
+        if has_failed {
+            return;
+        }
+        let mut segment = BareSegment {
+            src: (key.dst, key.dst_port),
+            dst: (key.src, key.src_port),
+            seq: expected.wrapping_sub(1),
+            ack: first,
+            flags: TcpFlags::ACK,
+        };
+        if due.is_last && stage == Stage::Granted {
+            segment.seq = expected;
+            segment.flags = TcpFlags::RST;
+            ctx.count(Count::CookiesTimedOut);
+        } else {
+            ctx.count(Count::ProbesToClient);
+        }
+        let (mut bytes, len) = bare_frame(&segment, sender, own);
+        release(&mut Frame::new(&mut bytes, 0, len), Verdict::Transmit);
+    }
+}
+
+fn has_verified_session(ctx: &Context, key: &FlowKey, isn: u32) -> bool {
+    let Lookup::Found(slot, _) = ctx.sessions.lookup(key) else { return false };
+    let session = ctx.session(slot);
+    session.flags().is_verified() && session.incarnation().isn == isn
 }

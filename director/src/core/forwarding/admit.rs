@@ -1,21 +1,26 @@
 //! The first stage of forwarding: decides whether a packet may be forwarded with its session. The frame is not changed.
 //!
-//! With direct server return, the backend's packets go straight to the client and bypass the directors.
+//! A session with direct server return is *one-way*: the backend's packets go straight to the client and bypass the
+//! directors. Sessions with full NAT or `dnat` are *two-way*.
 
-use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
-use super::forward::Obstacle;
 use super::proxy_guard;
-use crate::core::packet::frame::Frame;
+use crate::core::admission::dead_backend::should_leave_dead_backend;
+use crate::core::admission::draining_backend::should_leave_draining_backend;
+use crate::core::admission::fenced_backend::check_fence;
+use crate::core::admission::handshake::check_handshake;
+use crate::core::context::{Context, Found};
+use crate::core::packet::Packet;
 use crate::core::packet::local_reply::IcmpError;
-use crate::core::packet::packet_meta::{Meta, Segment};
-use crate::core::recovery::duplicate_session;
-use crate::core::recovery::revalidation::{acknowledges_syn, continues_stream};
-use crate::core::recovery::tcp_probe::ExpiryAction;
-use crate::core::{BatchContext, Core};
+use crate::core::packet::packet_meta::Segment;
+use crate::core::protection::Protection;
+use crate::core::recovery::tcp_probe::handle_expiring;
+use crate::core::sequence::handshake::{is_of_earlier_connection, may_belong_to_duplicate};
+use crate::core::sequence::matching::{acknowledges_syn, continues_stream};
+use crate::core::step::Obstacle;
 use crate::drop_reason::DropReason;
-use crate::session::{Session, Side, Slot};
+use crate::session::{Session, Side};
 use crate::wire::TcpFlags;
 use crate::wire::checksum::frame_ok;
 
@@ -29,13 +34,12 @@ pub(super) struct Admitted {
     pub(super) isn: u32,
     /// Whether the segment belongs to a different handshake than the session's.
     pub(super) foreign: bool,
+    /// Whether the session is a TCP connection whose handshake is incomplete.
+    pub(super) half_open: bool,
     /// Whether the session is half-open and has a duplicate.
     pub(super) undecided: bool,
     /// Whether a listener's options may require changes to the segment.
     pub(super) needs_edit: bool,
-    /// Whether the segment may be a reply to the probe that directors send when a session expires. Such a reply does
-    /// not count as activity.
-    pub(super) is_at_rest: bool,
 }
 
 /// Whether a backend's SYN-ACK accepts a different connection from the one that opened the session.
@@ -77,159 +81,174 @@ fn is_half_closed(session: &Session<'_>, now_ms: u64, segment: &Segment) -> bool
         && continues_stream(session, segment)
 }
 
-impl Core {
-    /// Whether a SYN-ACK for a SYN other than the session's may be genuine, rather than a late duplicate or a forgery.
-    /// The SYN-ACK may be genuine if the session is closing or expiring, if this director has forwarded such a SYN, or
-    /// if another director may have forwarded one.
-    #[cold]
-    fn may_be_port_reuse(&self, now_ms: u64, found: (Slot, Side)) -> bool {
-        let session = self.table.session(found.0);
-        let (flags, expiring) = session.flags_and_expiring();
-        let ending = flags.ending() || expiring;
-        // With `dnat`, a director may receive only the replies. Reopening a session counts as seeing its SYN.
-        let saw_only_syn = flags.established()
-            && session.seq_numbers(Side::Client).is_some_and(|(_, ack)| ack == 0);
-        let misses_syns = session.mode() == ForwardingMode::Dnat
-            && (saw_only_syn || session.local_idle_ms(Side::Client, now_ms) == u64::MAX);
-        !session.is_detached()
-            && (ending
-                || misses_syns
-                || session.had_foreign_syn()
-                || self.is_remotely_learned(now_ms, found))
-    }
+/// Whether a SYN-ACK for a SYN other than the session's may be genuine, rather than a late duplicate or a forgery. The
+/// SYN-ACK may be genuine if the session is closing or expiring, if this director has forwarded such a SYN, or if another
+/// director may have forwarded one.
+#[cold]
+fn may_be_port_reuse(now_ms: u64, found: Found) -> bool {
+    let session = &found.session;
+    let (flags, expiring) = session.flags_and_expiring();
+    let ending = flags.ending() || expiring;
+    // With `dnat`, a director may receive only the replies. Reopening a session counts as seeing its SYN.
+    let saw_only_syn =
+        flags.established() && session.seq_numbers(Side::Client).is_some_and(|(_, ack)| ack == 0);
+    let misses_syns = session.mode() == ForwardingMode::Dnat
+        && (saw_only_syn || session.local_idle_ms(Side::Client, now_ms) == u64::MAX);
+    !session.is_detached()
+        && (ending || misses_syns || session.had_foreign_syn() || found.is_remotely_learned(now_ms))
+}
 
-    /// Checks a segment or datagram against the state of its session.
-    #[inline]
-    pub(super) fn admit(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &Frame<'_>,
-        key: &FlowKey,
-        (meta, segment): (&Meta, &Segment),
-        (slot, side): (Slot, Side),
-    ) -> Result<Admitted, Obstacle> {
-        let (flags, expiring) = self.table.session(slot).flags_and_expiring();
-        let tcp = key.protocol == Protocol::Tcp;
-        let opens = tcp && segment.flags.opens();
-        // Verify the backend's checksums until the session is established. If a backend leaves its checksums
-        // unfinished, the drop counter then shows why its connections fail.
-        if side == Side::Backend && !flags.established() && !frame_ok(frame.packet()) {
-            return Err(Obstacle::Drop(DropReason::TransportChecksum));
-        }
-        if ctx.tables.has_fences() {
-            self.check_fence(ctx, key.protocol, opens, (slot, side))?;
-        }
-        let mut is_at_rest = false;
-        if expiring && !opens {
-            match self.classify_expiring(ctx, (slot, side), segment) {
-                ExpiryAction::Forward => {}
-                ExpiryAction::Wait => is_at_rest = true,
-                ExpiryAction::Query => return Err(Obstacle::PeerSilent),
-                ExpiryAction::Reset => return Err(Obstacle::PeerGone),
-            }
-        }
-        let session = self.table.session(slot);
-        let may_connect = !tcp || segment.flags.has(TcpFlags::SYN);
-        if may_connect && session.awaits_commit() && self.commits.must_wait(&session) {
-            return Err(Obstacle::Uncommitted);
-        }
-        // The client's initial sequence number (ISN) is needed only for SYNs and during the handshake.
-        let isn = if opens || tcp && !flags.established() { session.incarnation().isn } else { 0 };
-        let ending = flags.closing() || expiring;
-        // Whether the segment belongs to a different handshake than the session's.
-        let mut foreign = opens && side == Side::Client && segment.seq != isn;
-        if foreign && ending {
-            return Err(Obstacle::Reopen);
-        }
-        let may_open = opens || !tcp;
-        if may_open
-            && side == Side::Client
-            && ctx.tables.has_dead()
-            && self.should_leave_dead_backend(ctx, key, segment, slot)
-        {
-            return Err(Obstacle::Reopen);
-        }
-        if !tcp
-            && side == Side::Client
-            && (flags.closing() || ctx.tables.has_vanished())
-            && self.should_leave_draining_backend(ctx, slot)
-        {
-            return Err(Obstacle::Reopen);
-        }
-        if !may_open
-            && side == Side::Client
-            && ctx.tables.has_dead()
-            && ctx.tables.resets_dead_backend(session.listener(), session.backend(), ctx.now_ms)
-        {
-            return Err(Obstacle::DeadBackend);
-        }
-        let syn = tcp && segment.flags.has(TcpFlags::SYN);
-        let proxied = flags.has(SessionFlags::PROXY_HEADER);
-        if proxied && syn {
-            proxy_guard::check_syn(ctx, (&session, side), segment)?;
-        }
-        if syn && accepts_other_syn(&session, side, segment) {
-            if self.may_be_port_reuse(ctx.now_ms, (slot, side)) {
-                return Err(Obstacle::PortReuse);
-            }
-            // A director with a stale record has forwarded a new SYN, but a newer session has the client's key by now.
-            // No session would lead the client's segments to this connection, so the client must not accept it.
-            // The same holds if the session's connection was in use here a moment ago, because no witness would have the
-            // new connection. If the backend has really accepted it, the repeated SYN-ACK finds the session idle.
-            if session.is_detached() || flags.established() {
-                return Err(Obstacle::Drop(DropReason::OtherBackend));
-            }
-            foreign = true;
-        }
-        let half_open = tcp && !flags.established();
-        let mode = session.mode();
-        let client_midstream = tcp && side == Side::Client && !may_open;
-        // A SYN and the segments after it can be forged, so they must never replace the session of a connection that is
-        // in use.
-        if mode.is_direct()
-            && client_midstream
-            && !half_open
-            && (continues_foreign_syn(&session, segment)
-                && self.is_remotely_learned(ctx.now_ms, (slot, side))
-                || flags.closing() && is_half_closed(&session, ctx.now_ms, segment))
-        {
-            return Err(Obstacle::PortReuse);
-        }
-        // Only full NAT needs a search for duplicates. In other modes the backend sees the client's address and port,
-        // so both copies of a SYN open the same connection. With `dnat`, they can still get different backends if a
-        // flood evicted the first session, so a duplicate that a witness has reported is checked.
-        let reported_duplicate_matches = || {
-            mode == ForwardingMode::Dnat
-                && session.has_duplicate()
-                && self.table.duplicate_expects_ack(slot, segment.ack)
-        };
-        if half_open
-            && side == Side::Client
-            && (mode == ForwardingMode::FullNat || reported_duplicate_matches())
-            && self.table.checks_duplicates()
-            && duplicate_session::may_belong_to_duplicate(&session, ctx.now_ms, segment)
-        {
-            return Err(Obstacle::Duplicate);
-        }
-        if half_open {
-            // The data of the port's earlier connection are meant for another client.
-            if side == Side::Backend
-                && segment.has_data
-                && mode == ForwardingMode::FullNat
-                && duplicate_session::is_of_earlier_connection(&session, segment)
-            {
-                return Err(Obstacle::Drop(DropReason::OtherBackend));
-            }
-            self.check_handshake(ctx, (slot, side), segment)?;
-        }
-        let undecided = half_open && session.has_duplicate();
-        if meta.ttl <= 1 {
-            return Err(Obstacle::SendError(IcmpError::TtlExceeded));
-        }
-        if client_midstream && proxied {
-            proxy_guard::check_segment(ctx, frame, &session, segment)?;
-        }
-        let needs_edit = tcp && (ctx.tables.edits_segments() || proxied);
-        Ok(Admitted { flags, mode, isn, foreign, undecided, needs_edit, is_at_rest })
+/// Checks a segment or datagram against the state of its session.
+#[inline]
+pub(super) fn admit(
+    ctx: &Context,
+    protection: &mut Protection,
+    packet: &Packet,
+    found: Found,
+) -> Result<Admitted, Obstacle> {
+    let session = &found.session;
+    let segment = &packet.meta.segment;
+    let (flags, expiring) = session.flags_and_expiring();
+    let tcp = packet.is_tcp();
+    let opens = segment.flags.opens();
+    // Verify the backend's checksums until the session is established. If a backend leaves its checksums unfinished, the
+    // drop counter then shows why its connections fail.
+    if !found.is_from_client() && !flags.established() && !frame_ok(packet.bytes()) {
+        return Err(Obstacle::Drop(DropReason::TransportChecksum));
     }
+    if ctx.tables.has_fences() {
+        check_fence(ctx, packet, found)?;
+    }
+    if expiring && !opens && handle_expiring(ctx, found, segment) {
+        return Err(Obstacle::PeerGone);
+    }
+    let syn = segment.flags.has(TcpFlags::SYN);
+    if (!tcp || syn) && session.awaits_commit() && protection.must_wait(session) {
+        return Err(Obstacle::Uncommitted);
+    }
+    let half_open = tcp && !flags.established();
+    let isn = if opens || half_open { session.incarnation().isn } else { 0 };
+    let mut foreign = opens && found.is_from_client() && segment.seq != isn;
+    if foreign && (flags.closing() || expiring) {
+        return Err(Obstacle::Reopen);
+    }
+    if found.is_from_client() {
+        check_backend(ctx, packet, session, flags)?;
+    }
+    if syn {
+        foreign |= check_syn(ctx, segment, found, flags)?;
+    }
+    let mode = session.mode();
+    let client_midstream = tcp && found.is_from_client() && !opens;
+    if half_open {
+        if !mode.is_direct() {
+            check_two_way_handshake(ctx, segment, found)?;
+        }
+        check_handshake(ctx, found, segment)?;
+    } else if mode.is_direct() && client_midstream {
+        check_one_way_stream(ctx, segment, found, flags)?;
+    }
+    let undecided = half_open && session.has_duplicate();
+    if packet.meta.ttl <= 1 {
+        return Err(Obstacle::SendError(IcmpError::TtlExceeded));
+    }
+    let proxied = flags.has(SessionFlags::PROXY_HEADER);
+    if client_midstream && proxied {
+        proxy_guard::check_segment(ctx, packet, session)?;
+    }
+    let needs_edit = tcp && (ctx.tables.edits_segments() || proxied);
+    Ok(Admitted { flags, mode, isn, foreign, half_open, undecided, needs_edit })
+}
+
+/// Checks that a client's packet may still go to its session's backend.
+#[inline]
+fn check_backend(
+    ctx: &Context,
+    packet: &Packet,
+    session: &Session<'_>,
+    flags: SessionFlags,
+) -> Result<(), Obstacle> {
+    let tables = ctx.tables;
+    if packet.is_tcp() && !packet.meta.opens() {
+        let is_dead = tables.has_dead()
+            && tables.resets_dead_backend(session.listener(), session.backend(), ctx.now_ms);
+        return if is_dead { Err(Obstacle::DeadBackend) } else { Ok(()) };
+    }
+    let may_be_drained = !packet.is_tcp() && (flags.closing() || tables.has_vanished());
+    if tables.has_dead() && should_leave_dead_backend(ctx, packet, session)
+        || may_be_drained && should_leave_draining_backend(ctx, session)
+    {
+        return Err(Obstacle::Reopen);
+    }
+    Ok(())
+}
+
+/// Checks a SYN or a SYN-ACK. Returns whether it is a SYN-ACK that belongs to a different handshake than the session's.
+#[inline(never)]
+fn check_syn(
+    ctx: &Context,
+    segment: &Segment,
+    found: Found,
+    flags: SessionFlags,
+) -> Result<bool, Obstacle> {
+    if flags.has(SessionFlags::PROXY_HEADER) {
+        proxy_guard::check_syn(ctx, found, segment)?;
+    }
+    if !accepts_other_syn(&found.session, found.side, segment) {
+        return Ok(false);
+    }
+    if may_be_port_reuse(ctx.now_ms, found) {
+        return Err(Obstacle::PortReuse);
+    }
+    // A director with a stale record has forwarded a new SYN, but a newer session has the client's key by now. No session
+    // would lead the client's segments to this connection, so the client must not accept it.
+    // The same holds if the session's connection was in use here a moment ago, because no witness would have the new
+    // connection. If the backend has really accepted it, the repeated SYN-ACK finds the session idle.
+    if found.session.is_detached() || flags.established() {
+        return Err(Obstacle::Drop(DropReason::OtherBackend));
+    }
+    Ok(true)
+}
+
+/// Checks that a client's segment belongs to its established session with direct server return.
+#[inline]
+fn check_one_way_stream(
+    ctx: &Context,
+    segment: &Segment,
+    found: Found,
+    flags: SessionFlags,
+) -> Result<(), Obstacle> {
+    // A SYN and the segments after it can be forged, so they must never replace the session of a connection that is in use.
+    if continues_foreign_syn(&found.session, segment) && found.is_remotely_learned(ctx.now_ms)
+        || flags.closing() && is_half_closed(&found.session, ctx.now_ms, segment)
+    {
+        return Err(Obstacle::PortReuse);
+    }
+    Ok(())
+}
+
+/// Checks that a segment belongs to the handshake of its half-open session with full NAT or `dnat`.
+fn check_two_way_handshake(ctx: &Context, segment: &Segment, found: Found) -> Result<(), Obstacle> {
+    let session = &found.session;
+    let full_nat = session.mode() == ForwardingMode::FullNat;
+    if !found.is_from_client() {
+        // The data of the port's earlier connection are meant for another client.
+        if full_nat && segment.has_data && is_of_earlier_connection(session, segment) {
+            return Err(Obstacle::Drop(DropReason::OtherBackend));
+        }
+        return Ok(());
+    }
+    // Only full NAT needs a search for duplicates. In other modes the backend sees the client's address and port, so both
+    // copies of a SYN open the same connection. With `dnat`, they can still get different backends if a flood evicted the
+    // first session, so a duplicate that a witness has reported is checked.
+    let reported_duplicate_matches = || {
+        session.has_duplicate() && ctx.sessions.duplicates().expects_ack(found.slot(), segment.ack)
+    };
+    if (full_nat || reported_duplicate_matches())
+        && ctx.sessions.duplicates().are_checked()
+        && may_belong_to_duplicate(session, ctx.now_ms, segment)
+    {
+        return Err(Obstacle::Duplicate);
+    }
+    Ok(())
 }

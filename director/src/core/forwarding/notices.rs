@@ -2,38 +2,24 @@
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::Protocol;
-use holdfast_schema::session::ForwardingMode;
+use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
+use super::Forwarding;
+use super::track::report_connected;
+use crate::core::context::Context;
 use crate::core::counters::Count;
-use crate::core::{BatchContext, Core};
-use crate::fast_lane::{Notice, event};
-use crate::session::Slot;
-use crate::tables::ForwardingTables;
+use crate::core::evidence::{count_begun, count_completed};
+use crate::core::outcomes;
+use crate::core::protection::Protection;
+use crate::fast_lane::{FastLane, Notice, event};
+use crate::session::{Session, Side, Slot};
 
 /// The maximum number of notices that one call handles, so that packets are not delayed.
-pub(in crate::core) const MAX_NOTICES: usize = 1_024;
+pub(super) const MAX_NOTICES: usize = 1_024;
 
-impl Core {
-    /// Handles a worker's notices, and returns whether more are waiting. The fast lane forwards handshakes only while
-    /// this method is called every few milliseconds. Between calls, the events of a short connection accumulate, and
-    /// then need only one update.
-    pub fn collect_notices(&mut self, tables: &ForwardingTables, now_ns: u64, worker: u32) -> bool {
-        // An idle worker begins no batch, but must notice when a change of the membership has happened.
-        self.follow_membership(tables, now_ns / 1_000_000);
-        let rings = self.table.fast_lane().into_iter().flat_map(|lane| lane.notice_rings(worker));
-        rings.for_each(|ring| ring.accept(now_ns / 1_000_000));
-        self.read_notices(tables, now_ns, worker)
-    }
-
-    /// Handles a stopping worker's last notices, because the next process does not see the progress cells.
-    pub fn close_notices(&mut self, tables: &ForwardingTables, now_ns: u64, worker: u32) {
-        while self.table.fast_lane().is_some_and(|lane| !lane.close_notice_rings(worker)) {
-            self.read_notices(tables, now_ns, worker);
-        }
-    }
-
-    fn read_notices(&mut self, tables: &ForwardingTables, now_ns: u64, worker: u32) -> bool {
-        let Some(fast_lane) = self.table.fast_lane() else { return false };
+impl Forwarding {
+    /// Reads notices from a worker's rings, and returns whether the rings may have more.
+    pub(crate) fn read_notices(&mut self, fast_lane: &FastLane, worker: u32) -> bool {
         // Resume at the ring where the last call stopped, so that a busy processor cannot starve the others.
         let skipped = std::mem::take(&mut self.next_ring);
         for (index, ring) in fast_lane.notice_rings(worker).enumerate().skip(skipped) {
@@ -43,58 +29,75 @@ impl Core {
                 break;
             }
         }
-        if !self.notices.is_empty() {
-            let (ctx, mut notices) =
-                (self.begin_batch(tables, now_ns), std::mem::take(&mut self.notices));
-            self.counters.add(Count::Notices, notices.len() as u64);
-            notices.drain(..).for_each(|notice| self.report_events(&ctx, notice));
-            (self.notices, self.handshake_ns) = (notices, now_ns);
-            self.end_batch();
-        }
         skipped > 0 || self.next_ring > 0
     }
 
-    /// The last time at which this worker read a notice, or left a handshake to the fast lane.
-    pub fn handshake_ns(&self) -> u64 {
-        self.handshake_ns
+    pub(crate) fn has_notices(&self) -> bool {
+        !self.notices.is_empty()
     }
 
-    #[inline(never)]
-    pub(in crate::core) fn report_events(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        Notice { slot, offer }: Notice,
-    ) {
-        let slot = Slot::from_index(slot);
-        let Some(new) = self.table.take_events(slot).filter(|new| (*new, offer) != (0, (0, 0)))
-        else {
-            return;
-        };
-        let session = self.table.session(slot);
-        let listener = ctx.tables.listener_by_id(session.listener());
-        if offer != (0, 0)
-            && listener.is_some_and(|l| l.flood.offer.learn(session.backend(), offer.0, offer.1))
-        {
-            self.table.hooks.flood.call();
+    /// Handles the notices that were read.
+    pub(crate) fn report_notices(&mut self, ctx: &Context, protection: &mut Protection) {
+        ctx.add(Count::Notices, self.notices.len() as u64);
+        for notice in self.notices.drain(..) {
+            report_events(ctx, protection, notice);
         }
-        let (key, has) = (session.key(), |events| new & events != 0);
-        if let Some(listener) = listener.filter(|_| key.protocol == Protocol::Tcp) {
-            if has(event::ESTABLISHED) {
-                self.count_completed(ctx, listener, &key.src);
-            }
-            if has(event::ANSWERED) && session.mode() == ForwardingMode::FullNat {
-                self.count_begun(listener);
-            }
-        }
-        let has_ended = has(event::CLIENT_FIN | event::BACKEND_FIN) && session.flags().closing();
+        self.handshake_ns = ctx.now_ns;
+    }
+}
+
+/// Reports what has happened to a session in the fast lane since the last report.
+#[inline(never)]
+pub(crate) fn report_events(ctx: &Context, protection: &mut Protection, notice: Notice) {
+    let slot = Slot::from_index(notice.slot);
+    let has_offer = notice.offer != (0, 0);
+    let Some(new) =
+        ctx.sessions.flow_entries().take_events(slot).filter(|new| *new != 0 || has_offer)
+    else {
+        return;
+    };
+    let session = ctx.session(slot);
+    let listener = ctx.listener_of(&session);
+    let (mss, window) = notice.offer;
+    if has_offer && listener.is_some_and(|l| l.flood.offer.learn(session.backend(), mss, window)) {
+        ctx.sessions.hooks.flood.call();
+    }
+    let key = session.key();
+    let has = |events| new & events != 0;
+    if let Some(listener) = listener.filter(|_| key.protocol == Protocol::Tcp) {
         if has(event::ESTABLISHED) {
-            if session.has_duplicate() {
-                self.table.note_won_over_duplicate(slot);
-            }
-            self.report_connected(ctx, slot);
+            count_completed(ctx, listener, &key.src);
         }
-        if has(event::ANSWERED | event::ESTABLISHED) || has_ended {
-            self.queue_update(ctx, slot);
+        if has(event::ANSWERED) {
+            ctx.count_connect_time(&session);
         }
+        if has(event::ANSWERED) && session.mode() == ForwardingMode::FullNat {
+            count_begun(ctx, listener);
+        }
+        note_outcome(ctx, &session, new);
+    } else if key.protocol == Protocol::Udp && has(event::ANSWERED) {
+        outcomes::note_reply(ctx, &session);
+    }
+    let has_ended = has(event::CLIENT_FIN | event::BACKEND_FIN) && session.flags().closing();
+    if has(event::ESTABLISHED) {
+        if session.has_duplicate() {
+            ctx.sessions.duplicates().note_won(slot);
+        }
+        report_connected(ctx, &session);
+    }
+    if has(event::ANSWERED | event::ESTABLISHED) || has_ended {
+        protection.update(ctx, slot);
+    }
+}
+
+/// Passes the end of a connection on to [`outcomes`].
+#[inline]
+fn note_outcome(ctx: &Context, session: &Session<'_>, new: u8) {
+    if new & event::CLOSED_FIRST != 0 && session.flags().has(SessionFlags::BACKEND_CLOSED_FIRST) {
+        outcomes::note_end(ctx, session, Side::Backend);
+    } else if new & event::CLIENT_FIN != 0
+        && !session.flags().has(SessionFlags::BACKEND_CLOSED_FIRST)
+    {
+        outcomes::note_end(ctx, session, Side::Client);
     }
 }

@@ -15,16 +15,13 @@
 //!
 //! `docs/concepts/security.md` describes the attacks that remain possible with SYN cookies.
 
-use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 
-use super::forward::Obstacle;
-use crate::core::counters::Count;
-use crate::core::packet::frame::{Frame, Verdict};
-use crate::core::packet::local_reply;
-use crate::core::packet::packet_meta::{Segment, is_fragment};
-use crate::core::recovery::revalidation;
-use crate::core::{BatchContext, Core};
+use crate::core::context::{Context, Found};
+use crate::core::packet::Packet;
+use crate::core::packet::packet_meta::Segment;
+use crate::core::sequence::matching::acknowledges_syn;
+use crate::core::step::Obstacle;
 use crate::drop_reason::DropReason;
 use crate::session::{Session, Side};
 use crate::wire::TcpFlags;
@@ -33,31 +30,28 @@ const REFUSED: Result<(), Obstacle> = Err(Obstacle::Drop(DropReason::ProxyHeader
 
 /// Whether the backend's segments of a session pass through this director, so that the backend's sequence numbers
 /// recorded here are current.
-pub(in crate::core) fn sees_backend(ctx: &BatchContext<'_>, session: &Session<'_>) -> bool {
+pub(super) fn sees_backend(ctx: &Context, session: &Session<'_>) -> bool {
     session.local_idle_ms(Side::Backend, ctx.now_ms) != u64::MAX
         && ctx.tables.own_lips().contains(&session.reply().dst)
 }
 
 /// Whether the backend may have forgotten the connection. This is false if the backend closed first. Such a backend may
 /// still be reading, and afterwards its TIME_WAIT state prevents a SYN cookie from opening a new connection.
-pub(in crate::core) fn has_ended(flags: SessionFlags) -> bool {
+pub(super) fn has_ended(flags: SessionFlags) -> bool {
     flags.has(SessionFlags::RESET)
         || flags.closing() && !flags.has(SessionFlags::BACKEND_CLOSED_FIRST)
 }
 
 /// Checks a SYN or SYN-ACK from the client or the backend.
 #[cold]
-pub(in crate::core) fn check_syn(
-    ctx: &BatchContext<'_>,
-    (session, side): (&Session<'_>, Side),
-    segment: &Segment,
-) -> Result<(), Obstacle> {
+pub(super) fn check_syn(ctx: &Context, found: Found, segment: &Segment) -> Result<(), Obstacle> {
+    let session = &found.session;
     let flags = session.flags();
     let acknowledged = flags.has(SessionFlags::PROXY_HEADER_ACKED);
-    if side == Side::Backend {
+    if found.side == Side::Backend {
         // A SYN-ACK after the header was acknowledged means that the client replayed its SYN, and that a director with
         // an outdated copy of the session forwarded the replay.
-        let replayed = acknowledged && revalidation::acknowledges_syn(session, segment.ack);
+        let replayed = acknowledged && acknowledges_syn(session, segment.ack);
         return if replayed { REFUSED } else { Ok(()) };
     }
     if !segment.flags.opens() {
@@ -83,12 +77,12 @@ pub(in crate::core) fn check_syn(
 
 /// Checks a client's segment without the SYN flag.
 #[inline(never)]
-pub(in crate::core) fn check_segment(
-    ctx: &BatchContext<'_>,
-    frame: &Frame<'_>,
+pub(super) fn check_segment(
+    ctx: &Context,
+    packet: &Packet,
     session: &Session<'_>,
-    segment: &Segment,
 ) -> Result<(), Obstacle> {
+    let segment = &packet.meta.segment;
     let flags = session.flags();
     if segment.flags.has(TcpFlags::RST) {
         return Ok(());
@@ -97,7 +91,7 @@ pub(in crate::core) fn check_segment(
         return Err(Obstacle::Reset);
     }
     if has_ended(flags) {
-        let has_data = segment.has_data || is_fragment(frame.packet());
+        let has_data = segment.has_data || packet.is_fragment();
         return if has_data { REFUSED } else { Ok(()) };
     }
     if flags.has(SessionFlags::PROXY_HEADER_ACKED) {
@@ -105,7 +99,7 @@ pub(in crate::core) fn check_segment(
     }
     // Fragments are refused at this stage, because routers may send them to a director with an older copy of the
     // session.
-    if is_fragment(frame.packet()) {
+    if packet.is_fragment() {
         return Err(Obstacle::Drop(DropReason::FragmentGrows));
     }
     let shift = session.shift();
@@ -131,11 +125,13 @@ pub(in crate::core) fn check_segment(
 /// The client's recorded end sequence number stays at the client's earliest FIN. The acknowledgement in the backend's
 /// FIN then shows whether the backend had received all data, and later segments of the client cannot falsify that.
 #[cold]
-pub(in crate::core) fn after_client_fin(
-    (session, side): (&Session<'_>, Side),
+pub(super) fn after_client_fin(
+    found: Found,
     segment: &Segment,
-    (end, after): (u32, SessionFlags),
+    end: u32,
+    after: SessionFlags,
 ) -> (u32, SessionFlags) {
+    let Found { session, side } = found;
     let Some((fin_end, _)) = session.seq_numbers(Side::Client) else { return (end, after) };
     let before_fin = |number: u32| number.wrapping_sub(fin_end).cast_signed() < 0;
     let closes = segment.flags.has(TcpFlags::FIN);
@@ -147,27 +143,5 @@ pub(in crate::core) fn after_client_fin(
             (end, after.with(SessionFlags::BACKEND_CLOSED_FIRST))
         }
         Side::Backend => (end, after),
-    }
-}
-
-impl Core {
-    /// Answers a client's segment on a reset connection with another reset, as the backend would. The client may have
-    /// missed the first reset, or have answered it with a challenge ACK because earlier data were lost (RFC 5961
-    /// section 3.2).
-    #[cold]
-    pub(in crate::core) fn repeat_reset(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &mut Frame<'_>,
-        key: &FlowKey,
-    ) -> Verdict {
-        let Some(hop) = ctx.tables.reply_hop(key) else {
-            return self.drop(DropReason::NoRoute);
-        };
-        if local_reply::reset(frame, &hop).is_none() {
-            return self.drop(DropReason::ProxyHeader);
-        }
-        self.counters.add(Count::AnsweredReset, 1);
-        Verdict::Transmit
     }
 }

@@ -2,19 +2,20 @@
 //! session's [`Rewrite`].
 
 use holdfast_schema::config::ClientAddress;
-use holdfast_schema::flow::{FlowKey, Protocol};
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::admit::Admitted;
-use super::forward::Obstacle;
+use super::listener_edits::{apply_listener_edits, handle_oversized};
+use crate::core::context::{Context, Found};
+use crate::core::egress::Egress;
 use crate::core::packet::frame::Frame;
 use crate::core::packet::local_reply::IcmpError;
-use crate::core::packet::packet_meta::{Meta, Segment, is_fragment};
-use crate::core::packet::toa;
-use crate::core::{BatchContext, Core};
+use crate::core::packet::packet_meta::{Meta, is_fragment};
+use crate::core::packet::{Packet, toa};
+use crate::core::step::Obstacle;
 use crate::drop_reason::DropReason;
-use crate::rewrite::{FRAGMENT_HEADER_LEN, Packet, Rewrite};
-use crate::session::{Session, Side, Slot};
+use crate::rewrite::{FRAGMENT_HEADER_LEN, Rewrite, Shape};
+use crate::session::Session;
 use crate::tables::ForwardingTables;
 use crate::wire::{ethernet, ipv4, ipv6};
 
@@ -37,18 +38,19 @@ pub(super) fn is_fragmentable(meta: &Meta) -> bool {
 pub(super) fn send(
     rewrite: &Rewrite,
     frame: &mut Frame<'_>,
-    (meta, packet): (&Meta, &Packet),
+    meta: &Meta,
+    shape: &Shape,
     mtu: usize,
 ) -> Result<(), Obstacle> {
     // An IPv6 fragment needs a Fragment header.
     let to_v6 = !meta.is_v6 && rewrite.changes_family(false);
     let fragment_header_len = if to_v6 { FRAGMENT_HEADER_LEN } else { 0 };
-    let mut new_len = rewrite.new_len(packet);
+    let mut new_len = rewrite.new_len(shape);
     if to_v6 && is_fragment(frame.packet()) {
         new_len += fragment_header_len;
     }
     if new_len > mtu {
-        let max_len = (mtu + packet.total_len).saturating_sub(new_len);
+        let max_len = (mtu + shape.total_len).saturating_sub(new_len);
         if !meta.dont_fragment {
             return Err(Obstacle::Fragment(max_len.saturating_sub(fragment_header_len)));
         }
@@ -57,59 +59,40 @@ pub(super) fn send(
         return Err(Obstacle::SendError(IcmpError::TooBig(reported)));
     }
     // Remove any bytes after the packet, because together with a new header they could exceed the MTU.
-    if rewrite.pushes_header(meta.is_v6) && !frame.resize(ethernet::HEADER_LEN + packet.total_len) {
+    if rewrite.pushes_header(meta.is_v6) && !frame.resize(ethernet::HEADER_LEN + shape.total_len) {
         return Err(Obstacle::Drop(DropReason::Internal));
     }
-    rewrite.apply(frame, packet).map_err(Obstacle::Drop)
+    rewrite.apply(frame, shape).map_err(Obstacle::Drop)
 }
 
-impl Core {
-    /// Compiles the rewrite for the packets that `side` sends.
-    #[inline]
-    pub(super) fn compile(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        (slot, side): (Slot, Side),
-    ) -> Result<Rewrite, Obstacle> {
-        let direction = self.table.session(slot).direction(side);
-        Rewrite::compile(&direction, ctx.tables, |to| self.hops.get(ctx, to))
-            .map_err(Obstacle::Drop)
+/// Prepares an admitted segment or datagram for its next hop.
+#[inline]
+pub(super) fn rewrite_for_next_hop(
+    ctx: &Context,
+    egress: &mut Egress,
+    packet: &mut Packet,
+    found: Found,
+    admitted: &Admitted,
+) -> Result<(), Obstacle> {
+    let protocol = packet.key.protocol;
+    if found.is_from_client() && admitted.mode == ForwardingMode::FullNat && packet.is_tcp() {
+        toa::remove(packet.frame, &packet.meta).ok_or(Obstacle::Drop(DropReason::TcpMalformed))?;
     }
-
-    /// Prepares an admitted segment or datagram for its next hop.
-    #[inline]
-    pub(super) fn rewrite(
-        &mut self,
-        ctx: &BatchContext<'_>,
-        frame: &mut Frame<'_>,
-        key: &FlowKey,
-        (meta, segment): (&Meta, &Segment),
-        found: (Slot, Side),
-        admitted: &Admitted,
-    ) -> Result<(), Obstacle> {
-        let (protocol, (slot, side)) = (key.protocol, found);
-        let from_lip = side == Side::Client && admitted.mode == ForwardingMode::FullNat;
-        if from_lip && protocol == Protocol::Tcp {
-            toa::remove(frame, meta).ok_or(Obstacle::Drop(DropReason::TcpMalformed))?;
-        }
-        let rewrite = self.compile(ctx, found)?;
-        let mtu = rewrite.mtu(
-            is_fragmentable(meta)
-                && rewrite.changes_family(false)
-                && !adds_client_address(ctx.tables, &self.table.session(slot)),
-        );
-        let send_as = |frame: &mut Frame<'_>, meta: &Meta| {
-            send(&rewrite, frame, (meta, &meta.packet(protocol)), mtu)
-        };
-        if !admitted.needs_edit {
-            return send_as(frame, meta);
-        }
-        let shift = rewrite.shift.as_ref();
-        let edited = self.apply_listener_edits(ctx, frame, (meta, segment), found, shift)?;
-        let Err(obstacle) = send_as(frame, &edited) else { return Ok(()) };
-        let session = self.table.session(slot);
-        let shortened =
-            Core::handle_oversized(frame, (meta, &edited), (&session, shift), obstacle)?;
-        send_as(frame, &shortened).map_err(|_| Obstacle::Drop(DropReason::TooBig))
+    let rewrite = egress.compile(ctx, found)?;
+    let mtu = rewrite.mtu(
+        is_fragmentable(&packet.meta)
+            && rewrite.changes_family(false)
+            && !adds_client_address(ctx.tables, &found.session),
+    );
+    let send_as = |frame: &mut Frame<'_>, meta: &Meta| {
+        send(&rewrite, frame, meta, &meta.shape(protocol), mtu)
+    };
+    if !admitted.needs_edit {
+        return send_as(packet.frame, &packet.meta);
     }
+    let shift = rewrite.shift.as_ref();
+    let edited = apply_listener_edits(ctx, packet, found, shift)?;
+    let Err(obstacle) = send_as(packet.frame, &edited) else { return Ok(()) };
+    let shortened = handle_oversized(packet, &edited, &found.session, shift, obstacle)?;
+    send_as(packet.frame, &shortened).map_err(|_| Obstacle::Drop(DropReason::TooBig))
 }

@@ -13,3 +13,14 @@ pub enum Verdict {
     /// The packet was copied into a buffer, where it waits until its session is available. The frame may be reused.
     Parked,
 }
+
+/// A callback for the frames that the core emits outside a batch: packets that have waited, and segments of its own. The
+/// callback borrows the frame and receives the frame's verdict ([`Verdict::Transmit`] or [`Verdict::Drop`]).
+pub type Release<'r> = dyn FnMut(&mut Frame<'_>, Verdict) + 'r;
+
+/// Passes a frame to `release`, unless its packet waits again.
+pub(crate) fn emit(release: &mut Release<'_>, frame: &mut Frame<'_>, verdict: Verdict) {
+    if verdict != Verdict::Parked {
+        release(frame, verdict);
+    }
+}

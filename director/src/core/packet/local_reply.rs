@@ -19,7 +19,7 @@ const ERROR_HEADERS_LEN: usize = ipv4::HEADER_LEN + icmp::HEADER_LEN;
 
 /// The ICMP errors that a director generates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::core) enum IcmpError {
+pub(crate) enum IcmpError {
     /// Fragmentation needed, with the next hop's MTU (RFC 1191).
     TooBig(u16),
     /// Time to live exceeded in transit.
@@ -30,7 +30,7 @@ pub(in crate::core) enum IcmpError {
 
 /// Turns an echo request into its reply by swapping the addresses and setting type 0 (RFC 1122 section 3.2.2.6).
 /// The checksum is updated incrementally, so a damaged request yields a damaged reply.
-pub(in crate::core) fn echo(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> {
+pub(crate) fn echo(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> {
     if let Ip::V6(ip) = Ip::in_frame(frame.packet()).ok()? {
         let headers = ip.header_len();
         return echo_v6(frame, headers, hop);
@@ -105,7 +105,7 @@ fn reset_fields(segment: &Tcp<'_>) -> Option<(u32, u32, TcpFlags)> {
 }
 
 /// Replaces a TCP segment with a reset. Returns `None` if the segment must not be answered or the frame is too small.
-pub(in crate::core) fn reset(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> {
+pub(crate) fn reset(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()> {
     let ip = Ip::in_frame(frame.packet()).ok()?;
     let received = Tcp::parse(ip.payload()).ok()?;
     let (seq, ack, flags) = reset_fields(&received)?;
@@ -120,7 +120,7 @@ pub(in crate::core) fn reset(frame: &mut Frame<'_>, hop: &NextHop) -> Option<()>
 }
 
 /// Replaces a packet with a TCP segment without payload. Returns `None` if the frame is too small.
-pub(in crate::core) fn bare_segment(
+pub(crate) fn bare_segment(
     frame: &mut Frame<'_>,
     segment: &BareSegment,
     hop: &NextHop,
@@ -133,11 +133,7 @@ pub(in crate::core) fn bare_segment(
 
 /// Replaces a packet with an ICMP error about that packet. The error's source address is the packet's destination.
 /// Returns `None` if the frame is too small.
-pub(in crate::core) fn icmp_error(
-    frame: &mut Frame<'_>,
-    error: IcmpError,
-    hop: &NextHop,
-) -> Option<()> {
+pub(crate) fn icmp_error(frame: &mut Frame<'_>, error: IcmpError, hop: &NextHop) -> Option<()> {
     if let Ip::V6(_) = Ip::in_frame(frame.packet()).ok()? {
         return icmp_error_v6(frame, error, hop);
     }

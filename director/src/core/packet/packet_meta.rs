@@ -4,74 +4,77 @@
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
 use crate::drop_reason::DropReason;
-use crate::rewrite::{Packet, tunnel};
+use crate::rewrite::{Shape, tunnel};
 use crate::wire::ip::pseudo_header;
 use crate::wire::{
     EtherType, Ethernet, Icmp, IcmpKind, Ip, Ipv4, Ipv6, Quote, Tcp, TcpFlags, Udp, checksum,
     ethernet, icmp, ipv4, ipv6,
 };
 
-/// The TCP header fields that packet processing uses. All fields are zero for other protocols.
+/// The TCP header fields that packet processing uses. All fields are zero for datagrams and ICMP errors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(in crate::core) struct Segment {
-    pub(in crate::core) flags: TcpFlags,
-    pub(in crate::core) seq: u32,
-    pub(in crate::core) ack: u32,
+pub(crate) struct Segment {
+    pub(crate) flags: TcpFlags,
+    pub(crate) seq: u32,
+    pub(crate) ack: u32,
     /// The segment's length in sequence space (SEG.LEN), which includes data, SYN and FIN.
-    pub(in crate::core) len: u32,
+    pub(crate) len: u32,
     /// Whether the segment carries data.
-    pub(in crate::core) has_data: bool,
-}
-
-/// The kind of payload that a packet carries.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::core) enum Content {
-    /// A TCP segment or a datagram of the flow.
-    Transport(Segment),
-    /// An ICMP error about the flow. The quoted packet is not stored, but parsed again during translation. Errors are
-    /// rare, and a stored quote would be the largest part of every [`Meta`].
-    Error,
+    pub(crate) has_data: bool,
 }
 
 /// The metadata of a packet that belongs to a flow, whether or not the flow has a session.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::core) struct Meta {
-    pub(in crate::core) content: Content,
-    pub(in crate::core) is_v6: bool,
+pub(crate) struct Meta {
+    pub(crate) segment: Segment,
+    /// Whether the packet is an ICMP error about the flow. The quoted packet is not stored, but parsed again during
+    /// translation. Errors are rare, and a stored quote would be the largest part of every `Meta`.
+    pub(crate) is_icmp_error: bool,
+    pub(crate) is_v6: bool,
     /// The length in bytes of the IP header, including options or extension headers.
-    pub(in crate::core) ip_header_len: u8,
-    pub(in crate::core) ttl: u8,
-    pub(in crate::core) dont_fragment: bool,
-    pub(in crate::core) total_len: u16,
+    pub(crate) ip_header_len: u8,
+    pub(crate) ttl: u8,
+    pub(crate) dont_fragment: bool,
+    pub(crate) total_len: u16,
 }
 
 impl Meta {
     /// Describes the packet for a rewrite. The packet must not be a later fragment.
     #[inline]
-    pub(in crate::core) fn packet(&self, protocol: Protocol) -> Packet {
-        Packet {
+    pub(crate) fn shape(&self, protocol: Protocol) -> Shape {
+        Shape {
             is_v6: self.is_v6,
             header_len: self.ip_header_len.into(),
             total_len: self.total_len.into(),
             protocol,
-            has_ports: matches!(self.content, Content::Transport(_)),
+            has_ports: !self.is_icmp_error,
         }
     }
 
     /// Whether this is a SYN that begins a connection.
     #[inline]
-    pub(in crate::core) fn opens(&self) -> bool {
-        matches!(&self.content, Content::Transport(segment) if segment.flags.opens())
+    pub(crate) fn opens(&self) -> bool {
+        self.segment.flags.opens()
+    }
+
+    /// The segment that began the packet's connection. If the packet acknowledges a handshake that had no session, this
+    /// is the SYN that preceded it.
+    pub(crate) fn opening_segment(&self) -> Segment {
+        if !self.is_midstream() {
+            return self.segment;
+        }
+        let seq = self.segment.seq.wrapping_sub(1);
+        Segment { flags: TcpFlags::SYN, seq, ack: 0, len: 1, has_data: false }
     }
 
     #[inline]
-    pub(in crate::core) fn is_reset(&self) -> bool {
-        matches!(&self.content, Content::Transport(segment) if segment.flags.has(TcpFlags::RST))
+    pub(crate) fn is_reset(&self) -> bool {
+        self.segment.flags.has(TcpFlags::RST)
     }
 
     /// Whether the ICMP error in `frame` has the expected type and code: `v4` for IPv4, or `v6` for IPv6. `self` must
     /// describe `frame`.
-    pub(in crate::core) fn reports(&self, frame: &[u8], [v4, v6]: [[u8; 2]; 2]) -> bool {
+    pub(crate) fn reports(&self, frame: &[u8], [v4, v6]: [[u8; 2]; 2]) -> bool {
         let start = ethernet::HEADER_LEN + usize::from(self.ip_header_len);
         let expected = if self.is_v6 { v6 } else { v4 };
         frame.get(start..).is_some_and(|message| message.starts_with(&expected))
@@ -79,7 +82,7 @@ impl Meta {
 
     /// Returns the sequence number of the TCP segment quoted in an ICMP error. Returns `None` for a "packet too big"
     /// error. `self` must describe `frame`.
-    pub(in crate::core) fn undelivered_seq(&self, frame: &[u8]) -> Option<u32> {
+    pub(crate) fn undelivered_seq(&self, frame: &[u8]) -> Option<u32> {
         let message = frame.get(ethernet::HEADER_LEN + usize::from(self.ip_header_len)..)?;
         let too_big: &[u8] = if self.is_v6 {
             &[icmp::TOO_BIG_V6]
@@ -93,15 +96,15 @@ impl Meta {
 
     /// Whether this is a segment in the middle of a connection.
     #[inline]
-    pub(in crate::core) fn is_midstream(&self) -> bool {
-        matches!(&self.content, Content::Transport(Segment { flags, .. })
-            if flags.has(TcpFlags::ACK) && !flags.has(TcpFlags::SYN) && !flags.has(TcpFlags::RST))
+    pub(crate) fn is_midstream(&self) -> bool {
+        let flags = self.segment.flags;
+        flags.has(TcpFlags::ACK) && !flags.has(TcpFlags::SYN) && !flags.has(TcpFlags::RST)
     }
 }
 
 /// The classification of a frame.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::core) enum Class {
+pub(crate) enum Class {
     /// A packet of the flow with this key, or an ICMP error about that flow.
     Flow(FlowKey, Meta),
     /// An echo request from the first address to the second.
@@ -115,7 +118,7 @@ pub(in crate::core) enum Class {
 /// Parses and classifies a frame. Addresses are not validated here, because a packet that matches the key of a known
 /// session needs no such check.
 #[inline(always)] // the result is large, and a call would copy it
-pub(in crate::core) fn classify(frame: &[u8]) -> Result<Class, DropReason> {
+pub(crate) fn classify(frame: &[u8]) -> Result<Class, DropReason> {
     let ethernet = Ethernet::parse(frame)?;
     match ethernet.ether_type() {
         EtherType::Ipv4 => {}
@@ -141,12 +144,12 @@ pub(in crate::core) fn classify(frame: &[u8]) -> Result<Class, DropReason> {
         dst_port,
         protocol,
     };
-    Ok(Class::Flow(key, meta(&ip, Content::Transport(segment))))
+    Ok(Class::Flow(key, meta(&ip, segment)))
 }
 
 /// Parses the protocol, the ports and the TCP fields of a transport header.
 #[inline(always)] // the result is large, and a call would copy it
-pub(in crate::core) fn parse_transport(
+pub(crate) fn parse_transport(
     protocol: u8,
     payload: &[u8],
 ) -> Result<(Protocol, u16, u16, Segment), DropReason> {
@@ -187,9 +190,10 @@ fn classify_v6(bytes: &[u8]) -> Result<Class, DropReason> {
     if ip.fragment().is_some() {
         return Ok(Class::Fragment);
     }
-    let meta = |content| {
+    let meta = |segment| {
         Meta {
-            content,
+            segment,
+            is_icmp_error: false,
             is_v6: true,
             ip_header_len: ip.header_len() as u8, // at most 240
             ttl: ip.hop_limit(),
@@ -200,7 +204,7 @@ fn classify_v6(bytes: &[u8]) -> Result<Class, DropReason> {
     if ip.protocol() != ipv6::ICMP {
         let (protocol, src_port, dst_port, segment) = parse_transport(ip.protocol(), ip.payload())?;
         let key = FlowKey { src, dst, src_port, dst_port, protocol };
-        return Ok(Class::Flow(key, meta(Content::Transport(segment))));
+        return Ok(Class::Flow(key, meta(segment)));
     }
     let message = ip.payload();
     let (header, body) =
@@ -229,16 +233,17 @@ fn classify_v6(bytes: &[u8]) -> Result<Class, DropReason> {
                 dst_port: u16::from_be_bytes([ports[0], ports[1]]),
                 protocol,
             };
-            Ok(Class::Flow(key, meta(Content::Error)))
+            Ok(Class::Flow(key, Meta { is_icmp_error: true, ..meta(Segment::default()) }))
         }
         _ => Err(DropReason::IcmpType),
     }
 }
 
 #[inline]
-fn meta(ip: &Ipv4<'_>, content: Content) -> Meta {
+fn meta(ip: &Ipv4<'_>, segment: Segment) -> Meta {
     Meta {
-        content,
+        segment,
+        is_icmp_error: false,
         is_v6: false,
         ip_header_len: ip.header_len() as u8, // at most 60
         ttl: ip.ttl(),
@@ -267,7 +272,8 @@ fn classify_icmp(ip: &Ipv4<'_>) -> Result<Class, DropReason> {
                 return Err(DropReason::QuoteMismatch);
             }
             // A director sent the quoted packet, so the flow's incoming packets have the reversed key.
-            Ok(Class::Flow(quote.flow.reversed(), meta(ip, Content::Error)))
+            let meta = Meta { is_icmp_error: true, ..meta(ip, Segment::default()) };
+            Ok(Class::Flow(quote.flow.reversed(), meta))
         }
         IcmpKind::EchoReply | IcmpKind::Other => Err(DropReason::IcmpType),
     }
@@ -276,7 +282,7 @@ fn classify_icmp(ip: &Ipv4<'_>) -> Result<Class, DropReason> {
 /// Splits a frame into its Ethernet header, its IPv4 header without options, and the IP payload. Returns `None` only
 /// if the frame differs from the one that was classified.
 #[inline]
-pub(in crate::core) fn split_mut(
+pub(crate) fn split_mut(
     frame: &mut [u8],
     ip_header_len: u8,
 ) -> Option<(&mut [u8; ethernet::HEADER_LEN], &mut [u8; ipv4::HEADER_LEN], &mut [u8])> {
@@ -288,6 +294,6 @@ pub(in crate::core) fn split_mut(
 
 /// Whether a frame holds an IP fragment.
 #[cold]
-pub(in crate::core) fn is_fragment(frame: &[u8]) -> bool {
+pub(crate) fn is_fragment(frame: &[u8]) -> bool {
     Ip::in_frame(frame).is_ok_and(|ip| ip.fragment().is_some())
 }

@@ -9,7 +9,7 @@ use holdfast_schema::proxy::HeaderKey;
 use holdfast_schema::session::SessionFlags;
 
 use super::frame::Frame;
-use super::packet_meta::{Content, Meta, Segment};
+use super::packet_meta::{Meta, Segment};
 use super::tcp_edit::prepend_payload;
 use crate::rewrite::{MAX_SEQ_DISTANCE, Shift};
 use crate::session::{Session, Side};
@@ -18,14 +18,14 @@ use crate::wire::{Delta, TcpFlags, checksum, proxy};
 
 /// Adds the header to a client's segment if the segment needs it. Must not be called for SYNs. The same `shift` must be
 /// applied afterwards, because the session's flags may change in between.
-pub(in crate::core) fn insert(
+pub(crate) fn insert(
     frame: &mut Frame<'_>,
     meta: &Meta,
-    segment: &Segment,
-    (session, shift): (&Session<'_>, &Shift),
+    session: &Session<'_>,
+    shift: &Shift,
     mac_key: &HeaderKey,
 ) -> Option<Meta> {
-    if segment.flags.has(TcpFlags::RST) || !shift.carries_header(segment.seq) {
+    if meta.is_reset() || !shift.carries_header(meta.segment.seq) {
         return Some(*meta);
     }
     let header = proxy::header(&session.key(), session.flags(), mac_key);
@@ -36,7 +36,7 @@ pub(in crate::core) fn insert(
 /// number, so everything from the TCP checksum, which depends on the MAC, becomes zero. Returns the change of the error's
 /// checksum.
 #[cold]
-pub(in crate::core) fn erase_mac(session: &Session<'_>, quoted: &mut [u8]) -> Delta {
+pub(crate) fn erase_mac(session: &Session<'_>, quoted: &mut [u8]) -> Delta {
     match quoted.get_mut(CHECKSUM..) {
         Some(rest) if session.flags().has(SessionFlags::PROXY_MAC) => {
             let change = Delta::NONE.sums(checksum::sum(rest), 0);
@@ -50,8 +50,8 @@ pub(in crate::core) fn erase_mac(session: &Session<'_>, quoted: &mut [u8]) -> De
 /// Returns the metadata of a backend's segment with the acknowledgement number that the client will see. If the segment
 /// acknowledges the header, this fact is recorded in the session. The frame itself is edited later.
 #[cold]
-pub(in crate::core) fn in_client_numbering(meta: &Meta, session: &Session<'_>) -> Meta {
-    let Content::Transport(segment) = &meta.content else { return *meta };
+pub(crate) fn in_client_numbering(meta: &Meta, session: &Session<'_>) -> Meta {
+    let segment = &meta.segment;
     if !segment.flags.has(TcpFlags::ACK) || segment.flags.has(TcpFlags::SYN) {
         return *meta;
     }
@@ -63,5 +63,5 @@ pub(in crate::core) fn in_client_numbering(meta: &Meta, session: &Session<'_>) -
     if shift.covers_header(segment.ack) && plausible && answered {
         session.set_flags(SessionFlags::PROXY_HEADER_ACKED);
     }
-    Meta { content: Content::Transport(Segment { ack, ..*segment }), ..*meta }
+    Meta { segment: Segment { ack, ..*segment }, ..*meta }
 }

@@ -6,23 +6,21 @@ use super::packet_meta::{Meta, is_fragment};
 use crate::wire::tcp_fields::{
     DATA_OFFSET, copy_options, each_option, header_len, overwrite, update_checksum,
 };
-pub(in crate::core) use crate::wire::tcp_fields::{
-    MAX_OPTIONS, NO_OPERATION, SEQUENCE, edit_options,
-};
+pub(crate) use crate::wire::tcp_fields::{MAX_OPTIONS, NO_OPERATION, SEQUENCE, edit_options};
 use crate::wire::{Delta, TcpFlags, checksum, ethernet, ipv4, ipv6, tcp};
 
 /// The offset of the urgent pointer in the TCP header.
 const URGENT_POINTER: usize = 18;
+
+/// The kind of the TCP option for the maximum segment size.
+const MSS: u8 = 2;
 
 /// The URG flag.
 const URGENT: u8 = 0x20;
 
 /// The TCP header and payload of a frame.
 #[inline]
-pub(in crate::core) fn segment_of<'f>(
-    frame: &'f mut Frame<'_>,
-    meta: &Meta,
-) -> Option<&'f mut [u8]> {
+pub(crate) fn segment_of<'f>(frame: &'f mut Frame<'_>, meta: &Meta) -> Option<&'f mut [u8]> {
     let start = ethernet::HEADER_LEN + usize::from(meta.ip_header_len);
     frame.packet_mut().get_mut(start..ethernet::HEADER_LEN + usize::from(meta.total_len))
 }
@@ -89,7 +87,7 @@ fn splice(
 
 /// Inserts `option` as the first option, and keeps those existing options that `keep` selects. Returns `None`, with
 /// the segment unchanged, if the new option and the kept options do not fit in the header.
-pub(in crate::core) fn prepend_option(
+pub(crate) fn prepend_option(
     frame: &mut Frame<'_>,
     meta: &Meta,
     option: &[u8],
@@ -119,11 +117,7 @@ pub(in crate::core) fn prepend_option(
 ///
 /// The urgent pointer is moved past the new data. Otherwise the receiver would treat one byte of the new data as urgent
 /// and remove it from the stream (RFC 6093 section 3.1).
-pub(in crate::core) fn prepend_payload(
-    frame: &mut Frame<'_>,
-    meta: &Meta,
-    data: &[u8],
-) -> Option<Meta> {
+pub(crate) fn prepend_payload(frame: &mut Frame<'_>, meta: &Meta, data: &[u8]) -> Option<Meta> {
     let header = header_len(segment_of(frame, meta)?)?;
     let meta = splice(frame, meta, (header, 0), data)?;
     let segment = segment_of(frame, &meta)?;
@@ -142,11 +136,7 @@ pub(in crate::core) fn prepend_payload(
 
 /// Cuts off the end of the payload, so that the packet has at most `max_len` bytes. A truncated segment also loses its
 /// FIN flag. The sender later retransmits the missing data and the FIN.
-pub(in crate::core) fn truncate(
-    frame: &mut Frame<'_>,
-    meta: &Meta,
-    max_len: usize,
-) -> Option<Meta> {
+pub(crate) fn truncate(frame: &mut Frame<'_>, meta: &Meta, max_len: usize) -> Option<Meta> {
     if is_fragment(frame.packet()) {
         return None;
     }
@@ -164,11 +154,7 @@ pub(in crate::core) fn truncate(
 }
 
 /// Removes an even number of bytes from the beginning of the payload.
-pub(in crate::core) fn remove_leading(
-    frame: &mut Frame<'_>,
-    meta: &Meta,
-    len: usize,
-) -> Option<()> {
+pub(crate) fn remove_leading(frame: &mut Frame<'_>, meta: &Meta, len: usize) -> Option<()> {
     let header = header_len(segment_of(frame, meta)?)?;
     let meta = splice(frame, meta, (header, len), &[])?;
     let segment = segment_of(frame, &meta)?;
@@ -182,9 +168,27 @@ pub(in crate::core) fn remove_leading(
 }
 
 /// Removes the whole payload, and the urgent flag that could refer to it.
-pub(in crate::core) fn remove_payload(frame: &mut Frame<'_>, meta: &Meta) -> Option<Meta> {
+pub(crate) fn remove_payload(frame: &mut Frame<'_>, meta: &Meta) -> Option<Meta> {
     let segment = segment_of(frame, meta)?;
     clear_flag(segment, URGENT)?;
     let headers = usize::from(meta.ip_header_len) + header_len(segment)?;
     truncate(frame, meta, headers)
+}
+
+/// Limits the MSS of a SYN or SYN-ACK, and removes the options of the given kinds.
+pub(crate) fn edit_syn(
+    segment: &mut [u8],
+    limit: Option<u16>,
+    overhead: u16,
+    removed: &[u8],
+) -> Option<()> {
+    edit_options(segment, |option| match option {
+        [MSS, 4, high, low] => {
+            let announced = u16::from_be_bytes([*high, *low]);
+            let new = announced.min(limit.unwrap_or(u16::MAX)).saturating_sub(overhead);
+            [*high, *low] = new.to_be_bytes();
+        }
+        [kind, ..] if removed.contains(kind) => option.fill(NO_OPERATION),
+        _ => {}
+    })
 }

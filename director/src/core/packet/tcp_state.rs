@@ -18,7 +18,7 @@ use crate::wire::TcpFlags;
 /// connection with a different backend. That reset has exactly the sequence number that the client expects, so it would
 /// end the client's connection with the other backend.
 #[cold]
-pub(in crate::core) fn is_plausible_reset(
+pub(crate) fn is_plausible_reset(
     flags: SessionFlags,
     side: Side,
     segment: &Segment,
@@ -72,11 +72,7 @@ fn within_window(expected: u32, number: u32) -> bool {
 /// Whether a reset shows that the client's handshake was not with this backend. A backend sends such a reset for a
 /// segment that does not acknowledge its SYN-ACK (RFC 9293 section 3.10.7.4), or if it has no such connection (section
 /// 3.10.7.1).
-pub(in crate::core) fn denies_handshake(
-    flags: SessionFlags,
-    side: Side,
-    segment: &Segment,
-) -> bool {
+pub(crate) fn denies_handshake(flags: SessionFlags, side: Side, segment: &Segment) -> bool {
     side == Side::Backend
         && !flags.established()
         && segment.flags.has(TcpFlags::RST)
@@ -86,7 +82,7 @@ pub(in crate::core) fn denies_handshake(
 /// A session's flags after a packet from `side`. The caller has already validated any reset. `isn` is the client's
 /// initial sequence number, and `completes` returns whether the client's ACK acknowledges the backend's SYN-ACK.
 #[inline]
-pub(in crate::core) fn flags_after(
+pub(crate) fn flags_after(
     flags: SessionFlags,
     protocol: Protocol,
     side: Side,
@@ -94,10 +90,9 @@ pub(in crate::core) fn flags_after(
     isn: u32,
     completes: impl FnOnce() -> bool,
 ) -> SessionFlags {
-    let flags = match flags.closing() && segment.has_data && !flags.has(SessionFlags::RESET) {
-        true => flags.with(SessionFlags::LATE_DATA),
-        false => flags,
-    };
+    let needs_ack = segment.has_data || segment.flags.has(TcpFlags::FIN);
+    let retransmits = flags.closing() && needs_ack && !flags.has(SessionFlags::RESET);
+    let flags = if retransmits { flags.with(SessionFlags::LATE_DATA) } else { flags };
     match (protocol, side) {
         (Protocol::Tcp, Side::Client) => flags_after_client(flags, segment, completes),
         (Protocol::Tcp, Side::Backend) => flags_after_backend(flags, segment, isn),
@@ -110,7 +105,7 @@ pub(in crate::core) fn flags_after(
 
 /// Like `flags_after`, but for direct server return. The backend's packets bypass the directors, so the backend's state
 /// is inferred from the client's packets.
-pub(in crate::core) fn flags_after_direct(
+pub(crate) fn flags_after_direct(
     flags: SessionFlags,
     protocol: Protocol,
     segment: &Segment,
@@ -345,7 +340,7 @@ mod tests {
         for (steps, expected) in [
             (&[client][..], &[F::CLIENT_FIN][..]),
             (&[client, backend], &[F::CLIENT_FIN, F::BACKEND_FIN]),
-            (&[client, backend, backend], &[F::CLIENT_FIN, F::BACKEND_FIN]),
+            (&[client, backend, backend], &[F::CLIENT_FIN, F::BACKEND_FIN, F::LATE_DATA]),
             (&[backend], &[F::BACKEND_FIN, F::BACKEND_CLOSED_FIRST]),
             (&[backend, client], &[F::CLIENT_FIN, F::BACKEND_FIN, F::BACKEND_CLOSED_FIRST]),
             (&[backend, backend], &[F::BACKEND_FIN, F::BACKEND_CLOSED_FIRST]),
@@ -353,6 +348,18 @@ mod tests {
             let all = [&start[..], steps].concat();
             assert_eq!(run(&all).0, open.with(flags(expected)).0, "{steps:?}");
         }
+    }
+
+    #[test]
+    fn closed_session_outlasts_retransmissions_of_its_fin() {
+        let closed = F::ESTABLISHED.with(F::CLIENT_FIN).with(F::BACKEND_FIN);
+        let limit_after = |bits| {
+            let segment = Segment { flags: TcpFlags(bits), ..Segment::default() };
+            flags_after(closed, Protocol::Tcp, Side::Backend, &segment, 0, || true)
+                .idle_limit_ms(900_000)
+        };
+        assert_eq!(limit_after(ACK), holdfast_schema::session::CLOSE_LINGER_MS);
+        assert_eq!(limit_after(FIN | ACK), holdfast_schema::session::TIME_WAIT_LINGER_MS);
     }
 
     #[test]

@@ -27,14 +27,14 @@ const TIMESTAMPS: u8 = 8;
 const MAX_SEQ_DISTANCE: u32 = 1 << 20;
 
 /// The length of the option for this client.
-pub(in crate::core) fn option_len(key: &FlowKey) -> u16 {
+pub(crate) fn option_len(key: &FlowKey) -> u16 {
     4 + address_bytes(&key.src).len() as u16
 }
 
 /// Replaces every option of kind 254 by padding. Returns `None` if the options are malformed: a backend might then
 /// parse them differently, so the segment must be dropped.
 #[inline]
-pub(in crate::core) fn remove(frame: &mut Frame<'_>, meta: &Meta) -> Option<()> {
+pub(crate) fn remove(frame: &mut Frame<'_>, meta: &Meta) -> Option<()> {
     let segment = segment_of(frame, meta)?;
     if tcp::has_usual_options(segment) { Some(()) } else { blank_options(segment) }
 }
@@ -50,7 +50,7 @@ fn blank_options(segment: &mut [u8]) -> Option<()> {
 
 /// Inserts the client's address as the first option. If the client's options leave no room, only its timestamps are
 /// kept: a client must not be able to hide its address by filling the option space.
-pub(in crate::core) fn insert(frame: &mut Frame<'_>, meta: &Meta, key: &FlowKey) -> Option<Meta> {
+pub(crate) fn insert(frame: &mut Frame<'_>, meta: &Meta, key: &FlowKey) -> Option<Meta> {
     let len = option_len(key);
     let [high, low] = key.src_port.to_be_bytes();
     let bytes = [KIND, len as u8, high, low].into_iter();
@@ -67,7 +67,7 @@ pub(in crate::core) fn insert(frame: &mut Frame<'_>, meta: &Meta, key: &FlowKey)
 }
 
 /// Whether the backend may still be waiting for the segment that completes the handshake.
-pub(in crate::core) fn handshake_may_be_open(session: &Session<'_>) -> bool {
+pub(crate) fn handshake_may_be_open(session: &Session<'_>) -> bool {
     let first = session.incarnation().isn.wrapping_add(1);
     // If no director has seen a packet from the backend, its sequence and acknowledgement numbers are both zero.
     let backend = session.seq_numbers(Side::Backend).filter(|numbers| *numbers != (0, 0));
@@ -77,7 +77,7 @@ pub(in crate::core) fn handshake_may_be_open(session: &Session<'_>) -> bool {
 
 /// Whether a client's segment needs the option. The option is needed if the segment may complete a handshake, either of
 /// the session's connection or of a later connection from the same port.
-pub(in crate::core) fn is_needed(session: &Session<'_>, segment: &Segment) -> bool {
+pub(crate) fn is_needed(session: &Session<'_>, segment: &Segment) -> bool {
     let acked = session.seq_numbers(Side::Backend).map_or(segment.seq, |(_, ack)| ack);
     handshake_may_be_open(session)
         || session.had_foreign_syn()

@@ -1,4 +1,4 @@
 //! Handles packets that test the network path instead of carrying client traffic.
 
-pub(super) mod delivery_probe;
+pub(super) mod echo;
 pub(super) mod reach_check;

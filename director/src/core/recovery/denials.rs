@@ -54,20 +54,20 @@ impl Refusal {
 
 /// Caches recent denials, so that a flow's next packets need no query. The session table is searched before this cache,
 /// so adding a session to the table need not invalidate a denial. A denial does become invalid when its session is
-/// registered with this director as a witness ([`SessionTable::registered_since`]).
+/// registered with this director as a witness ([`Registrations::registered_since`]).
 ///
 /// A single denial never resets a client, because every director denies a new session until its registration reaches
 /// the witnesses. The first refusal is therefore remembered for longer than the denial is cached, and the client is
 /// reset only when a retransmission is denied as well.
 ///
-/// [`SessionTable::registered_since`]: crate::session::SessionTable::registered_since
-pub(in crate::core) struct DenialCache {
+/// [`Registrations::registered_since`]: crate::session::Registrations::registered_since
+pub(super) struct DenialCache {
     entries: Vec<Option<Denial>>,
     hasher: RandomState,
 }
 
 impl DenialCache {
-    pub(in crate::core) fn new(hasher: RandomState) -> DenialCache {
+    pub(super) fn new(hasher: RandomState) -> DenialCache {
         DenialCache { entries: vec![None; CAPACITY], hasher }
     }
 
@@ -89,7 +89,7 @@ impl DenialCache {
     }
 
     /// Records a denial of this key.
-    pub(in crate::core) fn insert(&mut self, key: &FlowKey, now_ns: u64) {
+    pub(super) fn insert(&mut self, key: &FlowKey, now_ns: u64) {
         let Some(entry) = self.entry_for(key) else { return };
         let before = entry.as_ref().filter(|denial| denial.key == *key);
         let first = before.and_then(|denial| denial.first);
@@ -97,7 +97,7 @@ impl DenialCache {
     }
 
     /// Removes the denial of a key whose session was found.
-    pub(in crate::core) fn remove(&mut self, key: &FlowKey) {
+    pub(super) fn remove(&mut self, key: &FlowKey) {
         if let Some(entry) = self.entry_for(key) {
             entry.take_if(|denial| denial.key == *key);
         }
@@ -108,7 +108,7 @@ impl DenialCache {
     }
 
     /// The time of this key's latest denial.
-    pub(in crate::core) fn last_ns(&self, key: &FlowKey) -> Option<u64> {
+    pub(super) fn last_ns(&self, key: &FlowKey) -> Option<u64> {
         self.get(key).map(|denial| denial.last_ns)
     }
 
@@ -120,7 +120,7 @@ impl DenialCache {
 
     /// Whether an earlier segment of this client was refused, and the session was denied again at least `after_ns`
     /// later. If there is no earlier refusal, this segment is recorded as the first refusal.
-    pub(in crate::core) fn confirm(
+    pub(super) fn confirm(
         &mut self,
         key: &FlowKey,
         (seq, ack): (u32, u32),

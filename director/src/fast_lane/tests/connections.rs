@@ -74,7 +74,8 @@ const QUERIES: [Sent; 4] =
 /// Loses, repeats, reorders or forges some of the packets that follow the first one.
 fn disturb(packets: &mut Vec<Sent>, rng: &mut SmallRng) {
     for _ in 0..rng.random_range(1..4) {
-        let (at, to) = (rng.random_range(0..packets.len()), rng.random_range(1..=packets.len()));
+        let at = rng.random_range(0..packets.len());
+        let to = rng.random_range(1..=packets.len());
         let mut copy = packets[at];
         match rng.random_range(0..7) {
             0 => {}
@@ -100,7 +101,8 @@ fn write(key: &FlowKey, sent: &Sent, (seq, ack): (u32, u32)) -> Vec<u8> {
         (IpAddr::V4(src), IpAddr::V4(dst)) => link.ipv4(src.octets(), dst.octets(), 64),
         _ => link.ipv6(key.src.0, key.dst.0, 64),
     };
-    let (mut frame, payload) = (Vec::new(), vec![7; sent.len]);
+    let mut frame = Vec::new();
+    let payload = vec![7; sent.len];
     if key.protocol == Protocol::Udp {
         ip.udp(key.src_port, key.dst_port).write(&mut frame, &payload).unwrap();
         return frame;
@@ -167,14 +169,16 @@ fn cases() -> Vec<Case> {
 
 impl Case {
     fn address(&self, side: usize, network: u8, port: u16) -> SocketAddr {
-        match self.is_v6[side] {
-            true => ([0x2001, 0xdb8, network.into(), 0, 0, 0, 0, 1], port).into(),
-            false => ([198, 51, network, 1], port).into(),
+        if self.is_v6[side] {
+            ([0x2001, 0xdb8, network.into(), 0, 0, 0, 0, 1], port).into()
+        } else {
+            ([198, 51, network, 1], port).into()
         }
     }
 
     fn cluster(&self) -> ClusterState {
-        let (mut cluster, vip) = (fixture::cluster(&[1]), self.address(0, 1, 80));
+        let mut cluster = fixture::cluster(&[1]);
+        let vip = self.address(0, 1, 80);
         let mut spec = ListenerSpec::new("http", vip.ip(), 80, self.protocol, "web");
         (spec.mode, spec.options) = (self.mode, self.options.clone());
         cluster.listeners.get_mut("http").unwrap().spec = spec;
@@ -206,16 +210,17 @@ impl Director {
         let hops = Arc::new(NextHops::new(hops.into()));
         let tables = ForwardingTables::build(&case.cluster(), DirectorId(1), &|_| true, hops, None);
         let table = Arc::new(SessionTable::seeded(SESSIONS, SESSIONS, DirectorId(1), 1, 1));
-        table.configure(tables.configured());
+        table.removal().configure(tables.configured());
         table.set_plan(&Plan { mode: Mode::Forward, ..Plan::OFF });
         if let Some(fast_lane) = fast_lane {
             fast_lane.prepare(&tables);
             fast_lane.activate(&tables);
             fast_lane.set_port(0, PortEntry { index: LOOPBACK, mac: MACS[0], accepts_xdp: false });
             fast_lane.set_lease(Some(std::time::Duration::from_millis(HOUR_MS)));
-            table.set_fast_lane(fast_lane);
+            table.flow_entries().set_fast_lane(fast_lane);
         }
-        let (worker, config) = (table.register_worker(), CoreConfig::for_workers(SESSIONS, 1));
+        let worker = table.register_worker();
+        let config = CoreConfig::for_workers(SESSIONS, 1);
         let core = Core::new(table, worker, config, 1, Arc::default());
         Director { core, tables, now_ns, program: None, is_tc, visits: 0, registered: Vec::new() }
     }
@@ -238,7 +243,8 @@ impl Director {
         let bucket = |headers: ParsedHeaders| fast_lane.hash(&headers.key) % layout::BUCKETS;
         let bucket = ParsedHeaders::parse(packet).map(bucket).filter(|_| self.is_tc);
         let queue = bucket.map_or(0, |bucket| layout::CARD_QUEUES + bucket);
-        let (before, mut frame) = (fast_lane.forwarded(), packet.to_vec());
+        let before = fast_lane.forwarded();
+        let mut frame = packet.to_vec();
         match &self.program {
             Some(program) => frame = run(program.as_fd(), packet, 1).frame,
             None => _ = fast_lane.run_model(queue, &mut frame, self.now_ns / 1_000_000),
@@ -254,8 +260,8 @@ impl Director {
             return Ok(frame[12..].to_vec());
         }
         self.visits += 1;
-        let (mut chunk, mut verdicts) =
-            ([&[0; HEADROOM], packet, &[0; 256]].concat(), [Verdict::Parked]);
+        let mut chunk = [&[0; HEADROOM], packet, &[0; 256]].concat();
+        let mut verdicts = [Verdict::Parked];
         let mut frames = [Frame::new(&mut chunk, HEADROOM, packet.len())];
         self.core.process(&self.tables, self.now_ns, &mut frames, &mut verdicts);
         self.core.discard_waiting(DropReason::Stale);
@@ -277,7 +283,7 @@ impl Director {
     }
 
     fn handshakes(&self) -> u64 {
-        self.core.table().counter_values().0.iter().map(|row| row.totals.handshakes()).sum()
+        self.core.table().counters().values().0.iter().map(|row| row.totals.handshakes()).sum()
     }
 }
 
@@ -291,13 +297,18 @@ fn connect(
     mut reads: impl FnMut() -> Option<usize>,
 ) {
     let mut first: Option<SessionRecord> = None;
-    directors.iter_mut().for_each(|director| director.registered.clear());
+    for director in directors.iter_mut() {
+        director.registered.clear();
+    }
     for (index, sent) in packets.iter().enumerate() {
         if let Some(room) = reads() {
-            directors.iter_mut().for_each(|director| director.read_notices(room));
+            for director in directors.iter_mut() {
+                director.read_notices(room);
+            }
         }
         let [own, other] = if sent.from_backend { [isns[1], isns[0]] } else { isns };
-        let (seq, ack) = (own.wrapping_add(sent.seq), other.wrapping_add(sent.ack));
+        let seq = own.wrapping_add(sent.seq);
+        let ack = other.wrapping_add(sent.ack);
         let packet = match first.as_ref().filter(|_| sent.from_backend) {
             Some(_) if case.mode.is_direct() => continue,
             Some(first) => {
@@ -315,7 +326,9 @@ fn connect(
             && directors[0].is_tc
             && model.len() + 12 < packet.len()
         {
-            [6, 7, 12, 13].into_iter().for_each(|at| real[at] = model[at]);
+            for at in [6, 7, 12, 13] {
+                real[at] = model[at];
+            }
         }
         // After a late or forged segment of the backend, a worker adds TOA options although the backend has the address.
         let has_address = packets[..index].iter().any(|sent| sent.from_backend && sent.ack > 1);
@@ -326,21 +339,27 @@ fn connect(
         assert_eq!([&real, &model], [expected; 2], "{case:?}: packet {index} of {packets:?}");
         first = first.or_else(|| directors[2].session(key));
     }
-    directors.iter_mut().for_each(|director| director.read_notices(NOTICES));
+    for director in directors.iter_mut() {
+        director.read_notices(NOTICES);
+    }
     let results = directors.each_ref().map(|director| {
         let session = director.session(key);
         let flags = session.as_ref().map(|session| session.flags.0);
         let is_advanced = session.as_ref().is_some_and(|session| session.flags.established());
         (flags, is_advanced && director.registered.len() < 2, session, director.flood_counts())
     });
-    results.iter().for_each(|result| assert_eq!(result, &results[2], "{case:?}: {packets:?}"));
+    for result in results.iter() {
+        assert_eq!(result, &results[2], "{case:?}: {packets:?}");
+    }
 }
 
 fn compare(hook: &str) {
-    let (is_tc, now_ns) = (hook == AT_TC, monotonic_ns());
+    let is_tc = hook == AT_TC;
+    let now_ns = monotonic_ns();
     let mut rng = SmallRng::seed_from_u64(1);
     let steering = Steering::for_test(SESSIONS, 4_096);
-    let (real, program) = (steering.fast_lane(), steering.program_fd(hook));
+    let real = steering.fast_lane();
+    let program = steering.program_fd(hook);
     for case in cases() {
         let model = Arc::new(FastLane::simulated_as(real));
         let mut directors = [Some(real.clone()), Some(model), None]
@@ -356,9 +375,12 @@ fn compare(hook: &str) {
                 Protocol::Tcp => [&EXCHANGE[..], &CLOSES[usize::from(number) % 3]].concat(),
                 Protocol::Udp => QUERIES.to_vec(),
             };
-            let (isns, mut is_first) = (rng.random(), true);
+            let isns = rng.random();
+            let mut is_first = true;
             if usize::from(number) < CLOSES.len() {
-                directors.iter_mut().for_each(|director| director.visits = 0);
+                for director in directors.iter_mut() {
+                    director.visits = 0;
+                }
                 let once = || std::mem::take(&mut is_first).then_some(NOTICES);
                 connect(&mut directors, (&case, &key), &packets, isns, once);
                 assert_eq!(
@@ -376,7 +398,7 @@ fn compare(hook: &str) {
         }
         let [real, model, core] = directors.each_ref().map(Director::handshakes);
         assert_eq!([real, model], [core; 2], "{case:?}");
-        directors[0].core.table().pause_fast_lane_where(|_, _| true);
+        directors[0].core.table().flow_entries().pause_where(|_, _| true);
     }
 }
 

@@ -40,7 +40,9 @@ impl Pair<'_> {
             assert_eq!(cells[0].events(), cells[1].events(), "{flow:?}");
             cells.iter().for_each(Progress::clear);
             for index in indexes {
-                let [real, model] = self.both.map(|fast_lane| fast_lane.remove(index, now_ms));
+                let [(real, real_bytes), (model, model_bytes)] =
+                    self.both.map(|fast_lane| fast_lane.remove(index, now_ms));
+                assert_eq!(real_bytes, model_bytes, "{flow:?}");
                 assert_eq!((real.seq_ack, real.seen_ms == 0), (model.seq_ack, model.seen_ms == 0));
                 let earliest = real.seen_ms.min(model.seen_ms);
                 assert!(
@@ -52,8 +54,10 @@ impl Pair<'_> {
         }
         let generation = GENERATION - u32::from(rng.random_ratio(1, 8));
         let none_in_flight = rng.random();
+        let counts_bytes = number.is_multiple_of(2);
         let insert = |side| {
-            let spec = FlowEntrySpec { none_in_flight, ..flow.spec(side, generation)? };
+            let spec =
+                FlowEntrySpec { none_in_flight, counts_bytes, ..flow.spec(side, generation)? };
             let [real, model] = self.both.map(|fast_lane| fast_lane.insert(&spec));
             assert_eq!(real, model);
             real
@@ -103,7 +107,9 @@ fn compare(packets: u32, frame_bytes: u32, is_tc: bool) {
         fast_lane.renew_lease(now_ms + 36_000_000);
     }
     let mut rng = SmallRng::seed_from_u64(1);
-    let (mut forwarded, mut redirected, mut ticketed) = (0, 0, 0);
+    let mut forwarded = 0;
+    let mut redirected = 0;
+    let mut ticketed = 0;
     let mut notices = 0;
     for round in 0..packets {
         let number = rng.random_range(0..COUNT);
@@ -155,17 +161,20 @@ fn compare(packets: u32, frame_bytes: u32, is_tc: bool) {
         };
         let queue = ParsedHeaders::parse(&sent).filter(|_| is_tc).map_or(0, bucket);
         let mut expected = sent.clone();
-        let outcome =
-            match ParsedHeaders::parse(&sent).is_some_and(|h| !steered.contains(&h.key.dst)) {
-                true => XdpOutcome::ToWorker(None),
-                false => model.run_model(queue, &mut expected, now_ms),
-            };
+        let outcome = if ParsedHeaders::parse(&sent).is_some_and(|h| !steered.contains(&h.key.dst))
+        {
+            XdpOutcome::ToWorker(None)
+        } else {
+            model.run_model(queue, &mut expected, now_ms)
+        };
         match outcome {
             XdpOutcome::Forwarded => {
                 // At tc, a packet that is translated to IPv4 may get a random IP ID, so copy the ID and the header
                 // checksum from the output. `check` still verifies that checksum.
                 if is_tc && expected.len() < sent.len() {
-                    [18, 19, 24, 25].into_iter().for_each(|at| expected[at] = output[at]);
+                    for at in [18, 19, 24, 25] {
+                        expected[at] = output[at];
+                    }
                 }
                 let crosses = expected[6..12] == MACS[1];
                 let action = if crosses { XDP_REDIRECT } else { XDP_TX };

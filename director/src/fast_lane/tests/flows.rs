@@ -8,7 +8,7 @@ use etherparse::{
 };
 use holdfast_schema::config::Tunnel;
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use crate::counter_slots::{COUNTER_SLOTS, CounterSlot};
@@ -70,11 +70,10 @@ pub(super) struct Flow {
 }
 
 fn address(is_v6: bool, network: u8, host: u8) -> Addr {
-    match is_v6 {
-        true => {
-            Addr([0x20, 1, 0xd, 0xb8, network, 1, 2, host, 4, 5, network, 7, 10, network, 0, host])
-        }
-        false => Addr::from_v4_octets([10, network, 0, host]),
+    if is_v6 {
+        Addr([0x20, 1, 0xd, 0xb8, network, 1, 2, host, 4, 5, network, 7, 10, network, 0, host])
+    } else {
+        Addr::from_v4_octets([10, network, 0, host])
     }
 }
 
@@ -137,7 +136,8 @@ impl Flow {
 
     /// The flow entry of one side, if that side has one.
     pub(super) fn spec(&self, side: usize, generation: u32) -> Option<FlowEntrySpec> {
-        let (key, other) = (self.keys[side], self.keys[1 - side]);
+        let key = self.keys[side];
+        let other = self.keys[1 - side];
         let id = (self.number as usize + side) % 3;
         let hop = hops()[id];
         let translating = Rewrite {
@@ -149,7 +149,7 @@ impl Flow {
             Mode::Nat => translating,
             Mode::Proxy(len) => Rewrite { shift: Some(Shift::constant(len)), ..translating },
             Mode::L2 => Rewrite::keeping(other.src, hop),
-            Mode::Tunnel(kind) => Rewrite::encapsulating(&key, kind, (other.dst, other.src), hop),
+            Mode::Tunnel(kind) => Rewrite::encapsulating(&key, kind, other.dst, other.src, hop),
         };
         (side < self.sides()).then_some(FlowEntrySpec {
             key,
@@ -159,13 +159,16 @@ impl Flow {
             none_in_flight: false,
             slot: self.number,
             is_opening: false,
+            counts_bytes: false,
         })
     }
 
     /// Asserts that `output` is the correct result of forwarding the valid frame `input` from `side`.
     pub(super) fn check(&self, side: usize, input: &[u8], output: &[u8]) {
-        let (key, other) = (self.keys[side], self.keys[1 - side]);
-        let (sent, outer) = (Fields::of(&input[14..]), Fields::of(&output[14..]));
+        let key = self.keys[side];
+        let other = self.keys[1 - side];
+        let sent = Fields::of(&input[14..]);
+        let outer = Fields::of(&output[14..]);
         assert_eq!(output[12..14], if outer.addresses[0].is_v4() { [8, 0] } else { [0x86, 0xdd] });
         let received = match self.mode {
             Mode::Tunnel(kind) => {
@@ -276,7 +279,8 @@ impl Fields<'_> {
 
 /// Builds a valid frame for a flow, with random header fields, TCP options, length and padding.
 pub(super) fn frame(key: &FlowKey, rng: &mut SmallRng, (seq, ack): (u32, u32)) -> Vec<u8> {
-    let (ttl, class) = (rng.random_range(1..=64), rng.random::<u8>());
+    let ttl = rng.random_range(1..=64);
+    let class = rng.random::<u8>();
     let ip = match key.src.v4_octets().zip(key.dst.v4_octets()) {
         Some((source, destination)) => {
             let header = Ipv4Header {

@@ -8,7 +8,7 @@ mod speed;
 
 use holdfast_test_support::privileged;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::layout::word;
 use super::*;
@@ -19,7 +19,8 @@ use flows::Flow;
 /// idle.
 #[test]
 fn packet_waits_only_for_its_own_ticket() {
-    let (flow, mut packet) = (Flow::new(4), Vec::new());
+    let flow = Flow::new(4);
+    let mut packet = Vec::new();
     let key = flow.keys[0];
     let [src, dst] = [key.src, key.dst].map(|addr| addr.v4_octets().unwrap());
     let headers = etherparse::PacketBuilder::ethernet2([1; 6], [2; 6]).ipv4(src, dst, 64);
@@ -36,9 +37,10 @@ fn packet_waits_only_for_its_own_ticket() {
                 assert_eq!(run(), XdpOutcome::ToWorker(Some(ticket)), "there is no lease yet");
                 fast_lane.renew_lease(1);
                 sent.fetch_add(later.into(), Ordering::Relaxed);
-                let done = match is_done {
-                    true => ticket.wrapping_add(u32::saturating_sub(later, 100)),
-                    false => ticket - 1,
+                let done = if is_done {
+                    ticket.wrapping_add(u32::saturating_sub(later, 100))
+                } else {
+                    ticket - 1
                 };
                 fast_lane.report_done(0, done, false);
                 assert_eq!(run() == XdpOutcome::Forwarded, is_done, "{ticket} and {later} more");

@@ -65,7 +65,7 @@ impl Mode {
         match self {
             Mode::Nat => nat,
             Mode::Cookie => Rewrite { splice, ..nat },
-            Mode::Ipip => Rewrite::encapsulating(&key, Tunnel::Ipip, (other.dst, other.src), hop),
+            Mode::Ipip => Rewrite::encapsulating(&key, Tunnel::Ipip, other.dst, other.src, hop),
         }
     }
 }
@@ -87,20 +87,21 @@ impl Bench {
             Mode::Ipip => (1, 20),
         };
         let setup = FastLane::setup(sessions, 2_048, KEY, true);
-        let cpus = aya::util::nr_cpus().unwrap();
+        let cpus = aya::util::nr_cpus().unwrap().get();
         let mut ebpf = EbpfLoader::new()
             .override_global("setup", &setup, true)
             .override_global("sessions", &sessions, true)
             .override_global("pushed", &pushed, true)
             .map_max_entries("lines", setup[4] + 1)
-            .map_max_entries("notice_rings", cpus as u32)
+            .map_max_entries("notice_rings", cpus)
             .map_max_entries("progress_cells", crate::fast_lane::progress_cells(&setup))
-            .map_max_entries("tallies", cpus as u32)
-            .map_max_entries("accounts", (cpus * COUNTER_SLOTS) as u32)
+            .map_max_entries("tallies", cpus)
+            .map_max_entries("accounts", cpus * COUNTER_SLOTS as u32)
             .load(PROGRAM)
             .unwrap();
-        let memory =
-            Memory::allocate(&setup, cpus, |name, words| map_shared_array(&ebpf, name, words));
+        let memory = Memory::allocate(&setup, cpus as usize, |name, words| {
+            map_shared_array(&ebpf, name, words)
+        });
         let fast_lane = FastLane::new(memory.unwrap(), setup);
         let hop = NextHop { src_mac: MACS[0], dst_mac: [1; 6], mtu: 1_500 };
         fast_lane.set_hops(1, [hop].iter());
@@ -118,6 +119,7 @@ impl Bench {
                     none_in_flight: true,
                     slot: n,
                     is_opening: false,
+                    counts_bytes: false,
                 };
                 entered += u32::from(fast_lane.insert(&spec).is_some());
             }

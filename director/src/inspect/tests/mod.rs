@@ -65,12 +65,13 @@ impl Rig {
         let tables =
             ForwardingTables::build(cluster, DirectorId(1), &|_| true, Arc::new(hops), None);
         let sessions = Arc::new(SessionTable::seeded(4_096, 4_096, DirectorId(1), 1, 1));
-        sessions.configure(tables.configured());
+        sessions.removal().configure(tables.configured());
         let fast_lane = FastLane::without_program_for(4_096, [7; 4]);
         fast_lane.prepare(&tables);
         fast_lane.activate(&tables);
-        sessions.set_fast_lane(Arc::new(fast_lane));
-        let (worker, config) = (sessions.register_worker(), CoreConfig::for_workers(4_096, 1));
+        sessions.flow_entries().set_fast_lane(Arc::new(fast_lane));
+        let worker = sessions.register_worker();
+        let config = CoreConfig::for_workers(4_096, 1);
         let mut core = Core::new(sessions.clone(), worker, config, 1, Arc::default());
         let journal = Arc::new(Journal::default());
         core.set_journal(journal.clone());
@@ -78,7 +79,8 @@ impl Rig {
     }
 
     pub(crate) fn process(&mut self, packet: &[u8]) -> Verdict {
-        let (mut chunk, mut verdicts) = (chunk(packet), [Verdict::Parked]);
+        let mut chunk = chunk(packet);
+        let mut verdicts = [Verdict::Parked];
         let mut frames = [Frame::new(&mut chunk, HEADROOM, packet.len())];
         self.core.process(&self.tables, NOW_NS, &mut frames, &mut verdicts);
         verdicts[0]

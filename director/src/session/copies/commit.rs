@@ -6,11 +6,10 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::protection::{Commit, CommitVerdict};
 use holdfast_schema::session::{Incarnation, SessionFlags, SessionRecord, SessionSink};
 
+use crate::session::Copies;
 use crate::session::lifecycle::idle_expiry::is_expiring;
 use crate::session::storage::index::Wait;
 use crate::session::storage::key::PackedKey;
-use crate::session::storage::record::{state, word};
-use crate::session::table::SessionTable;
 
 fn have_one_creator(a: &Incarnation, b: &Incarnation) -> bool {
     (a.creator, a.counter >> 32) == (b.creator, b.counter >> 32)
@@ -33,20 +32,21 @@ fn precedes(known: &SessionRecord, commit: &Commit) -> bool {
     wins && is_live && known.key == commit.record.key && !have_one_creator(&known.incarnation, new)
 }
 
-impl SessionTable {
+impl Copies<'_> {
     /// Returns this director's copy of a session that precedes its own new one. Never waits.
-    pub(crate) fn preceding_copy(&self, commit: &Commit) -> Option<SessionRecord> {
-        let target = self.target(&PackedKey::of_copy(&commit.record.key), Wait::No).ok()??;
-        let record = self.record(target.slot());
+    pub(crate) fn preceding_copy(self, commit: &Commit) -> Option<SessionRecord> {
+        let target =
+            self.table.target(&PackedKey::of_copy(&commit.record.key), Wait::No).ok()??;
+        let record = self.table.record(target.slot());
         record.live_version()?;
-        Some(record.describe(self.now())).filter(|known| precedes(known, commit))
+        Some(record.describe(self.table.now())).filter(|known| precedes(known, commit))
     }
 
     /// Returns the ordinary session that precedes a peer's new one. Of two uncommitted sessions, the older one stays.
-    fn preceding_session(&self, commit: &Commit) -> Option<SessionRecord> {
-        let target = self.target(&PackedKey::new(&commit.record.key), Wait::Yes).ok()??;
-        let known = self.find(&commit.record.key).session()?;
-        let waits = state::awaits_commit(self.record(target.slot()).get(word::STATE));
+    fn preceding_session(self, commit: &Commit) -> Option<SessionRecord> {
+        let target = self.table.target(&PackedKey::new(&commit.record.key), Wait::Yes).ok()??;
+        let known = self.table.find(&commit.record.key).session()?;
+        let waits = self.table.record(target.slot()).state().awaits_commit();
         let yields = waits
             && known.incarnation > commit.record.incarnation
             && (commit.record.flags.is_verified() || !known.flags.is_verified());
@@ -55,12 +55,13 @@ impl SessionTable {
 
     /// Refreshes the copy of a committed session, or creates it. Returns false if this director has another record of the
     /// flow, because only a registration decides between sessions.
-    pub(in crate::session) fn store_update(&self, update: &SessionRecord, batch: BatchId) -> bool {
-        let (_guest, mut record) = (self.slab.epochs.guest(), update.clone());
-        if self.target(&PackedKey::new(&record.key), Wait::Yes) != Ok(None) {
+    pub(in crate::session) fn store_update(self, update: &SessionRecord, batch: BatchId) -> bool {
+        let _guest = self.table.slab.epochs.guest();
+        let mut record = update.clone();
+        if self.table.target(&PackedKey::new(&record.key), Wait::Yes) != Ok(None) {
             return false;
         }
-        let known = self.copy(&record.key).map(|copy| copy.record);
+        let known = self.table.copy(&record.key).map(|copy| copy.record);
         match &known {
             Some(known)
                 if (known.incarnation, known.generation)
@@ -71,25 +72,26 @@ impl SessionTable {
             Some(known) => record.merge(known),
             None => {}
         }
-        let (copy, expected) =
-            (SessionCopy { record, batch }, known.map(|known| known.incarnation));
-        let is_stored = self.put_copy(&copy, expected);
+        let copy = SessionCopy { record, batch };
+        let expected = known.map(|known| known.incarnation);
+        let is_stored = self.table.put_copy(&copy, expected);
         if expected.is_none() {
-            self.registered(std::slice::from_ref(&copy.record));
+            self.table.registered(std::slice::from_ref(&copy.record));
         }
         is_stored
     }
 
     pub(in crate::session) fn judge_commit(
-        &self,
+        self,
         commit: &Commit,
         batch: BatchId,
     ) -> Option<CommitVerdict> {
-        let (_guest, mut record) = (self.slab.epochs.guest(), commit.record.clone());
+        let _guest = self.table.slab.epochs.guest();
+        let mut record = commit.record.clone();
         if let Some(known) = self.preceding_session(commit) {
             return Some(CommitVerdict::Preceded(known));
         }
-        let present = self.copy(&record.key).map(|copy| copy.record);
+        let present = self.table.copy(&record.key).map(|copy| copy.record);
         let expected = present.as_ref().map(|known| known.incarnation);
         match present {
             // A cookie session was registered before its backend answered.
@@ -114,13 +116,13 @@ impl SessionTable {
                 return Some(CommitVerdict::Stored);
             }
             Some(known) if precedes(&known, commit) => return Some(CommitVerdict::Preceded(known)),
-            _ if !self.has_room_for_copy() => return Some(CommitVerdict::Full),
+            _ if !self.has_room() => return Some(CommitVerdict::Full),
             _ => {}
         }
         let copy = SessionCopy { record, batch };
         let is_stored =
-            self.put_copy(&copy, expected) && self.find_copy(&copy.record.key).is_some();
-        self.registered(std::slice::from_ref(&copy.record));
+            self.table.put_copy(&copy, expected) && self.find_copy(&copy.record.key).is_some();
+        self.table.registered(std::slice::from_ref(&copy.record));
         is_stored.then_some(CommitVerdict::Stored)
     }
 }

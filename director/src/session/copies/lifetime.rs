@@ -7,12 +7,14 @@
 use holdfast_schema::copies::{BatchId, RESYNC_INTERVAL_MS};
 use holdfast_schema::session::{HALF_OPEN_LINGER_MS, SessionRecord, SessionSink};
 
+use crate::session::Copies;
+use crate::session::EndReason;
+use crate::session::lifecycle::idle_expiry::in_doubt;
 use crate::session::lifecycle::sweep::{REPEAT_MS, Step};
 use crate::session::lifecycle::tentative::is_udp;
+use crate::session::state::Transition;
 use crate::session::stats::count;
-use crate::session::storage::record::{Record, TIME_BASE_MS, high, state, word};
-use crate::session::table::SessionTable;
-use crate::session::transition::Transition;
+use crate::session::storage::record::{Record, TIME_BASE_MS, high, word};
 use crate::session::{OpenError, Slot};
 
 /// How long a copy outlives its last registration even if a resync omits it. The owner may have evicted a handshake that
@@ -30,9 +32,9 @@ enum Sender {
     Gone,
 }
 
-impl SessionTable {
-    fn sender(&self, batch: BatchId) -> Sender {
-        let resyncs = self.copies.resyncs.read();
+impl Copies<'_> {
+    fn sender(self, batch: BatchId) -> Sender {
+        let resyncs = self.table.copies.resyncs.read();
         match resyncs.iter().find(|resync| resync.director == batch.director) {
             None if resyncs.is_empty() => Sender::Holds,
             None => Sender::Gone,
@@ -44,16 +46,25 @@ impl SessionTable {
         }
     }
 
+    /// Whether a director that is gone had completed a resync without the copy.
+    fn was_omitted(self, batch: BatchId) -> bool {
+        let is_later = |resync: &BatchId| {
+            (resync.director, resync.boot) == (batch.director, batch.boot)
+                && resync.number > batch.number
+        };
+        self.table.copies.last_resyncs.read().iter().any(is_later)
+    }
+
     /// Imports a copy from the previous process if its owner is silent. Any other owner registers its sessions again.
     #[cfg(not(all(test, feature = "loom")))]
-    pub(in crate::session) fn recover_copy(&self, old: Record<'_>, now: u64) {
+    pub(in crate::session) fn recover(self, old: Record<'_>, now: u64) {
         if old.live_version().is_some()
             && old.is_copy()
             && old.flags().is_ongoing()
             && (old.last_packet() + RESYNC_INTERVAL_MS..old.expires_at()).contains(&now)
         {
-            let _guest = self.slab.epochs.guest();
-            let _ = self.insert_copy(&old.describe_copy(now));
+            let _guest = self.table.slab.epochs.guest();
+            let _ = self.insert(&old.describe_copy(now));
         }
     }
 }
@@ -62,8 +73,17 @@ impl Step<'_> {
     /// Ends or inherits a copy if its time has come. Returns the time of the next review.
     pub(in crate::session) fn review_copy(&mut self, slot: Slot, version: u64) -> u64 {
         let session = self.table.session(slot);
-        let (record, flags) = (session.record, session.flags());
-        let (registered, sender) = (record.get(word::REFRESHED), self.table.sender(record.batch()));
+        let record = session.record;
+        let flags = session.flags();
+        let registered = record.get(word::REFRESHED);
+        let mut sender = self.table.copies().sender(record.batch());
+        // An omitted session has closed or is in the store. Only a pair can lose the store's entries with one director.
+        if sender == Sender::Gone
+            && self.forwarding.directors() > 2
+            && self.table.copies().was_omitted(record.batch())
+        {
+            sender = Sender::Omitted;
+        }
         // The owner may have forwarded packets until its next resync was due.
         let idle_at = registered + RESYNC_INTERVAL_MS + u64::from(high(record.get(word::TIMES)));
         // An owner that is merely unreachable may close its sessions unseen, and an inherited session would later be
@@ -91,7 +111,7 @@ impl Step<'_> {
         // A half-open copy stays, because its session expires if the probes do not reach the client.
         let is_inherited = is_orphan && self.inherit(record);
         if is_inherited && is_open || has_ended {
-            self.free(slot, version);
+            self.end(slot, version, EndReason::Idle);
             0
         } else if (is_orphan || may_be_open) && !is_inherited {
             self.now + REPEAT_MS
@@ -106,7 +126,11 @@ impl Step<'_> {
     /// send its queries to other witnesses. Returns false if the copy is still needed.
     fn inherit(&mut self, copy: Record<'_>) -> bool {
         let table = self.table;
-        let described = copy.describe(self.now);
+        let mut described = copy.describe(self.now);
+        // An omitted session has either closed, or has not reached this director's replica. Probes show which.
+        if table.copies().was_omitted(copy.batch()) {
+            described = in_doubt(described);
+        }
         // Of two handshakes with one SYN, only the client's next segment can select the right one.
         let is_duplicate = |own: SessionRecord| {
             own.incarnation != described.incarnation
@@ -117,7 +141,7 @@ impl Step<'_> {
         {
             return false;
         }
-        let slot = match table.install(&described, self.now - TIME_BASE_MS) {
+        let slot = match table.remote().install(&described, self.now - TIME_BASE_MS) {
             Ok(slot) => slot,
             // An unverified successor may stem from a forged SYN.
             Err(OpenError::Exists(successor)) => {
@@ -126,11 +150,14 @@ impl Step<'_> {
             Err(error) => return matches!(error, OpenError::ReplyTaken | OpenError::Removed),
         };
         let record = table.record(slot);
-        if record.get(word::STATE) & (state::ACKED | state::PROPOSED | state::INHERITED) == 0 {
+        let state = record.state();
+        if !state.may_be_stored() && !state.is_inherited() {
             count(&table.copies.inherited);
-            let bits = table.apply_transition(record, Transition::Inherited);
-            let due = self.promote(slot, record, bits, 0, self.now);
-            record.put(word::DUE, due);
+            let state = table.apply_transition(record, Transition::Inherited);
+            if !state.is_expiring() {
+                let due = self.promote(slot, record, state, 0, self.now);
+                record.put(word::DUE, due);
+            }
         }
         true
     }

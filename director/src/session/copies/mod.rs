@@ -19,11 +19,11 @@ use holdfast_schema::session::{Incarnation, SessionRecord};
 use parking_lot::{Mutex, RwLock};
 
 use self::quota::Quota;
+use super::state::{Initially, State, Transition};
 use super::storage::index::Wait;
 use super::storage::key::PackedKey;
-use super::storage::record::{Record, half, low, pack, state, word};
+use super::storage::record::{Record, half, low, pack, word};
 use super::table::SessionTable;
-use super::transition::Transition;
 use super::{OpenError, Side, Slot};
 use crate::syn_cookie::Cookie;
 
@@ -33,10 +33,12 @@ const SENDER_BOOT: usize = word::BACKEND + half::LOCAL_SEQ_ACK;
 const BATCH_NUMBER: usize = word::REPORTED;
 
 /// A table's state about its copies.
-pub(super) struct Copies {
+pub(super) struct CopyState {
     pub(super) quota: Quota,
     /// See [`CopyTable::set_resyncs`].
     resyncs: RwLock<Vec<BatchId>>,
+    /// For each director that has gone down or restarted, its last entry in `resyncs` before that.
+    last_resyncs: RwLock<Vec<BatchId>>,
     /// Set when a director goes down or restarts, until the sweep has noticed.
     has_lost_owner: AtomicBool,
     inherited: AtomicU64,
@@ -44,11 +46,12 @@ pub(super) struct Copies {
     writers: [Mutex<()>; 64],
 }
 
-impl Copies {
-    pub(super) fn new(limit: u32) -> Copies {
-        Copies {
+impl CopyState {
+    pub(super) fn new(limit: u32) -> CopyState {
+        CopyState {
             quota: Quota::new(limit),
             resyncs: RwLock::default(),
+            last_resyncs: RwLock::default(),
             has_lost_owner: AtomicBool::new(false),
             inherited: AtomicU64::new(0),
             writers: [const { Mutex::new(()) }; 64],
@@ -63,7 +66,7 @@ impl Copies {
 
 impl Record<'_> {
     pub(super) fn is_copy(&self) -> bool {
-        self.get(word::STATE) & state::COPY != 0
+        self.state().is_copy()
     }
 
     fn batch(&self) -> BatchId {
@@ -96,99 +99,109 @@ impl Record<'_> {
     }
 }
 
-impl SessionTable {
-    /// Sets the maximum number of copies of live sessions. The default is a quarter of the table.
-    #[must_use]
-    pub fn with_max_copies(mut self, limit: u32) -> SessionTable {
-        self.copies = Copies::new(limit.min(self.slab.capacity()));
-        self
-    }
+/// The copies of other directors' sessions that this director holds as their witness.
+#[derive(Clone, Copy)]
+pub struct Copies<'t> {
+    pub(super) table: &'t SessionTable,
+}
 
+impl Copies<'_> {
     /// The slot and version of the copy with this key. The caller must be a guest.
-    fn find_copy(&self, key: &FlowKey) -> Option<(Slot, u64)> {
-        let target = self.target(&PackedKey::of_copy(key), Wait::Yes).ok()??;
-        let (slot, version) = (target.slot(), self.record(target.slot()).live_version());
+    fn find_copy(self, key: &FlowKey) -> Option<(Slot, u64)> {
+        let target = self.table.target(&PackedKey::of_copy(key), Wait::Yes).ok()??;
+        let slot = target.slot();
+        let version = self.table.record(target.slot()).live_version();
         if version.is_none() {
             // Do not wait for the thread that is freeing the copy.
-            let _ = self.unlink(slot, target.side(), Wait::Yes);
+            let _ = self.table.unlink(slot, target.side(), Wait::Yes);
         }
         Some((slot, version?))
     }
 
     /// Frees the copy of a session that the store has, or knows to have ended.
-    pub(super) fn end_copy(&self, key: &FlowKey, incarnation: &Incarnation) {
-        let _guest = self.slab.epochs.guest();
+    pub(super) fn end(self, key: &FlowKey, incarnation: &Incarnation) {
+        let _guest = self.table.slab.epochs.guest();
         if let Some((slot, version)) = self.find_copy(key)
-            && self.record(slot).incarnation() == *incarnation
+            && self.table.record(slot).incarnation() == *incarnation
         {
-            self.free(slot, version, Wait::Yes);
+            self.table.free(slot, version, Wait::Yes);
         }
     }
 
-    fn insert_copy(&self, copy: &SessionCopy) -> Result<(), OpenError> {
-        let (remote, now) = (&copy.record, self.now());
-        self.check_configured(remote.listener, remote.backend, Wait::Yes)?;
+    fn insert(self, copy: &SessionCopy) -> Result<(), OpenError> {
+        let remote = &copy.record;
+        let now = self.table.now();
+        self.table.removal().check_configured(remote.listener, remote.backend, Wait::Yes)?;
         // Only one session can use a local port at a time, so an earlier session with this reply key has ended.
         if let Some((slot, version)) = self.find_copy(&remote.reply) {
-            self.free(slot, version, Wait::Yes);
+            self.table.free(slot, version, Wait::Yes);
         }
-        let bits = u64::from(remote.flags.0) | state::COPY | state::DETACHED;
-        let slot = self.take_slot_for_copy(remote, bits).ok_or(OpenError::Full)?;
-        let keys = (&PackedKey::of_copy(&remote.key), &PackedKey::of_copy(&remote.reply));
-        let record = self.begin_remote(slot, keys, remote, now);
+        let state = State::new(remote.flags).with(Initially::Copy);
+        let slot = self.take_slot_for_copy(remote, state).ok_or(OpenError::Full)?;
+        let key = PackedKey::of_copy(&remote.key);
+        let reply = PackedKey::of_copy(&remote.reply);
+        let record = self.table.remote().begin_remote(slot, &key, &reply, remote, now);
         record.put_registration(copy, now);
-        self.init_state(record, bits);
+        self.table.init_state(record, state);
         let version = record.publish();
-        self.insert_keys(slot, version, None, Wait::Yes)?;
+        self.table.opener().insert_keys(slot, version, None, Wait::Yes)?;
         self.queue_if_half_open(slot, version);
         Ok(())
     }
 
     /// Passes a registered close on to the ordinary session that this director has inherited. That session
     /// would otherwise be replicated as an open one.
-    fn share_close(&self, remote: &SessionRecord) {
-        let _ = self.with_record(&PackedKey::new(&remote.key), Wait::Yes, |record, target| {
-            if record.live_version().is_some()
-                && record.get(word::STATE) & state::INHERITED != 0
-                && record.incarnation() == remote.incarnation
-            {
-                self.session(target.slot()).set_flags(remote.flags);
-            }
-        });
+    fn share_close(self, remote: &SessionRecord) {
+        let _ = self.table.remote().with_record(
+            &PackedKey::new(&remote.key),
+            Wait::Yes,
+            |record, _| {
+                if record.live_version().is_some()
+                    && record.state().is_inherited()
+                    && !record.flags().has(remote.flags)
+                    && record.incarnation() == remote.incarnation
+                {
+                    self.table.apply_transition(record, Transition::Reported(remote.flags));
+                    self.table.mark_due(record);
+                }
+            },
+        );
     }
 
     /// All copies. The table must not change during the iteration.
     #[cfg(feature = "simulation")]
-    pub fn all_copies(&self) -> impl Iterator<Item = SessionCopy> {
-        let records = (0..self.slab.high_water()).map(|slot| self.record(Slot(slot)));
+    pub fn all(self) -> impl Iterator<Item = SessionCopy> {
+        let records = (0..self.table.slab.high_water()).map(|slot| self.table.record(Slot(slot)));
         let copies = records.filter(|record| record.live_version().is_some() && record.is_copy());
-        copies.map(|record| record.describe_copy(self.now()))
+        copies.map(|record| record.describe_copy(self.table.now()))
     }
 
     /// Whether the session with this key was inherited from its owner.
     #[cfg(feature = "simulation")]
-    pub fn is_inherited(&self, key: &FlowKey) -> bool {
-        let bits = self.with_record(&PackedKey::new(key), Wait::Yes, |r, _| r.get(word::STATE));
-        bits.ok().flatten().is_some_and(|bits| bits & state::INHERITED != 0)
+    pub fn is_inherited(self, key: &FlowKey) -> bool {
+        let state =
+            self.table.remote().with_record(&PackedKey::new(key), Wait::Yes, |r, _| r.state());
+        state.ok().flatten().is_some_and(|state| state.is_inherited())
     }
 }
 
 impl CopyTable for SessionTable {
     fn copy(&self, key: &FlowKey) -> Option<SessionCopy> {
         let _guest = self.slab.epochs.guest();
-        Some(self.record(self.find_copy(key)?.0).describe_copy(self.now()))
+        Some(self.record(self.copies().find_copy(key)?.0).describe_copy(self.now()))
     }
 
     fn put_copy(&self, copy: &SessionCopy, expected: Option<Incarnation>) -> bool {
-        let (_guest, remote) = (self.slab.epochs.guest(), &copy.record);
+        let _guest = self.slab.epochs.guest();
+        let remote = &copy.record;
         let writers = &self.copies.writers;
         let _writer = writers[usize::from(remote.key.src_port) % writers.len()].lock();
-        let present = self.find_copy(&remote.key);
+        let present = self.copies().find_copy(&remote.key);
         if present.map(|(slot, _)| self.record(slot).incarnation()) != expected {
             return false;
         }
         if remote.flags.closing() {
-            self.share_close(remote);
+            self.copies().share_close(remote);
         }
         if let Some((slot, version)) = present {
             let record = self.record(slot);
@@ -196,14 +209,17 @@ impl CopyTable for SessionTable {
                 && record.key(Side::Backend).unpack() == remote.reply
             {
                 record.put_registration(copy, self.now());
-                self.apply_transition(record, Transition::FlagsSet(remote.flags));
+                self.apply_transition(record, Transition::Reported(remote.flags));
                 return record.live_version() == Some(version);
             }
             self.free(slot, version, Wait::Yes);
         }
         // Equal keys would collide with each other in every attempt. No director creates such a session.
         remote.key == remote.reply
-            || matches!(self.insert_copy(copy), Ok(()) | Err(OpenError::Full | OpenError::Removed))
+            || matches!(
+                self.copies().insert(copy),
+                Ok(()) | Err(OpenError::Full | OpenError::Removed)
+            )
     }
 
     fn may_lack_copies(&self, protocol: Protocol, bucket: Bucket) -> bool {
@@ -219,6 +235,11 @@ impl CopyTable for SessionTable {
             resyncs.iter().any(|new| (new.director, new.boot) == (old.director, old.boot))
         };
         let has_lost_owner = known.is_empty() || !known.iter().all(remains);
+        let mut last = self.copies.last_resyncs.write();
+        for lost in known.iter().filter(|old| !remains(old)) {
+            last.retain(|earlier| earlier.director != lost.director);
+            last.push(*lost);
+        }
         *known = resyncs;
         self.copies.has_lost_owner.fetch_or(has_lost_owner, Ordering::AcqRel);
     }

@@ -7,17 +7,18 @@ use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
 use holdfast_schema::bucket::{BUCKETS, Bucket};
 use holdfast_schema::copies::CopyStats;
 use holdfast_schema::flow::Protocol;
-use holdfast_schema::session::{SessionFlags, SessionRecord};
+use holdfast_schema::session::SessionRecord;
 use parking_lot::Mutex;
 
 use super::lifetime::GRACE_MS;
+use crate::session::Copies;
 use crate::session::Slot;
 use crate::session::lifecycle::syn_flood::FLOOD_THRESHOLD;
 use crate::session::lifecycle::tentative::is_udp;
+use crate::session::state::State;
 use crate::session::stats::count;
 use crate::session::storage::index::Wait;
-use crate::session::storage::record::{Record, state, word};
-use crate::session::table::SessionTable;
+use crate::session::storage::record::Record;
 
 /// Half-open copies may use the limit divided by this number, so that a flood leaves room for other sessions.
 const HALF_OPEN_DIVISOR: u64 = 4;
@@ -45,8 +46,8 @@ fn read(gauge: &AtomicI32) -> u64 {
     u64::try_from(gauge.load(Ordering::Relaxed)).unwrap_or(0)
 }
 
-fn is_half_open(bits: u64) -> bool {
-    !SessionFlags(bits as u16).is_verified() && !state::may_finish(bits)
+fn is_half_open(state: State) -> bool {
+    !state.flags().is_verified() && !state.may_finish()
 }
 
 impl Quota {
@@ -72,16 +73,21 @@ impl Quota {
 
     /// Updates the gauges after a state word has changed from `old` to `new`.
     #[inline]
-    pub(in crate::session) fn update(&self, record: Record<'_>, old: u64, new: u64) {
-        const ORPHAN: u64 =
-            state::INHERITED | state::UNREPLICATED | SessionFlags::ESTABLISHED.0 as u64;
-        for (bits, change) in [(old, -1), (new, 1)] {
-            let gauge = match bits & (state::COPY | state::DEAD) {
-                state::COPY if state::may_finish(bits) => &self.finished,
-                state::COPY if is_half_open(bits) => &self.of(is_udp(record)).half_open,
-                state::COPY => &self.verified,
-                _ if bits & ORPHAN == ORPHAN => &self.orphans,
-                _ => continue,
+    pub(in crate::session) fn update(&self, record: Record<'_>, old: State, new: State) {
+        for (state, change) in [(old, -1), (new, 1)] {
+            let gauge = if state.is_copy() && !state.is_freed() {
+                if state.may_finish() {
+                    &self.finished
+                } else if is_half_open(state) {
+                    &self.of(is_udp(record)).half_open
+                } else {
+                    &self.verified
+                }
+            } else if state.is_inherited() && state.is_unreplicated() && state.flags().established()
+            {
+                &self.orphans
+            } else {
+                continue;
             };
             gauge.fetch_add(change, Ordering::Relaxed);
         }
@@ -132,68 +138,80 @@ impl Quota {
     }
 }
 
-impl SessionTable {
+impl Copies<'_> {
     /// Whether a further copy fits. It may still evict a half-open one, but only if a flood has filled their quota.
-    pub(in crate::session) fn has_room_for_copy(&self) -> bool {
-        self.copies.quota.live() < self.copies.quota.limit && !self.is_nearly_full()
+    pub(in crate::session) fn has_room(self) -> bool {
+        self.table.copies.quota.live() < self.table.copies.quota.limit
+            && !self.table.room().is_nearly_full()
     }
 
-    /// Takes a slot for a copy with the state word `bits`. At a limit, the oldest half-open copy makes room.
-    pub(super) fn take_slot_for_copy(&self, remote: &SessionRecord, bits: u64) -> Option<Slot> {
-        let quota = &self.copies.quota;
-        if state::may_finish(bits) {
-            return if self.is_nearly_full() { None } else { self.take_slot() };
+    /// Takes a slot for a copy with this state. At a limit, the oldest half-open copy makes room.
+    pub(super) fn take_slot_for_copy(self, remote: &SessionRecord, state: State) -> Option<Slot> {
+        let quota = &self.table.copies.quota;
+        if state.may_finish() {
+            return if self.table.room().is_nearly_full() {
+                None
+            } else {
+                self.table.room().take_slot()
+            };
         }
         let is_at_limit = quota.live() >= quota.limit
-            || is_half_open(bits)
-                && (quota.half_open() >= quota.half_open_limit() || self.is_nearly_full());
-        let slot =
-            if !is_at_limit || self.evict_half_open_copy() { self.take_slot() } else { None };
+            || is_half_open(state)
+                && (quota.half_open() >= quota.half_open_limit()
+                    || self.table.room().is_nearly_full());
+        let slot = if !is_at_limit || self.evict_half_open_copy() {
+            self.table.room().take_slot()
+        } else {
+            None
+        };
         if slot.is_none() {
             count(&quota.rejected);
             self.mark_incomplete(
                 quota.of(remote.key.protocol == Protocol::Udp),
-                self.bucket_of(remote),
+                self.table.shards().bucket_of(remote),
             );
         }
         slot
     }
 
-    fn mark_incomplete(&self, protocol: &ByProtocol, bucket: Bucket) {
-        protocol.incomplete_until[bucket.index()].store(self.now() + GRACE_MS, Ordering::Release);
+    fn mark_incomplete(self, protocol: &ByProtocol, bucket: Bucket) {
+        protocol.incomplete_until[bucket.index()]
+            .store(self.table.now() + GRACE_MS, Ordering::Release);
     }
 
-    fn is_half_open_copy(&self, (slot, version): (Slot, u64)) -> bool {
-        let record = self.record(slot);
-        record.live_version() == Some(version) && is_half_open(record.get(word::STATE))
+    fn is_half_open_copy(self, slot: Slot, version: u64) -> bool {
+        let record = self.table.record(slot);
+        record.live_version() == Some(version) && is_half_open(record.state())
     }
 
     /// Makes a new copy a candidate for eviction if its client may be forged.
-    pub(super) fn queue_if_half_open(&self, slot: Slot, version: u64) {
-        if !self.is_half_open_copy((slot, version)) {
+    pub(super) fn queue_if_half_open(self, slot: Slot, version: u64) {
+        if !self.is_half_open_copy(slot, version) {
             return;
         }
-        let protocol = self.copies.quota.of(is_udp(self.record(slot)));
+        let protocol = self.table.copies.quota.of(is_udp(self.table.record(slot)));
         let mut queue = protocol.queue.lock();
         if queue.len() as u64 > 2 * read(&protocol.half_open) {
-            queue.retain(|entry| self.is_half_open_copy(*entry));
+            queue.retain(|&(slot, version)| self.is_half_open_copy(slot, version));
         }
         queue.push_back((slot, version));
     }
 
     /// Evicts the oldest half-open copy of the protocol that has more of them. A real handshake needs its copy for only
     /// one round trip.
-    fn evict_half_open_copy(&self) -> bool {
-        let quota = &self.copies.quota;
+    fn evict_half_open_copy(self) -> bool {
+        let quota = &self.table.copies.quota;
         let [tcp, udp] = &quota.protocols;
         let protocol = if read(&tcp.half_open) > read(&udp.half_open) { tcp } else { udp };
         let mut entries = std::iter::from_fn(|| protocol.queue.lock().pop_front());
-        let Some((slot, version)) = entries.find(|entry| self.is_half_open_copy(*entry)) else {
+        let Some((slot, version)) =
+            entries.find(|&(slot, version)| self.is_half_open_copy(slot, version))
+        else {
             return false;
         };
-        self.mark_incomplete(protocol, self.record(slot).bucket());
+        self.mark_incomplete(protocol, self.table.record(slot).bucket());
         count(&quota.evicted);
-        self.free(slot, version, Wait::Yes);
+        self.table.free(slot, version, Wait::Yes);
         true
     }
 }

@@ -4,9 +4,9 @@
 use super::proposals::{refresh_ms, spread};
 use super::sweep::Step;
 use crate::session::Slot;
+use crate::session::state::Transition;
 use crate::session::stats::count;
 use crate::session::storage::record::{Record, half, high, low, word};
-use crate::session::transition::Transition;
 
 /// This director adopts a session whose owner is still serving only if the owner has reported no client packet for this
 /// long.
@@ -40,6 +40,10 @@ impl Step<'_> {
             && seen_locally >= seen_remotely + OWNER_SILENT_MS;
         if !departed && !silent {
             return false;
+        }
+        if departed && record.flags().is_ongoing() {
+            let key = (record.owner(), self.table.session(slot).backend());
+            *self.table.counts.adopted_from.lock().entry(key).or_default() += 1;
         }
         let generation = low(record.get(word::OWNER)).wrapping_add(1);
         self.table.apply_transition(record, Transition::Adopted);

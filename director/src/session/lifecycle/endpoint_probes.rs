@@ -7,7 +7,9 @@ use holdfast_schema::session::{HALF_OPEN_LINGER_MS, SessionFlags, TIME_WAIT_LING
 use super::idle_expiry::{PROBE_INTERVAL_MS, PROBES_PER_SECOND, Probe};
 use super::split_handshake;
 use super::sweep::Step;
-use crate::session::storage::record::{TIME_BASE_MS, state, word};
+use crate::session::EndReason;
+use crate::session::state::State;
+use crate::session::storage::record::{Record, TIME_BASE_MS};
 use crate::session::{Side, Slot};
 use crate::tables::Fence;
 
@@ -26,12 +28,15 @@ impl Step<'_> {
     /// Whether this director sends a session's probes. Normally the owner sends them. If the owner has departed, the
     /// shard's leader does, because an idle session gets no new owner. Without a leader, every director does.
     /// A surplus probe is harmless, because the director that receives the reply decides what follows.
-    fn is_responsible(&self, slot: Slot, bits: u64) -> bool {
+    fn is_responsible(&self, slot: Slot, state: State) -> bool {
         let record = self.table.record(slot);
-        bits & state::OWNED != 0
-            || self.has_departed(record.owner())
-                && (!self.has_quorum(record)
-                    || self.policy.led_shards.contains(&self.forwarding.shard(record.bucket())))
+        state.is_owned() || self.has_departed(record.owner()) && self.stands_in_for_owner(record)
+    }
+
+    /// Whether this director leads the session's shard, or the shard has no leader.
+    pub(super) fn stands_in_for_owner(&self, record: Record<'_>) -> bool {
+        !self.has_quorum(record)
+            || self.policy.led_shards.contains(&self.forwarding.shard(record.bucket()))
     }
 
     /// Whether this pass may send a session's probe that is not urgent.
@@ -41,13 +46,14 @@ impl Step<'_> {
     }
 
     /// Whether a session is an open, unexpired connection for which this director is responsible.
-    fn probes_connection(&self, slot: Slot, bits: u64) -> bool {
-        let flags = SessionFlags((bits & state::FLAGS) as u16);
+    fn probes_connection(&self, slot: Slot, state: State) -> bool {
+        let flags = state.flags();
         flags.established()
             && !flags.closing()
-            && bits & (state::EXPIRING | state::DETACHED) == 0
+            && !state.is_expiring()
+            && !state.is_detached()
             && self.table.session(slot).key().protocol == Protocol::Tcp
-            && self.is_responsible(slot, bits)
+            && self.is_responsible(slot, state)
     }
 
     /// Probes a client whose backend has been dead for the listener's `reset-dead-after`. The director answers the
@@ -57,12 +63,13 @@ impl Step<'_> {
         &mut self,
         slot: Slot,
         version: u64,
-        bits: u64,
+        state: State,
     ) {
-        if !self.probes_connection(slot, bits) {
+        if !self.probes_connection(slot, state) {
             return;
         }
-        let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
+        let session = self.table.session(slot);
+        let now_ms = self.now - TIME_BASE_MS;
         let abandoned_ms =
             self.forwarding.resetting_for_ms(session.listener(), session.backend(), now_ms);
         // The probes never stop, because the client may be unreachable for a while, or may have just become this
@@ -79,7 +86,7 @@ impl Step<'_> {
         let session = self.table.session(slot);
         let is_responsible = session.record.last_local_packet() != 0
             || session.owner() == self.table.me
-            || session.record.get(word::STATE) & state::INHERITED != 0
+            || session.record.state().is_inherited()
             || self.has_departed(session.owner());
         if is_responsible
             && session.local_idle_ms(Side::Client, self.now - TIME_BASE_MS) >= PROBE_INTERVAL_MS / 2
@@ -121,23 +128,23 @@ impl Step<'_> {
     /// Ends a session if its backend is fenced, that is, may no longer receive traffic. One director probes the client
     /// and the backend. Each reply to a probe is answered with a reset. A session whose client does not reply ends
     /// after some probes.
-    pub(super) fn end_if_fenced(&mut self, slot: Slot, version: u64, bits: u64) {
-        let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
+    pub(super) fn end_if_fenced(&mut self, slot: Slot, version: u64, state: State) {
+        let session = self.table.session(slot);
+        let now_ms = self.now - TIME_BASE_MS;
         let fence = self.forwarding.fence(session.listener(), session.backend(), now_ms);
         let Some(Fence::Ended { since_ms }) = fence else { return };
-        if bits & state::IN_FAST_LANE != 0 {
-            self.table.pause_fast_lane(slot);
+        if state.is_in_fast_lane() {
+            self.table.flow_entries().pause(slot);
         }
-        if !self.is_probing_pass || bits & state::DETACHED != 0 || !self.is_responsible(slot, bits)
-        {
+        if !self.is_probing_pass || state.is_detached() || !self.is_responsible(slot, state) {
             return;
         }
         let flags = session.flags();
         let is_connection = session.key().protocol == Protocol::Tcp && flags.established();
         let is_late = now_ms >= since_ms + self.probe_window_ms();
         if is_connection && (!flags.closing() || flags.has(SessionFlags::RESET) && !is_late) {
-            let client = !flags.closing() || bits & state::CLIENT_RESET == 0;
-            let backend = bits & state::BACKEND_RESET == 0 && !session.mode().is_direct();
+            let client = !flags.closing() || !state.was_reset(Side::Client);
+            let backend = !state.was_reset(Side::Backend) && !session.mode().is_direct();
             let count = u64::from(client) + u64::from(backend);
             if count == 0 || !self.probe_budget.take(count) {
                 return;
@@ -145,7 +152,7 @@ impl Step<'_> {
             self.probes.push(Probe::unexpired(slot, version, [client, backend]));
         }
         if !flags.closing() && (is_late || !is_connection) {
-            session.set_flags(SessionFlags::RESET);
+            session.reset(EndReason::Killed);
         }
     }
 
@@ -153,16 +160,22 @@ impl Step<'_> {
     /// noticing. In that case the client replies with a reset, which closes the session. Any other reply counts as
     /// activity, so endless probing would keep the session from expiring. The probes therefore stop one idle timeout
     /// after the drain began.
-    pub(super) fn probe_client_of_draining_backend(&mut self, slot: Slot, version: u64, bits: u64) {
-        let (session, now_ms) = (self.table.session(slot), self.now - TIME_BASE_MS);
+    pub(super) fn probe_client_of_draining_backend(
+        &mut self,
+        slot: Slot,
+        version: u64,
+        state: State,
+    ) {
+        let session = self.table.session(slot);
+        let now_ms = self.now - TIME_BASE_MS;
         let draining_ms = || self.forwarding.draining_for_ms(session.backend(), now_ms);
         if !self.is_slow_probe_due(slot)
             || draining_ms().is_none_or(|ms| ms >= session.idle_timeout_ms().into())
-            || !self.probes_connection(slot, bits)
+            || !self.probes_connection(slot, state)
         {
             return;
         }
-        self.table.collect_activity(session.record);
+        self.table.flow_entries().collect_activity(session.record);
         let is_idle = |side| session.cluster_idle_ms(side, now_ms) >= DRAIN_IDLE_MS;
         if is_idle(Side::Client) && is_idle(Side::Backend) && self.probe_budget.take(1) {
             self.probes.push(Probe::unexpired(slot, version, [true, false]));

@@ -3,13 +3,13 @@
 
 use holdfast_schema::session::SessionFlags;
 
-use crate::session::storage::record::{Record, high, state, word};
-use crate::session::table::SessionTable;
+use crate::session::Expiry;
+use crate::session::storage::record::{Record, high, word};
 
 /// The interval between checks of whether new sessions need a closed session's table slot.
 const RECHECK_MS: u64 = 2_000;
 
-impl SessionTable {
+impl Expiry<'_> {
     /// Returns the time of the next check if a closed session must be kept because its connection may be only
     /// half-closed. Returns `None` otherwise.
     ///
@@ -18,7 +18,7 @@ impl SessionTable {
     /// these connections are in fact fully closed, so the sessions are kept only while the table is less than half
     /// full.
     pub(in crate::session) fn half_closed_recheck_at(
-        &self,
+        self,
         record: Record<'_>,
         now: u64,
     ) -> Option<u64> {
@@ -27,9 +27,9 @@ impl SessionTable {
         let kept = record.mode().is_direct()
             && flags.closing()
             && !flags.has(SessionFlags::RESET)
-            && record.get(word::STATE) & state::DETACHED == 0
+            && !record.state().is_detached()
             && now < until
-            && self.sessions() < self.slab.capacity() / 2;
+            && self.table.sessions() < self.table.slab.capacity() / 2;
         kept.then(|| until.min(now + RECHECK_MS))
     }
 }

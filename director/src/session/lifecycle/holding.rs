@@ -7,7 +7,8 @@ use holdfast_schema::session::SessionChange;
 
 use super::sweep::{REPEAT_MS, Step};
 use crate::session::Side;
-use crate::session::storage::record::{Record, high, state, word};
+use crate::session::state::State;
+use crate::session::storage::record::{Record, high, word};
 
 /// How long after a closed session's last packet the sweep keeps proposing a hold (a subscription to the session's
 /// changes). This is long enough to outlast a leader election.
@@ -16,13 +17,14 @@ const HOLD_CLOSED_MS: u64 = 4_000;
 impl Step<'_> {
     /// Whether the session was created by another director and belongs to a shard that this director does not store.
     fn is_outside_copy(&self, record: Record<'_>) -> bool {
-        !self.table.stored_shards().contains(self.forwarding.shard(record.bucket()))
+        !self.table.shards().stored().contains(self.forwarding.shard(record.bucket()))
             && record.incarnation().creator != self.table.me
     }
 
     fn propose_hold(&mut self, record: Record<'_>, holds: bool) {
         if self.accepts_proposals(record) {
-            let (key, director) = (record.key(Side::Client).unpack(), self.table.me);
+            let key = record.key(Side::Client).unpack();
+            let director = self.table.me;
             let shard = self.forwarding.shard(record.bucket());
             self.out.push((shard, SessionChange::Hold { key, director, holds }));
         }
@@ -35,12 +37,12 @@ impl Step<'_> {
     pub(super) fn hold_if_closed(
         &mut self,
         record: Record<'_>,
-        bits: u64,
+        state: State,
         due: u64,
     ) -> Option<u64> {
         if !record.flags().closing()
-            || bits & (state::DETACHED | state::NEVER_REPLICATE) != 0
-            || self.table.stored_shards().contains(self.forwarding.shard(record.bucket()))
+            || state.is_withheld()
+            || self.table.shards().stored().contains(self.forwarding.shard(record.bucket()))
         {
             return None;
         }
@@ -59,10 +61,11 @@ impl Step<'_> {
 
     /// Releases this director's copy of a session if the copy has been unused for the idle timeout. The owner of the
     /// LIP keeps its copy, because the copy reserves the local port.
-    pub(super) fn release_if_unused(&mut self, record: Record<'_>, bits: u64, due: u64) {
+    pub(super) fn release_if_unused(&mut self, record: Record<'_>, state: State, due: u64) {
         let used = record.last_local_packet().max(record.get(word::REFRESHED));
         if self.now >= due.max(used + u64::from(high(record.get(word::TIMES))))
-            && bits & (state::OWNED | state::DETACHED) == 0
+            && !state.is_owned()
+            && !state.is_detached()
             && self.is_outside_copy(record)
             && !self.forwarding.own_lips().contains(&record.key(Side::Backend).unpack().dst)
         {

@@ -12,6 +12,7 @@ pub(super) mod open;
 mod outage;
 pub(super) mod port_reuse;
 mod proposals;
+pub(super) mod room;
 mod split_handshake;
 pub(super) mod sweep;
 pub(super) mod syn_flood;

@@ -15,9 +15,10 @@ use holdfast_schema::flow::Protocol;
 use super::idle_expiry::{MAX_PROBES, PROBE_INTERVAL_MS, Probe};
 use super::sweep::Step;
 use super::tentative::is_udp;
+use crate::session::EndReason;
 use crate::session::Slot;
-use crate::session::storage::record::{Record, high, state, word};
-use crate::session::transition::Transition;
+use crate::session::state::{State, Transition};
+use crate::session::storage::record::{Record, high, word};
 
 /// A director that has opened no session for this long may have lost its traffic to another director.
 const UNUSED_MS: u64 = 10_000;
@@ -50,9 +51,10 @@ impl Outage {
 impl Step<'_> {
     /// Whether this director can expire a session without a quorum, because no unreachable director knows the session.
     /// A TCP client's segments may go to such a director nevertheless, and its silence would then cause a reset.
-    pub(super) fn expires_alone(&self, record: Record<'_>, bits: u64) -> bool {
-        bits & state::NEVER_REPLICATE != 0
-            || bits & (state::OWNED | state::ACKED | state::PROPOSED) == state::OWNED
+    fn expires_alone(&self, record: Record<'_>, state: State) -> bool {
+        state.is_never_replicated()
+            || state.is_owned()
+                && !state.may_be_stored()
                 && is_udp(record)
                 && self.outage.is_some_and(|outage| record.get(word::CREATED) > outage.since)
     }
@@ -63,18 +65,19 @@ impl Step<'_> {
         &mut self,
         slot: Slot,
         version: u64,
-        bits: u64,
+        state: State,
         due: u64,
     ) -> Option<u64> {
         let session = self.table.session(slot);
-        let (record, flags) = (session.record, session.flags());
+        let record = session.record;
+        let flags = session.flags();
         let is_overdue = !self.has_quorum(record)
             && self.now >= record.expires_at()
             && flags.established()
             && !flags.closing()
-            && bits & state::DETACHED == 0
-            && !self.expires_alone(record, bits);
-        let was_overdue = bits & state::OVERDUE != 0;
+            && !state.is_detached()
+            && !self.expires_alone(record, state);
+        let was_overdue = state.is_overdue();
         if is_overdue != was_overdue {
             self.table.apply_transition(record, Transition::Overdue(is_overdue));
         }
@@ -85,10 +88,10 @@ impl Step<'_> {
             return Some(due);
         }
         let needs_probe =
-            session.key().protocol == Protocol::Tcp && bits >> state::PROBES_SHIFT & 3 < MAX_PROBES;
-        if (!needs_probe || self.table.is_nearly_full()) && self.must_yield(record, bits) {
-            self.free(slot, version);
-            *self.lacks_stored |= bits & state::ACKED != 0;
+            session.key().protocol == Protocol::Tcp && state.overdue_probes() < MAX_PROBES;
+        if (!needs_probe || self.table.room().is_nearly_full()) && self.must_yield(record, state) {
+            self.end(slot, version, EndReason::Idle);
+            *self.lacks_stored |= state.is_stored();
             return Some(0);
         }
         if needs_probe && self.probe_budget.is_half_full() && self.probe_budget.take(2) {
@@ -101,10 +104,10 @@ impl Step<'_> {
     /// Whether an overdue session must make room. A replicated session does so only if this director has served for the
     /// whole idle timeout, and has thus received all replies to its LIPs. A director that had lost its network would
     /// otherwise reuse the ports of sessions that the other directors are forwarding.
-    fn must_yield(&self, record: Record<'_>, bits: u64) -> bool {
+    fn must_yield(&self, record: Record<'_>, state: State) -> bool {
         let timeout = u64::from(high(record.get(word::TIMES)));
         let has_served = |outage: Outage| outage.opened.1 >= outage.serving_since + timeout;
-        (bits & state::ACKED == 0 || self.outage.is_some_and(has_served))
-            && self.table.blocks_new_sessions(record)
+        (!state.is_stored() || self.outage.is_some_and(has_served))
+            && self.table.room().blocks_new_sessions(record)
     }
 }

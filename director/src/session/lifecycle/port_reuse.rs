@@ -16,54 +16,58 @@ use holdfast_schema::config::ReplicateAfter;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::open::{NewSession, OpenError};
+use crate::session::EndReason;
+use crate::session::Opener;
 use crate::session::handle::Session;
 use crate::session::stats::count;
 use crate::session::storage::index::{Busy, Target, Wait};
-use crate::session::storage::record::{TIME_BASE_MS, high, low, state, word};
-use crate::session::table::SessionTable;
+use crate::session::storage::record::{TIME_BASE_MS, high, low, word};
 use crate::session::{Side, Slot};
 
-impl SessionTable {
+impl Opener<'_> {
     /// Moves both keys of the session in `slot` to a new session, because the client has opened a new connection with
-    /// initial sequence number `isn`. If the keys determine the backend and forwarding mode, `to` must repeat those of
-    /// the old session. `stamp` is the creation time, as in [`NewSession`]. If the result is `Contended`, retry in the
-    /// next batch of packets; the retry continues where this call stopped.
+    /// initial sequence number `isn`. If the keys determine the backend and forwarding mode, the caller must repeat
+    /// those of the old session. `stamp` is the creation time, as in [`NewSession`]. If the result is `Contended`,
+    /// retry in the next batch of packets; the retry continues where this call stopped.
     pub fn reopen(
-        &self,
+        self,
         slot: Slot,
-        to: (BackendId, ForwardingMode),
+        backend: BackendId,
+        mode: ForwardingMode,
         isn: u32,
         stamp: u64,
         now_ms: u64,
     ) -> Result<Slot, OpenError> {
-        let old = self.record(slot);
+        let old = self.table.record(slot);
         let Some(version) = old.live_version() else { return Err(self.contended()) };
-        let (key, reply) = (old.key(Side::Client), old.key(Side::Backend));
-        let occupant = self.target(&key, Wait::No)?.map(Target::slot);
+        let key = old.key(Side::Client);
+        let reply = old.key(Side::Backend);
+        let occupant = self.table.target(&key, Wait::No)?.map(Target::slot);
         let is_reopened = |occupant: Slot| {
-            let record = self.record(occupant);
+            let record = self.table.record(occupant);
             let same = record.incarnation().isn == isn && record.key(Side::Backend) == reply;
             same && record.live_version().is_some()
         };
         let new = match occupant {
             Some(occupant) if occupant == slot => {
-                self.take_client_key(slot, to, isn, stamp, now_ms)?
+                self.take_client_key(slot, backend, mode, isn, stamp, now_ms)?
             }
             Some(occupant) if is_reopened(occupant) => occupant,
             _ => return Err(self.contended()),
         };
-        let (from, to) = (Target::new(slot, Side::Backend), Target::new(new, Side::Backend));
-        match self.l2.replace(&self.slab, from, to, Wait::No) {
+        let from = Target::new(slot, Side::Backend);
+        let to = Target::new(new, Side::Backend);
+        match self.table.l2.replace(&self.table.slab, from, to, Wait::No) {
             Ok(true) => {
-                count(&self.counts.superseded);
-                self.free(slot, version, Wait::No);
-                if self.record(new).live_version().is_some() {
+                count(&self.table.counts.superseded);
+                self.table.end(slot, version, Wait::No, EndReason::Replaced);
+                if self.table.record(new).live_version().is_some() {
                     return Ok(new);
                 }
                 // The listener or backend was removed, which freed the new session before its index entries were
                 // inserted. Remove those entries, as `insert_keys` does.
                 for side in [Side::Client, Side::Backend] {
-                    let _ = self.unlink(new, side, Wait::Yes);
+                    let _ = self.table.unlink(new, side, Wait::Yes);
                 }
                 Err(self.contended())
             }
@@ -72,17 +76,18 @@ impl SessionTable {
     }
 
     fn take_client_key(
-        &self,
+        self,
         slot: Slot,
-        (backend, mode): (BackendId, ForwardingMode),
+        backend: BackendId,
+        mode: ForwardingMode,
         isn: u32,
         stamp: u64,
         now_ms: u64,
     ) -> Result<Slot, OpenError> {
-        let old = self.record(slot);
-        let session: Session<'_> = self.session(slot);
+        let old = self.table.record(slot);
+        let session: Session<'_> = self.table.session(slot);
         let times = old.get(word::TIMES);
-        let never = old.get(word::STATE) & state::NEVER_REPLICATE != 0;
+        let never = old.state().is_never_replicated();
         let replicate_after =
             if never { ReplicateAfter::Never } else { ReplicateAfter::Millis(low(times)) };
         let header_flags =
@@ -106,27 +111,29 @@ impl SessionTable {
             cookie: None,
         };
         let stamp = stamp.max(old.get(word::STAMP).saturating_add(1));
-        let class = self.reserve_half_open(&old.key(Side::Backend), old.mode())?;
-        let Some(new) = self.take_slot() else {
-            self.release_half_open(class);
-            count(&self.counts.full);
+        let class = self.table.half_open().reserve(&old.key(Side::Backend), old.mode())?;
+        let Some(new) = self.table.room().take_slot() else {
+            self.table.half_open().release(class);
+            count(&self.table.counts.full);
             return Err(OpenError::Full);
         };
-        let keys = (&old.key(Side::Client), &old.key(Side::Backend));
-        let version = self.write_new(new, &next, keys, stamp, now_ms + TIME_BASE_MS);
+        let key = old.key(Side::Client);
+        let reply = old.key(Side::Backend);
+        let version = self.write_new(new, &next, &key, &reply, stamp, now_ms + TIME_BASE_MS);
         // Copy the whole word, because its replication delay may be the special value that means "use the listener's
         // setting" (see `word::TIMES`).
-        self.record(new).put(word::TIMES, times);
-        let taken = self.check_published(new, Wait::No).and_then(|()| {
-            let (from, to) = (Target::new(slot, Side::Client), Target::new(new, Side::Client));
-            match self.l2.replace(&self.slab, from, to, Wait::No) {
+        self.table.record(new).put(word::TIMES, times);
+        let taken = self.table.removal().check_published(new, Wait::No).and_then(|()| {
+            let from = Target::new(slot, Side::Client);
+            let to = Target::new(new, Side::Client);
+            match self.table.l2.replace(&self.table.slab, from, to, Wait::No) {
                 Ok(true) => Ok(new),
                 Ok(false) | Err(Busy) => Err(self.contended()),
             }
         });
         match taken {
-            Ok(_) => self.count_opened(new),
-            Err(_) => drop(self.free(new, version, Wait::No)),
+            Ok(_) => self.table.counters().count_opened(new),
+            Err(_) => drop(self.table.free(new, version, Wait::No)),
         }
         taken
     }

@@ -5,16 +5,18 @@ use std::sync::atomic::Ordering;
 
 use holdfast_schema::bucket::ShardSet;
 use holdfast_schema::config::ReplicateAfter;
+use holdfast_schema::copies::RESYNC_INTERVAL_MS;
 use holdfast_schema::session::{DirectionState, SessionChange, SessionFlags, SessionUpdate};
 
 use super::split_handshake;
 use super::sweep::{REPEAT_MS, Step};
+use super::tentative::is_udp;
 use crate::rate_limit::Rate;
 use crate::session::Slot;
+use crate::session::state::{State, Transition};
 use crate::session::storage::record::{
-    LISTENER_REPLICATE_AFTER, Record, SENT_SHIFT, age, half, high, low, state, word,
+    LISTENER_REPLICATE_AFTER, Record, SENT_SHIFT, age, half, high, low, word,
 };
-use crate::session::transition::Transition;
 
 /// The `replicate-after` value for a session whose listener no longer exists.
 const DEFAULT_REPLICATE_AFTER_MS: u32 = 3_000;
@@ -41,11 +43,11 @@ impl Step<'_> {
 
     /// For a session that is in the store, proposes an update if the store lacks a change or a refresh is due.
     pub(super) fn refresh(&mut self, slot: Slot, record: Record<'_>, due: u64) -> u64 {
-        let bits = record.get(word::STATE);
-        let flags = SessionFlags((bits & state::FLAGS) as u16);
+        let state = record.state();
+        let flags = state.flags();
         let reported = record.get(word::REPORTED);
-        let (stored, sent) =
-            (SessionFlags(reported as u16), SessionFlags((reported >> SENT_SHIFT) as u16));
+        let stored = SessionFlags(reported as u16);
+        let sent = SessionFlags((reported >> SENT_SHIFT) as u16);
         if !stored.has(flags) {
             if !self.accepts_proposals(record) {
                 return self.now + REPEAT_MS;
@@ -57,20 +59,21 @@ impl Step<'_> {
         }
         let interval = refresh_ms(record, slot);
         let last = record.get(word::REFRESHED);
-        let forced = bits & (state::ADOPTED | state::OWNER_UNCONFIRMED | state::SEQ_DRIFTED) != 0;
+        let forced =
+            state.is_adoption_unsent() || state.is_adoption_unconfirmed() || state.has_drifted();
         let is_due = self.now >= last + interval || forced && self.now >= due;
         if !is_due {
             return if forced { due } else { last + interval };
         }
         if !forced && (record.last_local_packet() <= last || flags.closing()) {
-            self.release_if_unused(record, bits, due);
+            self.release_if_unused(record, state, due);
             return self.now + interval;
         }
         if !self.accepts_proposals(record) {
             return self.now + REPEAT_MS;
         }
         let repeat_at = self.update(record, flags);
-        if bits & state::OWNER_UNCONFIRMED != 0 { repeat_at } else { self.now + interval }
+        if state.is_adoption_unconfirmed() { repeat_at } else { self.now + interval }
     }
 
     /// Proposes an update. Returns the time at which to repeat the update if the store has not confirmed it.
@@ -80,8 +83,8 @@ impl Step<'_> {
         // Report only packets that this director saw. If directors repeated each other's reports, a packet would appear
         // slightly more recent with each repetition.
         let half = |first: usize| {
-            let (seen_at, numbers) =
-                (record.get(first + half::LOCAL), record.get(first + half::LOCAL_SEQ_ACK));
+            let seen_at = record.get(first + half::LOCAL);
+            let numbers = record.get(first + half::LOCAL_SEQ_ACK);
             (seen_at != 0).then(|| DirectionState {
                 age_ms: age(self.now, seen_at),
                 seq: high(numbers),
@@ -107,21 +110,21 @@ impl Step<'_> {
         &mut self,
         slot: Slot,
         record: Record<'_>,
-        bits: u64,
+        state: State,
         due: u64,
         expires: u64,
     ) -> u64 {
-        if bits & state::TENTATIVE != 0 {
+        if state.is_tentative() {
             return self.review_tentative(slot, record);
         }
-        if bits & state::UNREPLICATED == 0 {
+        if !state.is_unreplicated() {
             return expires;
         }
-        let flags = SessionFlags((bits & state::FLAGS) as u16);
-        let proposed = bits & state::PROPOSED != 0;
+        let flags = state.flags();
+        let proposed = state.was_proposed();
         let propose_at = if proposed {
             due
-        } else if self.should_flush(bits) || bits & state::INHERITED != 0 && flags.established() {
+        } else if self.should_flush(state) || state.is_inherited() && flags.established() {
             self.now
         } else if flags.established() {
             record.get(word::CREATED) + self.replicate_after_ms(record)
@@ -141,6 +144,13 @@ impl Step<'_> {
         };
         if self.now < propose_at {
             return propose_at;
+        }
+        // While the store is unavailable, only the witness's copy shows that a UDP flow is active. With a short timeout,
+        // that copy would look idle before the next resync.
+        let is_late = proposed || !self.accepts_proposals(record);
+        let is_short = u64::from(high(record.get(word::TIMES))) < 3 * RESYNC_INTERVAL_MS;
+        if is_late && is_short && is_udp(record) {
+            self.table.duplicates().queue_reregistration(slot);
         }
         if self.accepts_proposals(record) {
             self.table.apply_transition(record, Transition::Proposed);
@@ -175,7 +185,7 @@ impl Step<'_> {
         let cell = &record.0[word::REPORTED];
         let sent = u64::from(flags.0) << SENT_SHIFT;
         let set = |reported: u64| Some(reported & u64::from(u16::MAX) | sent);
-        let _ = cell.fetch_update(Ordering::Relaxed, Ordering::Relaxed, set);
+        let _ = cell.try_update(Ordering::Relaxed, Ordering::Relaxed, set);
         record.put(word::REFRESHED, self.now);
         self.out.push((self.forwarding.shard(record.bucket()), change));
     }

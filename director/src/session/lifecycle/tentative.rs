@@ -8,15 +8,17 @@
 
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 
+use ahash::RandomState;
 use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::{FlowKey, Protocol};
-use holdfast_schema::session::{ForwardingMode, SessionFlags};
+use holdfast_schema::session::ForwardingMode;
 
 use super::sweep::{REPEAT_MS, Step};
 use crate::rate_limit::Rate;
-use crate::session::storage::record::{Record, high, state, word};
+use crate::session::state::{State, Transition};
+use crate::session::storage::fingerprints::Fingerprints;
+use crate::session::storage::record::{Record, high, word};
 use crate::session::table::SessionTable;
-use crate::session::transition::Transition;
 use crate::session::{Session, Side, Slot};
 use crate::tables::ForwardingTables;
 
@@ -37,19 +39,26 @@ const CONFIRM_AFTER_MS: u64 = 3_000;
 const CONFIRMED_PER_SECOND: u32 = 200;
 
 /// Counts, for each listener, the young or tentative sessions that a forged source address could have opened.
-pub(in crate::session) struct ForgeableCounts {
+pub(in crate::session) struct ForgeableState {
     listeners: Box<[AtomicI32; COUNTERS]>,
     /// The number of directors, all of which replicate their sessions into this table.
     directors: AtomicU32,
     /// The number of listeners with more than `young_limit() / SCARCITY_DIVISOR` forgeable sessions. These listeners
     /// share one limit, because a flood may be spread over them. The value is 0 while their sum is within the limit.
     busy: AtomicU32,
+    /// The flows whose first packet an overloaded worker has dropped.
+    shed: Fingerprints,
 }
 
-impl ForgeableCounts {
-    pub(in crate::session) fn new() -> ForgeableCounts {
+impl ForgeableState {
+    pub(in crate::session) fn new(max_half_open: u32, hasher: RandomState) -> ForgeableState {
         let listeners = Box::new([const { AtomicI32::new(0) }; COUNTERS]);
-        ForgeableCounts { listeners, directors: AtomicU32::new(0), busy: AtomicU32::new(0) }
+        ForgeableState {
+            listeners,
+            directors: AtomicU32::new(0),
+            busy: AtomicU32::new(0),
+            shed: Fingerprints::new(max_half_open, hasher),
+        }
     }
 
     fn of(&self, listener: ListenerId) -> &AtomicI32 {
@@ -57,15 +66,15 @@ impl ForgeableCounts {
     }
 
     /// Updates the listener's count of forgeable sessions after a state word has changed from `old` to `new`.
-    pub(in crate::session) fn update(&self, record: Record<'_>, old: u64, new: u64) {
+    pub(in crate::session) fn update(&self, record: Record<'_>, old: State, new: State) {
         let is_udp = is_udp(record);
         if !is_udp && record.mode() == ForwardingMode::FullNat {
             return;
         }
-        let counts = |bits: u64| {
-            bits & (state::UNREPLICATED | state::TENTATIVE) != 0
-                && bits & state::FINISHED == 0
-                && (is_udp || SessionFlags(bits as u16).established())
+        let counts = |state: State| {
+            (state.is_unreplicated() || state.is_tentative())
+                && !state.is_finished()
+                && (is_udp || state.flags().established())
         };
         let change = i32::from(counts(new)) - i32::from(counts(old));
         if change != 0 {
@@ -82,92 +91,103 @@ pub(in crate::session) fn is_udp(record: Record<'_>) -> bool {
     record.key(Side::Client).unpack().protocol == Protocol::Udp
 }
 
-impl SessionTable {
+/// The sessions that a flood with forged addresses may have opened.
+#[derive(Clone, Copy)]
+pub struct Tentative<'t> {
+    pub(in crate::session) table: &'t SessionTable,
+}
+
+impl Tentative<'_> {
     /// Recounts the directors, and the busy listeners that share the limit on young sessions.
-    pub(super) fn divide_young_limit(&self, tables: &ForwardingTables) {
-        self.forgeable.directors.store(tables.directors() as u32, Ordering::Relaxed);
+    pub(super) fn divide_young_limit(self, tables: &ForwardingTables) {
+        self.table.forgeable.directors.store(tables.directors() as u32, Ordering::Relaxed);
         let limit = self.young_limit();
         let (busy, total) = tables
             .listeners()
             .iter()
-            .map(|l| i64::from(self.forgeable.of(l.id).load(Ordering::Relaxed)))
+            .map(|l| i64::from(self.table.forgeable.of(l.id).load(Ordering::Relaxed)))
             .filter(|count| *count > i64::from(limit / SCARCITY_DIVISOR))
             .fold((0, 0), |(busy, total), count| (busy + 1, total + count));
         let sharing = if total > i64::from(limit) { SCARCITY_DIVISOR.min(busy) } else { 0 };
-        self.forgeable.busy.store(sharing, Ordering::Relaxed);
+        self.table.forgeable.busy.store(sharing, Ordering::Relaxed);
     }
 
-    /// Whether the new session in `record`, with the state word `bits`, must be tentative.
-    pub(in crate::session) fn must_be_tentative(&self, record: Record<'_>, bits: u64) -> bool {
-        !SessionFlags(bits as u16).established()
+    /// Whether the new session in `record`, with this state, must be tentative.
+    #[inline]
+    pub(in crate::session) fn must_include(self, record: Record<'_>, state: State) -> bool {
+        !state.flags().established()
             && (is_udp(record) || record.mode().is_direct())
-            && self.is_under_pressure(record, bits)
+            && self.is_under_pressure(record, state)
     }
 
-    fn is_under_pressure(&self, record: Record<'_>, bits: u64) -> bool {
-        let capacity = self.slab.capacity();
-        let lacks_slots = self.live_sessions() >= capacity / 2;
+    fn is_under_pressure(self, record: Record<'_>, state: State) -> bool {
+        let capacity = self.table.slab.capacity();
+        let lacks_slots = self.table.room().live_sessions() >= capacity / 2;
         // Sessions that are never replicated do not count towards the limit on young sessions, so only a shortage of
         // slots or ports makes them tentative.
-        if bits & state::NEVER_REPLICATE != 0 {
-            let class = self.classes.counter_index(&record.key(Side::Backend));
-            return lacks_slots || self.classes.is_half_used(class);
+        if state.is_never_replicated() {
+            let class = self.table.classes.counter_index(&record.key(Side::Backend));
+            return lacks_slots || self.table.classes.is_half_used(class);
         }
         // Also lower the limit when the pool of half-open sessions is half full. A flood against several listeners
         // could fill that pool before any listener reaches its normal limit. A shortage of ports does not lower it,
         // because the flows of a merely busy listener would then lose their ports to other clients.
-        let is_scarce =
-            lacks_slots || self.counts.half_open.load(Ordering::Relaxed) > self.max_half_open / 2;
+        let is_scarce = lacks_slots
+            || self.table.counts.half_open.load(Ordering::Relaxed)
+                > self.table.half_open().limit() / 2;
         self.exceeds_young_limit(listener_of(record), if is_scarce { SCARCITY_DIVISOR } else { 1 })
     }
 
     /// Whether a listener has so many young, forgeable sessions that its new sessions are tentative.
-    pub fn has_flood_of_flows(&self, listener: ListenerId) -> bool {
+    pub fn has_flood_of_flows(self, listener: ListenerId) -> bool {
         self.exceeds_young_limit(listener, 1)
     }
 
     /// Whether a listener is the target of a flood, including a flood that is spread over several listeners.
-    pub(crate) fn contributes_to_flood(&self, listener: ListenerId) -> bool {
+    pub(crate) fn contributes_to_flood(self, listener: ListenerId) -> bool {
         self.exceeds_young_limit(
             listener,
-            if self.is_pool_crowded() { SCARCITY_DIVISOR } else { 1 },
+            if self.table.half_open().is_crowded() { SCARCITY_DIVISOR } else { 1 },
         )
     }
 
     /// Records that a packet of this flow is dropped because of overload. Returns false if the flow has recently lost a
     /// packet in this way, in which case this packet should pass.
-    pub(crate) fn shed_once(&self, key: &FlowKey) -> bool {
-        let is_first = !self.shed.contains(key);
-        self.shed.insert(key);
+    pub(crate) fn shed_once(self, key: &FlowKey) -> bool {
+        let is_first = !self.table.forgeable.shed.contains(key);
+        self.table.forgeable.shed.insert(key);
         is_first
     }
 
-    /// Whether a flush promotes a tentative session with the state word `bits` to an ordinary session. Tentative
+    /// Whether a flush promotes a tentative session with this state to an ordinary session. Tentative
     /// sessions may be real, because a burst of real flows looks like a flood. A flush therefore promotes them, unless
     /// adding every director's tentative sessions would fill more than half of the table.
-    pub(in crate::session) fn flush_confirms(&self, bits: u64) -> bool {
-        let flags = SessionFlags(bits as u16);
-        let exempt = state::NEVER_REPLICATE | state::DETACHED | state::EXPIRING;
-        if bits & (state::TENTATIVE | exempt) != state::TENTATIVE
+    pub(in crate::session) fn flush_confirms(self, state: State) -> bool {
+        let flags = state.flags();
+        if !state.is_tentative()
+            || state.is_withheld()
+            || state.is_expiring()
             || !flags.established()
             || flags.closing()
         {
             return false;
         }
-        let others = self.forgeable.directors.load(Ordering::Relaxed).saturating_sub(1);
-        let local = u64::from(self.counts.half_open.load(Ordering::Relaxed)) + self.unreplicated();
-        u64::from(self.live_sessions()) + local * u64::from(others)
-            <= u64::from(self.slab.capacity() / 2)
+        let others = self.table.forgeable.directors.load(Ordering::Relaxed).saturating_sub(1);
+        let local = u64::from(self.table.counts.half_open.load(Ordering::Relaxed))
+            + self.table.flush().unreplicated();
+        u64::from(self.table.room().live_sessions()) + local * u64::from(others)
+            <= u64::from(self.table.slab.capacity() / 2)
     }
 
-    fn young_limit(&self) -> u32 {
-        let directors = self.forgeable.directors.load(Ordering::Relaxed).max(2);
-        (self.slab.capacity() / 4 / directors).min(MAX_YOUNG)
+    fn young_limit(self) -> u32 {
+        let directors = self.table.forgeable.directors.load(Ordering::Relaxed).max(2);
+        (self.table.slab.capacity() / 4 / directors).min(MAX_YOUNG)
     }
 
-    fn exceeds_young_limit(&self, listener: ListenerId, divisor: u32) -> bool {
-        let limit = self.young_limit() / divisor.max(self.forgeable.busy.load(Ordering::Relaxed));
-        self.forgeable.of(listener).load(Ordering::Relaxed) > limit.cast_signed()
+    fn exceeds_young_limit(self, listener: ListenerId, divisor: u32) -> bool {
+        let limit =
+            self.young_limit() / divisor.max(self.table.forgeable.busy.load(Ordering::Relaxed));
+        self.table.forgeable.of(listener).load(Ordering::Relaxed) > limit.cast_signed()
     }
 }
 
@@ -175,14 +195,14 @@ impl Session<'_> {
     /// Whether the session was opened during a flood, and its client has sent nothing since.
     #[inline]
     pub fn is_tentative(&self) -> bool {
-        self.record.get(word::STATE) & state::TENTATIVE != 0
+        self.record.state().is_tentative()
     }
 
     /// Marks a half-open `dnat` session as tentative if the table is under pressure. No director recorded the SYN-ACK,
     /// so the client's ACK cannot be verified and may be forged.
     pub(crate) fn note_unverified(&self) {
-        let bits = self.record.get(word::STATE);
-        if bits & state::HALF_OPEN != 0 && self.table.is_under_pressure(self.record, bits) {
+        let state = self.record.state();
+        if state.is_in_pool() && self.table.tentative().is_under_pressure(self.record, state) {
             self.table.apply_transition(self.record, Transition::Tentative);
         }
     }
@@ -200,9 +220,9 @@ impl Step<'_> {
     /// session's next due time.
     pub(super) fn review_tentative(&mut self, slot: Slot, record: Record<'_>) -> u64 {
         let half_open = self.table.counts.half_open.load(Ordering::Relaxed);
-        let has_room =
-            self.table.live_sessions().saturating_sub(half_open) < self.table.slab.capacity() / 4;
-        if self.policy.expects_move() && self.table.flush_confirms(record.get(word::STATE))
+        let has_room = self.table.room().live_sessions().saturating_sub(half_open)
+            < self.table.slab.capacity() / 4;
+        if self.policy.expects_move() && self.table.tentative().flush_confirms(record.state())
             || self.now >= record.get(word::CREATED) + CONFIRM_AFTER_MS
                 && record.flags().established()
                 && (has_room || !self.flooded)

@@ -7,12 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crossbeam_queue::ArrayQueue;
 use holdfast_schema::bucket::Bucket;
+use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::session::{SessionChange, SessionFlags, SessionUpdate};
 
 use super::sweep::{REPEAT_MS, Step};
 use crate::session::Side;
-use crate::session::storage::record::{Record, state, word};
-use crate::session::table::SessionTable;
+use crate::session::state::State;
+use crate::session::storage::record::{Record, word};
 
 /// The maximum number of closes between two steps of the sweep.
 const INBOX_CAPACITY: u32 = 4_096;
@@ -42,36 +43,36 @@ impl CloseInbox {
         let closes = ArrayQueue::new(max_sessions.min(INBOX_CAPACITY) as usize);
         CloseInbox { is_open: AtomicBool::new(false), closes }
     }
-}
 
-impl SessionTable {
     /// Saves an unreported close if a change of the state word from `old` to `new` ends the session's updates.
     #[inline]
-    pub(in crate::session) fn save_close(&self, record: Record<'_>, old: u64, new: u64) {
-        const GONE: u64 = state::DEAD | state::DETACHED;
-        let flags = SessionFlags(new as u16);
-        if old & (GONE | state::ACKED) == state::ACKED
-            && new & GONE != 0
+    pub(in crate::session) fn update(
+        &self,
+        me: DirectorId,
+        record: Record<'_>,
+        old: State,
+        new: State,
+    ) {
+        let flags = new.flags();
+        if old.is_stored()
+            && !old.is_gone()
+            && new.is_gone()
             && flags.closing()
-            && self.closes.is_open.load(Ordering::Relaxed)
+            && self.is_open.load(Ordering::Relaxed)
             && !SessionFlags(record.get(word::REPORTED) as u16).closing()
         {
             let update = SessionUpdate {
                 key: record.key(Side::Client).unpack(),
                 incarnation: record.incarnation(),
-                from: self.me,
+                from: me,
                 owner: record.owner(),
                 flags,
                 client: None,
                 backend_seen: None,
             };
             // If there is no room, the session ends at its idle timeout.
-            let _ = self.closes.closes.push(Close {
-                update,
-                bucket: record.bucket(),
-                due: 0,
-                proposals: 0,
-            });
+            let _ =
+                self.closes.push(Close { update, bucket: record.bucket(), due: 0, proposals: 0 });
         }
     }
 }

@@ -7,18 +7,19 @@ use holdfast_schema::session::{
     DirectionState, ForwardingMode, Incarnation, SessionFlags, SessionRecord, supersedes,
 };
 
+use crate::session::EndReason;
 use crate::session::Slot;
-use crate::session::lifecycle::idle_expiry::{REPLY_START_MS, is_expiring, reported_idle_bits};
+use crate::session::lifecycle::idle_expiry::is_expiring;
 use crate::session::lifecycle::open::OpenError;
+use crate::session::state::{Initially, State, Transition};
 use crate::session::stats::count;
 use crate::session::storage::index::{Busy, Target, Wait};
 use crate::session::storage::key::PackedKey;
 use crate::session::storage::record::{
-    LISTENER_REPLICATE_AFTER, Record, TIME_BASE_MS, half, pack, state, word,
+    LISTENER_REPLICATE_AFTER, Record, TIME_BASE_MS, half, pack, word,
 };
 use crate::session::storage::sync::yield_now;
 use crate::session::table::SessionTable;
-use crate::session::transition::Transition;
 use crate::syn_cookie::Cookie;
 
 /// The number of times that a worker tries an insertion that conflicts with concurrent changes. After that, the worker
@@ -68,24 +69,14 @@ impl Source {
     }
 }
 
-impl SessionTable {
-    /// Runs `visit` on the record for a key. The caller must be registered as a guest (a temporary reader of records),
-    /// so that the slot is not reused even if the session ends. Returns `Err` if the part of L2 that holds the key is
-    /// locked, which cannot happen with `Wait::Yes`.
-    pub(in crate::session) fn with_record<T>(
-        &self,
-        key: &PackedKey,
-        wait: Wait,
-        visit: impl FnOnce(Record<'_>, Target) -> T,
-    ) -> Result<Option<T>, OpenError> {
-        let target = self.target(key, wait)?;
-        Ok(target.map(|target| {
-            self.catch_up(target.slot());
-            visit(self.record(target.slot()), target)
-        }))
-    }
+/// Inserts and ends the sessions that the store and other directors report.
+#[derive(Clone, Copy)]
+pub struct Remote<'t> {
+    pub(in crate::session) table: &'t SessionTable,
+}
 
-    fn key_state(&self, key: &PackedKey, wait: Wait) -> Result<KeyState, OpenError> {
+impl<'t> Remote<'t> {
+    fn key_state(self, key: &PackedKey, wait: Wait) -> Result<KeyState, OpenError> {
         let found = self.with_record(key, wait, |record, target| match record.live_version() {
             None => KeyState::BeingFreed(target.slot()),
             Some(version) => KeyState::Session(Occupant {
@@ -103,12 +94,12 @@ impl SessionTable {
     ///
     /// Fails with `Exists` if a local session with that key takes precedence, with `ReplyTaken` if a local session has
     /// a better claim to the reply key, and with `Removed` if the listener or backend no longer exists.
-    pub fn install(&self, record: &SessionRecord, now_ms: u64) -> Result<Slot, OpenError> {
+    pub fn install(self, record: &SessionRecord, now_ms: u64) -> Result<Slot, OpenError> {
         self.accept(record, now_ms + TIME_BASE_MS, Source::Peer)
     }
 
     pub(in crate::session) fn accept(
-        &self,
+        self,
         remote: &SessionRecord,
         now: u64,
         source: Source,
@@ -119,23 +110,24 @@ impl SessionTable {
         };
         let accepted = self.accept_with_attempts(attempts, remote, now, source);
         if accepted.is_err() {
-            count(&self.counts.refused);
+            count(&self.table.counts.refused);
         }
         accepted
     }
 
     fn accept_with_attempts(
-        &self,
+        self,
         attempts: usize,
         remote: &SessionRecord,
         now: u64,
         source: Source,
     ) -> Result<Slot, OpenError> {
-        self.check_configured(remote.listener, remote.backend, source.wait())?;
-        let _guest = self.slab.epochs.guest();
-        let keys = (PackedKey::new(&remote.key), PackedKey::new(&remote.reply));
+        self.table.removal().check_configured(remote.listener, remote.backend, source.wait())?;
+        let _guest = self.table.slab.epochs.guest();
+        let key = PackedKey::new(&remote.key);
+        let reply = PackedKey::new(&remote.reply);
         for attempt in 0..attempts {
-            match self.try_accept(&keys, remote, now, source)? {
+            match self.try_accept(&key, &reply, remote, now, source)? {
                 Some(slot) => return Ok(slot),
                 None if attempt > 2 && source == Source::Store => yield_now(),
                 None => {}
@@ -145,12 +137,12 @@ impl SessionTable {
     }
 
     /// Retries the insertion of store records that the table refused earlier. Workers must not call this.
-    pub(in crate::session) fn retry_refused(&self) {
-        let now = self.now();
+    pub(in crate::session) fn retry_refused(self) {
+        let now = self.table.now();
         for _ in 0..MAX_RETRIES_PER_CALL {
             // Hold the lock during the retry, so that any change by the store to this record is applied either entirely
             // before or entirely after the retry.
-            let Some(mut refused) = self.refused.lock_if_nonempty() else { return };
+            let Some(mut refused) = self.table.refused.lock_if_nonempty() else { return };
             let Some((key, remote)) = refused.next_retry(now) else { return };
             match self.accept_with_attempts(WORKER_ATTEMPTS, &remote, now, Source::Store) {
                 Ok(_) | Err(OpenError::Exists(_) | OpenError::Removed) => {
@@ -164,15 +156,16 @@ impl SessionTable {
 
     /// Whether the store should deliver all its sessions again. That is necessary if the table refused more records
     /// than it could keep for a retry, and is worthwhile once the table has room again.
-    pub fn needs_resync(&self) -> bool {
-        self.refused.needs_resync() && !self.is_nearly_full()
+    pub fn needs_resync(self) -> bool {
+        self.table.refused.needs_resync() && !self.table.room().is_nearly_full()
     }
 
     /// Makes one attempt to insert a record. Returns `None` if another attempt is needed, because the table changed
     /// concurrently or a conflicting session had to be removed first.
     fn try_accept(
-        &self,
-        (key, reply): &(PackedKey, PackedKey),
+        self,
+        key: &PackedKey,
+        reply: &PackedKey,
         remote: &SessionRecord,
         now: u64,
         source: Source,
@@ -183,7 +176,7 @@ impl SessionTable {
         match self.key_state(key, source.wait())? {
             KeyState::Vacant => {}
             KeyState::BeingFreed(slot) => {
-                self.finish_free(slot, source.wait());
+                self.table.finish_free(slot, source.wait());
                 return Ok(None);
             }
             // The same session was inserted concurrently. The next attempt merges with it.
@@ -200,23 +193,24 @@ impl SessionTable {
                     }
                     return Err(OpenError::Exists(occupant.slot));
                 }
-                let superseded = self.supersede(occupant.slot, occupant.version, source.wait());
-                superseded.map_err(|Busy| self.contended())?;
+                let superseded =
+                    self.table.opener().supersede(occupant.slot, occupant.version, source.wait());
+                superseded.map_err(|Busy| self.table.opener().contended())?;
                 return Ok(None);
             }
         }
         match self.key_state(reply, source.wait())? {
             KeyState::Vacant => {}
             KeyState::BeingFreed(slot) => {
-                self.finish_free(slot, source.wait());
+                self.table.finish_free(slot, source.wait());
                 return Ok(None);
             }
             KeyState::Session(occupant) if !has_better_claim(remote, &occupant) => {
                 return Err(OpenError::ReplyTaken);
             }
             KeyState::Session(occupant) => {
-                count(&self.counts.superseded);
-                self.free(occupant.slot, occupant.version, source.wait());
+                count(&self.table.counts.superseded);
+                self.table.end(occupant.slot, occupant.version, source.wait(), EndReason::Replaced);
                 return Ok(None);
             }
         }
@@ -225,7 +219,7 @@ impl SessionTable {
             Err(OpenError::Exists(_) | OpenError::ReplyTaken) => Ok(None),
             Err(error) => Err(error),
             Ok(slot) => {
-                count(&self.counts.received);
+                count(&self.table.counts.received);
                 Ok(Some(slot))
             }
         }
@@ -233,7 +227,7 @@ impl SessionTable {
 
     /// Merges a record into the local session with the same incarnation, if there is one.
     fn merge_existing(
-        &self,
+        self,
         key: &PackedKey,
         remote: &SessionRecord,
         now: u64,
@@ -255,11 +249,11 @@ impl SessionTable {
                 // would send the flags back to the store as a change.
                 self.note_stored_flags(record, remote.flags);
                 if remote.generation >= record.get(word::OWNER) as u32 {
-                    self.set_owner(record, remote.owner, remote.generation);
+                    self.table.set_owner(record, remote.owner, remote.generation);
                 }
             }
-            self.apply_transition(record, transition);
-            self.mark_due(record);
+            self.table.apply_transition(record, transition);
+            self.table.mark_due(record);
             Some(target.slot())
         })?;
         Ok(merged.flatten())
@@ -268,35 +262,36 @@ impl SessionTable {
     /// Proposes the local session again, because the store keeps another session under the same key. The store chose
     /// that session without knowing that the local session is established. The store now ignores updates of the local
     /// session, but would accept a new proposal to create it. A session that has already timed out is not proposed.
-    fn propose_over_stored(&self, occupant: &Occupant) {
-        let record = self.record(occupant.slot);
-        let bits = record.get(word::STATE);
+    fn propose_over_stored(self, occupant: &Occupant) {
+        let record = self.table.record(occupant.slot);
+        let state = record.state();
         let same = record.live_version() == Some(occupant.version);
-        if same && bits & state::ACKED != 0 && bits & state::EXPIRING == 0 {
-            self.propose_again(record);
+        if same && state.is_stored() && !state.is_expiring() {
+            self.table.expiry().propose_again(record);
         }
     }
 
     /// Records flags that the store is known to have.
-    pub(in crate::session) fn note_stored_flags(&self, record: Record<'_>, flags: SessionFlags) {
+    pub(in crate::session) fn note_stored_flags(self, record: Record<'_>, flags: SessionFlags) {
         use std::sync::atomic::Ordering::Relaxed;
         record.0[word::REPORTED].fetch_or(u64::from(flags.0), Relaxed);
     }
 
     /// Begins to write another director's session into an unused slot. The caller adds the last packets and the state.
     pub(in crate::session) fn begin_remote(
-        &self,
+        self,
         slot: Slot,
-        (key, reply): (&PackedKey, &PackedKey),
+        key: &PackedKey,
+        reply: &PackedKey,
         remote: &SessionRecord,
         now: u64,
-    ) -> Record<'_> {
-        let record = self.record(slot);
+    ) -> Record<'t> {
+        let record = self.table.record(slot);
         record.begin_write();
-        record.put_keys(key, reply, remote.mode, self.bucket_of(remote));
+        record.put_keys(key, reply, remote.mode, self.table.shards().bucket_of(remote));
         record.put_counters(
-            self.counter_slots.slot_for(remote.listener, Some(remote.backend)),
-            self.load.client_bits(remote.listener),
+            self.table.counter_slots.slot_for(remote.listener, Some(remote.backend)),
+            self.table.load.client_bits(remote.listener),
         );
         record.put(word::TARGET, pack(remote.listener.0, remote.backend.0));
         record.put_incarnation(&remote.incarnation);
@@ -315,7 +310,7 @@ impl SessionTable {
     }
 
     fn insert_remote(
-        &self,
+        self,
         key: &PackedKey,
         reply: &PackedKey,
         remote: &SessionRecord,
@@ -325,15 +320,15 @@ impl SessionTable {
         // The local limit on half-open sessions does not cover those of other directors. Refuse such sessions when the
         // table is nearly full, so that they do not take the room that established sessions need.
         let may_be_forged = !remote.flags.is_verified() && source != Source::AcknowledgedPeer;
-        if may_be_forged && self.is_nearly_full() {
+        if may_be_forged && self.table.room().is_nearly_full() {
             return Err(OpenError::HalfOpenFull);
         }
         let expiring = source != Source::Store && is_expiring(remote);
-        if expiring && self.is_nearly_full() {
+        if expiring && self.table.room().is_nearly_full() {
             return Err(OpenError::Full);
         }
-        let slot = self.take_slot().ok_or(OpenError::Full)?;
-        let record = self.begin_remote(slot, (key, reply), remote, now);
+        let slot = self.table.room().take_slot().ok_or(OpenError::Full)?;
+        let record = self.begin_remote(slot, key, reply, remote, now);
         let max_age_ms = if expiring { remote.idle_limit_ms() } else { u32::MAX };
         let capped =
             |half: &DirectionState| DirectionState { age_ms: half.age_ms.min(max_age_ms), ..*half };
@@ -341,36 +336,51 @@ impl SessionTable {
         if backend_was_seen(remote) {
             record.store_report(word::BACKEND, &capped(&remote.backend_seen), now);
         }
-        let mut bits = u64::from(remote.flags.0);
+        let mut state = State::new(remote.flags);
         if expiring {
-            count(&self.counts.expired);
-            record.put(word::REFRESHED, now.saturating_sub(REPLY_START_MS));
-            bits |= state::EXPIRING;
+            count(&self.table.counts.expired);
+            state = state.with(Initially::Expiring);
         }
         if source == Source::Store {
-            bits |= state::ACKED;
+            state = state.with(Initially::Stored);
             record.put(word::REPORTED, u64::from(remote.flags.0));
         } else {
             // Only a query with the client's acknowledgement number can reveal a duplicate of such a handshake.
             if remote.mode != ForwardingMode::FullNat || remote.flags.established() {
-                bits |= state::QUERIED;
+                state = state.with(Initially::Queried);
             }
-            record.put(word::REPORTED, if expiring { reported_idle_bits(remote) } else { 0 });
+            record.put(word::REPORTED, 0);
         }
-        if remote.owner == self.me {
-            bits |= state::OWNED;
+        if remote.owner == self.table.me {
+            state = state.with(Initially::Owned);
         }
         // During a flood, make a session from a peer tentative too. Otherwise, with `dnat`, the director that receives
         // the reply to a forged datagram would replicate the forged flow.
         if source == Source::Peer
-            && self.must_be_tentative(record, bits)
-            && self.reserve_half_open(reply, remote.mode).is_ok()
+            && self.table.tentative().must_include(record, state)
+            && self.table.half_open().reserve(reply, remote.mode).is_ok()
         {
-            bits |= state::TENTATIVE | state::HALF_OPEN;
+            state = state.with(Initially::Tentative).with(Initially::InPool);
         }
-        self.init_state(record, bits);
+        self.table.init_state(record, state);
         let version = record.publish();
-        self.insert_keys(slot, version, None, source.wait()).map(|()| slot)
+        self.table.opener().insert_keys(slot, version, None, source.wait()).map(|()| slot)
+    }
+
+    /// Runs `visit` on the record for a key. The caller must be registered as a guest (a temporary reader of records),
+    /// so that the slot is not reused even if the session ends. Returns `Err` if the part of L2 that holds the key is
+    /// locked, which cannot happen with `Wait::Yes`.
+    pub(in crate::session) fn with_record<T>(
+        self,
+        key: &PackedKey,
+        wait: Wait,
+        visit: impl FnOnce(Record<'_>, Target) -> T,
+    ) -> Result<Option<T>, OpenError> {
+        let target = self.table.target(key, wait)?;
+        Ok(target.map(|target| {
+            self.table.flow_entries().catch_up(target.slot());
+            visit(self.table.record(target.slot()), target)
+        }))
     }
 }
 

@@ -19,20 +19,21 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 
 use holdfast_schema::bucket::{BucketKey, ShardSet};
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord};
+use holdfast_schema::session::{ForwardingMode, SessionFlags, SessionRecord, TOMBSTONE_MS};
 
 use super::remote_records::Source;
 use crate::session::Side;
+use crate::session::lifecycle::idle_expiry::{in_doubt, is_expiring};
 use crate::session::lifecycle::syn_flood::FLOOD_THRESHOLD;
 use crate::session::lifecycle::tentative::is_udp;
+use crate::session::state::Transition;
 use crate::session::stats::count_many;
 use crate::session::storage::index::Wait;
-use crate::session::storage::record::{Record, TIME_BASE_MS, low, pack, state, word};
+use crate::session::storage::record::{Record, TIME_BASE_MS, low, pack, word};
 use crate::session::storage::shared_memory::SharedWords;
 use crate::session::storage::slab::{HEADER_WORDS, WORDS, header};
 use crate::session::storage::sync::Ordering;
 use crate::session::table::SessionTable;
-use crate::session::transition::Transition;
 use crate::tables::{PortBlocks, block_of, protocol_index};
 
 /// Identifies the layout and meaning of the words in the slab's header and records. Increment this value whenever the
@@ -73,7 +74,7 @@ pub struct PreviousSlab {
 }
 
 impl PreviousSlab {
-    /// Maps the memory of a descriptor that [`SessionTable::memory`] returned.
+    /// Maps the memory of a descriptor that [`Restart::memory`] returned.
     pub fn open(fd: OwnedFd) -> Result<PreviousSlab, RecoveryError> {
         let words = SharedWords::open(fd)?;
         match words.get(header::LAYOUT).map(|layout| layout.load(Ordering::Acquire)) {
@@ -96,13 +97,12 @@ impl PreviousSlab {
 
 /// Whether a record is completely written, and its session has not ended.
 fn is_recoverable(record: Record<'_>) -> bool {
-    const GONE: u64 = state::DEAD | state::DETACHED | state::EXPIRING;
-    record.live_version().is_some() && record.get(word::STATE) & GONE == 0
+    record.live_version().is_some() && !record.state().is_gone()
 }
 
 /// Whether the store has the session with all of its flags.
 fn is_stored(record: Record<'_>) -> bool {
-    record.get(word::STATE) & state::ACKED != 0
+    record.state().is_stored()
         && SessionFlags(record.get(word::REPORTED) as u16).has(record.flags())
 }
 
@@ -111,45 +111,54 @@ fn identity_hash(me: DirectorId, key: &BucketKey) -> u64 {
     halves.iter().fold(u64::from(me.0), |all, half| all.rotate_left(7) ^ u64::from_le_bytes(*half))
 }
 
-impl SessionTable {
+/// Passes the table's memory from one process to the next.
+#[derive(Clone, Copy)]
+pub struct Restart<'t> {
+    pub(in crate::session) table: &'t SessionTable,
+}
+
+impl<'t> Restart<'t> {
     /// The descriptor of the slab's memory, which a service manager can keep for the next process.
-    pub fn memory(&self) -> BorrowedFd<'_> {
-        self.slab.words().fd()
+    pub fn memory(self) -> BorrowedFd<'t> {
+        self.table.slab.words().fd()
     }
 
     /// Writes the start time, and a hash that identifies this director and its cluster, into the slab's header.
-    pub(in crate::session) fn write_identity(&self, key: &BucketKey) {
+    pub(in crate::session) fn write_identity(self, key: &BucketKey) {
         let write_header =
-            |word: usize, value| self.slab.header(word).store(value, Ordering::Relaxed);
-        write_header(header::IDENTITY, identity_hash(self.me, key));
-        write_header(header::STARTED_AT, self.now());
-        self.slab.header(header::LAYOUT).store(LAYOUT, Ordering::Release);
+            |word: usize, value| self.table.slab.header(word).store(value, Ordering::Relaxed);
+        write_header(header::IDENTITY, identity_hash(self.table.me, key));
+        write_header(header::STARTED_AT, self.table.now());
+        self.table.slab.header(header::LAYOUT).store(LAYOUT, Ordering::Release);
     }
 
     /// Records a clean shutdown in the header.
-    pub fn mark_clean_shutdown(&self) {
-        self.slab.header(header::SHUTDOWN).store(CLEAN_SHUTDOWN, Ordering::Release);
+    pub fn mark_clean_shutdown(self) {
+        self.table.slab.header(header::SHUTDOWN).store(CLEAN_SHUTDOWN, Ordering::Release);
     }
 
     /// Saves the *known* blocks of local ports for the next process. A block (a range of ports) is known if this table
     /// contains every session that the director has on those ports.
-    pub fn set_known_ports(&self, known: [PortBlocks; 2]) {
+    pub fn set_known_ports(self, known: [PortBlocks; 2]) {
         for (word, blocks) in (header::KNOWN_PORTS..).zip(known) {
-            self.slab.header(word).store(blocks, Ordering::Release);
+            self.table.slab.header(word).store(blocks, Ordering::Release);
         }
     }
 
     /// Returns the blocks of local ports that the previous process saved with `set_known_ports`. A block is omitted if
     /// this table lacks a replicated session that used one of the block's ports. Call this method after
-    /// [`SessionTable::recover_from`] has succeeded and the stored sessions are loaded.
-    pub fn inherited_ports(&self, previous: &PreviousSlab) -> [PortBlocks; 2] {
+    /// [`Restart::recover_from`] has succeeded and the stored sessions are loaded.
+    pub fn inherited_ports(self, previous: &PreviousSlab) -> [PortBlocks; 2] {
         let mut known = [0, 1].map(|index| previous.header(header::KNOWN_PORTS + index));
-        let _guest = self.slab.epochs.guest();
+        let _guest = self.table.slab.epochs.guest();
         for old in previous.records().filter(|old| is_recoverable(*old)) {
             let reply = old.key(Side::Backend);
             if old.mode() == ForwardingMode::FullNat
-                && old.get(word::STATE) & state::ACKED != 0
-                && !matches!(self.with_record(&reply, Wait::Yes, |_, _| ()), Ok(Some(())))
+                && old.state().is_stored()
+                && !matches!(
+                    self.table.remote().with_record(&reply, Wait::Yes, |_, _| ()),
+                    Ok(Some(()))
+                )
             {
                 let reply = reply.unpack();
                 known[protocol_index(reply.protocol)] &= !block_of(reply.dst_port);
@@ -159,25 +168,26 @@ impl SessionTable {
     }
 
     /// Recovers the previous process's sessions that are missing or out of date in the store, and returns their number.
-    /// Also restores replicated sessions whose shards are not in [`SessionTable::stored_shards`], but does not count
-    /// them. Call this method after `set_cluster` and `set_stored_shards`, and before any other use of the table.
+    /// Also restores replicated sessions whose shards are not in `Shards::stored`, but does not count
+    /// them. Call this method after `set_cluster` and `Shards::set_stored`, and before any other use of the table.
     pub fn recover_from(
-        &self,
+        self,
         previous: &PreviousSlab,
         now_ms: u64,
     ) -> Result<usize, RecoveryError> {
         let now = now_ms + TIME_BASE_MS;
         if previous.header(header::IDENTITY)
-            != self.slab.header(header::IDENTITY).load(Ordering::Relaxed)
+            != self.table.slab.header(header::IDENTITY).load(Ordering::Relaxed)
         {
             return Err(RecoveryError::Foreign);
         }
         let early = now.saturating_sub(previous.header(header::STARTED_AT)) < EARLY_CRASH_MS;
-        let early_crashes = match early && previous.header(header::SHUTDOWN) != CLEAN_SHUTDOWN {
-            true => previous.header(header::EARLY_CRASHES) + 1,
-            false => 0,
+        let early_crashes = if early && previous.header(header::SHUTDOWN) != CLEAN_SHUTDOWN {
+            previous.header(header::EARLY_CRASHES) + 1
+        } else {
+            0
         };
-        self.slab.header(header::EARLY_CRASHES).store(early_crashes, Ordering::Relaxed);
+        self.table.slab.header(header::EARLY_CRASHES).store(early_crashes, Ordering::Relaxed);
         if early_crashes >= MAX_EARLY_CRASHES {
             return Err(RecoveryError::CrashLoop);
         }
@@ -185,63 +195,73 @@ impl SessionTable {
         let recover = |record: &Record<'_>| {
             // More than `FLOOD_THRESHOLD` half-open sessions indicate a SYN flood, so skip the excess. Any real clients
             // among the skipped sessions will retransmit their SYN. Tentative sessions count as half-open.
-            let is_real =
-                record.flags().is_verified() && record.get(word::STATE) & state::TENTATIVE == 0;
+            let is_real = record.flags().is_verified() && !record.state().is_tentative();
             half_open += u32::from(!is_real);
             (half_open <= FLOOD_THRESHOLD || is_real) && self.recover_session(*record, now)
         };
         let recovered = previous.records().filter(recover).count();
-        count_many(&self.counts.recovered, recovered as u64);
+        count_many(&self.table.counts.recovered, recovered as u64);
         self.restore_subscribed(previous, now);
-        previous.records().for_each(|old| self.recover_copy(old, now));
+        previous.records().for_each(|old| self.table.copies().recover(old, now));
         Ok(recovered)
     }
 
     /// Restores the previous process's replicated sessions in the shards that this director does not store. This keeps
     /// their local ports reserved until each shard's leader sends its list of these sessions. Sessions that have ended
     /// are freed when the list arrives.
-    fn restore_subscribed(&self, previous: &PreviousSlab, now: u64) {
-        let on_disk = self.stored_shards();
+    fn restore_subscribed(self, previous: &PreviousSlab, now: u64) {
+        let on_disk = self.table.shards().stored();
         if on_disk == ShardSet::ALL {
             return;
         }
         // A session that seems to have timed out is restored too, because another director may be forwarding it.
         for old in previous.records().filter(|old| is_recoverable(*old) && is_stored(*old)) {
-            if self.shard_of(old.bucket()).is_some_and(|shard| !on_disk.contains(shard)) {
+            if self
+                .table
+                .shards()
+                .shard_of(old.bucket())
+                .is_some_and(|shard| !on_disk.contains(shard))
+            {
                 // Reset the generation, so that the owner reported by the shard's leader wins. This director may have
                 // adopted the session without that change reaching the store.
                 let description = SessionRecord { generation: 0, ..old.describe(now) };
-                let _ = self.accept(&description, now, Source::Store);
+                let _ = self.table.remote().accept(&description, now, Source::Store);
             }
         }
     }
 
-    fn recover_session(&self, old: Record<'_>, now: u64) -> bool {
+    fn recover_session(self, old: Record<'_>, now: u64) -> bool {
         if !is_recoverable(old) || is_stored(old) {
             return false;
         }
-        let bits = old.get(word::STATE);
-        let description = old.describe(now);
-        if description.idle_ms() >= description.idle_limit_ms() {
+        let state = old.state();
+        let mut description = old.describe(now);
+        let idle_ms = description.idle_ms();
+        if idle_ms >= description.idle_limit_ms().min(TOMBSTONE_MS) {
+            // The connection may have closed at another director, and the store may have forgotten that.
+            description = in_doubt(description);
+        }
+        if idle_ms >= description.idle_limit_ms() && !is_expiring(&description) {
             return false;
         }
         // Any error, such as a removed listener, is a reason to skip the session.
-        let Ok(slot) = self.accept(&description, now, Source::Peer) else { return false };
-        let record = self.record(slot);
+        let Ok(slot) = self.table.remote().accept(&description, now, Source::Peer) else {
+            return false;
+        };
+        let record = self.table.record(slot);
         record.put(word::TIMES, pack(description.idle_timeout_ms, low(old.get(word::TIMES))));
         // Another director may have opened a second session for this connection during the restart. Mark the session as
         // not yet checked for such a duplicate.
-        self.apply_transition(
-            record,
-            Transition::Recovered { never: bits & state::NEVER_REPLICATE != 0 },
-        );
+        self.table
+            .apply_transition(record, Transition::Recovered { never: state.is_never_replicated() });
         // The fast lane may have completed this handshake just before a crash. If the connection is idle, only a probe
         // of its client can reveal that.
-        if bits & (state::OWNED | state::TENTATIVE) == state::OWNED
+        let may_be_open = state.is_owned()
+            && !state.is_tentative()
             && !description.flags.is_verified()
-            && !is_udp(record)
-        {
-            self.apply_transition(record, Transition::Inherited);
+            && !is_udp(record);
+        if may_be_open || is_expiring(&description) {
+            self.table.apply_transition(record, Transition::Inherited);
         }
         true
     }
@@ -251,12 +271,13 @@ impl SessionTable {
 mod tests {
     use super::*;
 
-    /// `record.rs` defines the meaning of a record's words. After changing a meaning, increment [`LAYOUT`] and update
-    /// the checksum in this test.
+    /// `record.rs` and `bit.rs` define the meaning of a record's words. After changing a meaning, increment [`LAYOUT`]
+    /// and update the checksum in this test.
     #[test]
     fn layout_change_requires_new_version() {
         let sources = [
             include_str!("../storage/record.rs"),
+            include_str!("../state/bit.rs"),
             include_str!("../storage/key.rs"),
             include_str!("../../../../state-store/schema/src/session.rs"),
         ];
@@ -267,7 +288,7 @@ mod tests {
         });
         assert_eq!(
             (LAYOUT & 0xffff, sum),
-            (3, 15_470_272_165_238_538_423),
+            (3, 6_270_579_146_214_966_878),
             "record the new checksum, and increment LAYOUT if the layout or meaning of a word changed"
         );
     }

@@ -17,52 +17,55 @@ use holdfast_schema::session::{
 };
 
 use super::remote_records::Source;
+use crate::session::Remote;
 use crate::session::lifecycle::open::OpenError;
+use crate::session::state::Transition;
 use crate::session::storage::index::Wait;
 use crate::session::storage::key::PackedKey;
-use crate::session::storage::record::{Record, age, half, high, state, word};
+use crate::session::storage::record::{Record, age, half, high, word};
 use crate::session::table::SessionTable;
-use crate::session::transition::Transition;
-use crate::session::{Side, Slot};
+use crate::session::{EndReason, Side, Slot};
 
 impl SessionSink for SessionTable {
     fn created(&self, record: &SessionRecord) {
         let now = self.now();
-        match self.accept(record, now, Source::Store) {
+        match self.remote().accept(record, now, Source::Store) {
             Ok(_) | Err(OpenError::Exists(_) | OpenError::Removed) => {
                 if let Some(mut refused) = self.refused.lock_if_nonempty() {
                     refused.replace(record);
                 }
             }
             Err(error) => {
-                let shard = self.shard_of(self.bucket_of(record));
+                let shard = self.shards().shard_of(self.shards().bucket_of(record));
                 let mut refused = self.refused.lock();
                 // Check the configuration while holding the lock on the refused records. The removal of a listener or
                 // backend takes the same lock to discard its refused records, so it cannot miss this record.
-                let configured = self.check_configured(record.listener, record.backend, Wait::Yes);
+                let configured =
+                    self.removal().check_configured(record.listener, record.backend, Wait::Yes);
                 if configured.is_ok() {
                     refused.insert(record, shard, now, error == OpenError::ReplyTaken);
                 }
             }
         }
         // End the witness's copy last, so that a concurrent query finds the session in one of the two places.
-        self.end_copy(&record.key, &record.incarnation);
+        self.copies().end(&record.key, &record.incarnation);
     }
 
     fn refused(&self, key: &FlowKey, incarnation: &Incarnation) {
-        self.end_copy(key, incarnation);
+        self.copies().end(key, incarnation);
         // The store knows that the session has closed. This director missed the close, because it was restarting or was
         // not subscribed to the session. The local copy must go, because every flush would wait for it to be
         // replicated. Once the store had forgotten the close, it would even accept the copy as an open session.
-        let (_guest, now) = (self.slab.epochs.guest(), self.now());
-        let ended = self.with_record(&PackedKey::new(key), Wait::Yes, |record, target| {
+        let _guest = self.slab.epochs.guest();
+        let now = self.now();
+        let ended = self.remote().with_record(&PackedKey::new(key), Wait::Yes, |record, target| {
             let version = record.live_version()?;
             let last = record.last_local_packet();
             // Free the copy if it has forwarded no packet, or none recently. With direct server return, free it only if
             // it has never forwarded a packet, because the backend may still be sending after the client's FIN.
             let is_silent = age(now, last) >= CLOSE_LINGER_MS;
-            let has_ended = self.applies_to(incarnation, record)
-                && record.get(word::STATE) & state::UNREPLICATED != 0
+            let has_ended = self.remote().applies_to(incarnation, record)
+                && record.state().is_unreplicated()
                 && (last == 0 || is_silent && !record.mode().is_direct());
             has_ended.then_some((target.slot(), version))
         });
@@ -75,41 +78,51 @@ impl SessionSink for SessionTable {
         let now = self.now();
         self.refused.update(update, now);
         let _guest = self.slab.epochs.guest();
-        let _ = self.with_record(&PackedKey::new(&update.key), Wait::Yes, |record, _| {
-            if record.live_version().is_none() || !self.applies_to(&update.incarnation, record) {
-                return;
-            }
-            self.note_stored_flags(record, update.flags);
-            let halves = [(word::CLIENT, &update.client), (word::BACKEND, &update.backend_seen)];
-            for (first, last_packet_time) in halves {
-                // Ignore an update that this director sent itself, unless it has since restarted and lost its own data.
-                let is_own_report = update.from == self.me && record.get(first + half::LOCAL) != 0;
-                if let Some(last_packet_time) = last_packet_time.as_ref().filter(|_| !is_own_report)
+        let _ =
+            self.remote().with_record(&PackedKey::new(&update.key), Wait::Yes, |record, target| {
+                if record.live_version().is_none()
+                    || !self.remote().applies_to(&update.incarnation, record)
                 {
-                    record.store_report(first, last_packet_time, now);
+                    return;
                 }
-            }
-            if let Some(owner) = update.new_owner() {
-                if owner != record.owner() {
-                    let generation = record.get(word::OWNER) as u32;
-                    self.set_owner(record, owner, generation.wrapping_add(1));
+                self.remote().note_stored_flags(record, update.flags);
+                let halves =
+                    [(word::CLIENT, &update.client), (word::BACKEND, &update.backend_seen)];
+                for (first, last_packet_time) in halves {
+                    // Ignore an update that this director sent itself, unless it has since restarted and lost its own data.
+                    let is_own_report =
+                        update.from == self.me && record.get(first + half::LOCAL) != 0;
+                    if let Some(last_packet_time) =
+                        last_packet_time.as_ref().filter(|_| !is_own_report)
+                    {
+                        record.store_report(first, last_packet_time, now);
+                    }
                 }
-                self.apply_transition(record, Transition::OwnerConfirmed);
-            }
-            if !record.flags().has(update.flags) {
-                self.apply_transition(record, Transition::FlagsSet(update.flags));
-                self.mark_due(record);
-            }
-        });
+                if update.from != self.me && update.client.or(update.backend_seen).is_some() {
+                    self.access_log().note_shared(target.slot());
+                }
+                if let Some(owner) = update.new_owner() {
+                    if owner != record.owner() {
+                        let generation = record.get(word::OWNER) as u32;
+                        self.set_owner(record, owner, generation.wrapping_add(1));
+                    }
+                    self.apply_transition(record, Transition::OwnerConfirmed);
+                }
+                if !record.flags().has(update.flags) {
+                    self.apply_transition(record, Transition::Reported(update.flags));
+                    self.mark_due(record);
+                }
+            });
     }
 
     fn expired(&self, key: &FlowKey, incarnation: &Incarnation) {
-        self.end_copy(key, incarnation);
+        self.copies().end(key, incarnation);
         let key = PackedKey::new(key);
         if let Some(mut refused) = self.refused.lock_if_nonempty() {
             refused.remove(&key, incarnation);
         }
-        self.end_lost_session(&key, true, |record| self.applies_to(incarnation, record));
+        self.remote()
+            .end_lost_session(&key, true, |record| self.remote().applies_to(incarnation, record));
     }
 
     fn released(&self, key: &FlowKey, incarnation: &Incarnation) {
@@ -117,7 +130,8 @@ impl SessionSink for SessionTable {
         if let Some(mut refused) = self.refused.lock_if_nonempty() {
             refused.remove(&key, incarnation);
         }
-        self.end_lost_session(&key, false, |record| self.applies_to(incarnation, record));
+        self.remote()
+            .end_lost_session(&key, false, |record| self.remote().applies_to(incarnation, record));
     }
 
     fn installed(&self, shard: ShardId, records: &[SessionRecord]) {
@@ -127,40 +141,44 @@ impl SessionSink for SessionTable {
             snapshot.insert(PackedKey::new(&record.key), record.incarnation);
         }
         self.refused.begin_resync(shard, |refused| {
-            self.shard_of(self.bucket_of(refused)) != Some(shard)
+            self.shards().shard_of(self.shards().bucket_of(refused)) != Some(shard)
                 || snapshot.get(&PackedKey::new(&refused.key)) == Some(&refused.incarnation)
         });
-        records.iter().for_each(|record| self.created(record));
+        for record in records.iter() {
+            self.created(record);
+        }
         self.refused.end_resync(shard);
         for index in 0..self.slab.high_water() {
             let record = self.record(Slot(index));
             let Some(version) = record.live_version() else { continue };
-            let (bits, bucket) = (record.get(word::STATE), record.bucket());
-            let (key, incarnation) = (record.key(Side::Client), record.incarnation());
+            let state = record.state();
+            let bucket = record.bucket();
+            let key = record.key(Side::Client);
+            let incarnation = record.incarnation();
             // If the version is unchanged, the values read above all belong to the same session. `end_lost_session`
             // checks the session again.
             if !record.is_unchanged(version)
-                || bits & state::ACKED == 0
-                || self.shard_of(bucket) != Some(shard)
+                || !state.is_stored()
+                || self.shards().shard_of(bucket) != Some(shard)
                 || snapshot.get(&key) == Some(&incarnation)
             {
                 continue;
             }
-            self.end_lost_session(&key, false, |record| {
-                record.incarnation() == incarnation && record.get(word::STATE) & state::ACKED != 0
+            self.remote().end_lost_session(&key, false, |record| {
+                record.incarnation() == incarnation && record.state().is_stored()
             });
         }
     }
 
     fn duplicate_found(&self, first: &SessionRecord) {
-        self.handle_duplicate(first);
+        self.duplicates().handle(first);
     }
 
     fn registered(&self, records: &[SessionRecord]) {
         for record in records {
-            self.note_registration(&record.key);
-            self.note_registration(&record.reply);
-            self.displace_finished_flow(record);
+            self.registrations().note(&record.key);
+            self.registrations().note(&record.reply);
+            self.room().displace_finished_flow(record);
         }
     }
 
@@ -174,13 +192,13 @@ impl SessionSink for SessionTable {
 
     fn find(&self, key: &FlowKey) -> SessionLookup {
         if key.is_fragment() {
-            return self.find_fragment(key);
+            return self.fragments().find(key);
         }
         let now = self.now();
         let key = PackedKey::new(key);
         let refused_answer = self.refused.find(&key, now);
         let _guest = self.slab.epochs.guest();
-        let found = self.with_record(&key, Wait::Yes, |record, _| {
+        let found = self.remote().with_record(&key, Wait::Yes, |record, _| {
             record.live_version()?;
             // The session exists, so the answer must not be "no such session", even if the record cannot be sent.
             let answer = record.query_answer(now);
@@ -196,16 +214,16 @@ impl SessionSink for SessionTable {
     }
 }
 
-impl SessionTable {
+impl Remote<'_> {
     /// Whether a store change for `incarnation` applies to this record. (The simulation can disable the check, to
     /// verify that the resulting failures are detected.)
     pub(in crate::session) fn applies_to(
-        &self,
+        self,
         incarnation: &Incarnation,
         record: Record<'_>,
     ) -> bool {
         #[cfg(feature = "simulation")]
-        if self.incarnation_check_disabled.load(std::sync::atomic::Ordering::Relaxed) {
+        if self.table.incarnation_check_disabled.load(std::sync::atomic::Ordering::Relaxed) {
             return true;
         }
         record.incarnation() == *incarnation
@@ -213,13 +231,13 @@ impl SessionTable {
 
     /// Makes store changes apply to the local session with the same key, even if the incarnations differ.
     #[cfg(feature = "simulation")]
-    pub fn disable_incarnation_check(&self) {
-        self.incarnation_check_disabled.store(true, std::sync::atomic::Ordering::Relaxed);
+    pub fn disable_incarnation_check(self) {
+        self.table.incarnation_check_disabled.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Whether this director itself saw a packet within the session's idle limit.
-    fn is_active_locally(&self, record: Record<'_>, now: u64) -> bool {
-        if !self.can_cancel_expiry() {
+    fn is_active_locally(self, record: Record<'_>, now: u64) -> bool {
+        if !self.table.expiry().can_cancel() {
             return false;
         }
         let limit = record.flags().idle_limit_ms(high(record.get(word::TIMES)));
@@ -230,38 +248,38 @@ impl SessionTable {
     /// Ends a session that was in the store and no longer is, unless the session is active at this director. If
     /// `probe_ends` is set, the client and backend are first probed to see whether they still have the connection.
     fn end_lost_session(
-        &self,
+        self,
         key: &PackedKey,
         probe_ends: bool,
         is_lost: impl FnOnce(Record<'_>) -> bool,
     ) {
-        let _guest = self.slab.epochs.guest();
-        let now = self.now();
+        let _guest = self.table.slab.epochs.guest();
+        let now = self.table.now();
         let to_free = self.with_record(key, Wait::Yes, |record, target| {
             let version = record.live_version()?;
             if !is_lost(record) {
                 return None;
             }
             if self.is_active_locally(record, now) {
-                self.cancel_expiry(record);
+                self.table.expiry().cancel(record);
                 return None;
             }
-            if self.half_closed_recheck_at(record, now).is_some() {
+            if self.table.expiry().half_closed_recheck_at(record, now).is_some() {
                 // Mark the session as not stored. Because it is closed, it is not actually proposed again, so only this
                 // director keeps a copy.
-                self.propose_again(record);
+                self.table.expiry().propose_again(record);
                 return None;
             }
-            if probe_ends && self.begin_expiring(record, now) {
+            if probe_ends && self.table.expiry().begin(record, now) {
                 return None;
             }
             Some((target.slot(), version))
         });
-        if let Ok(Some(Some((slot, version)))) = to_free
-            && self.free(slot, version, Wait::Yes)
-            && probe_ends
-        {
-            self.count_if_failed(slot);
+        let Ok(Some(Some((slot, version)))) = to_free else { return };
+        if !probe_ends {
+            self.table.free(slot, version, Wait::Yes);
+        } else if self.table.end(slot, version, Wait::Yes, EndReason::Idle) {
+            self.table.counters().count_if_failed(slot);
         }
     }
 }

@@ -3,8 +3,8 @@
 
 pub(super) mod changed_slots;
 pub(super) mod deadlines;
-pub(super) mod duplicate_queues;
 pub(super) mod fingerprints;
+pub(super) mod half_open_reset;
 pub(super) mod index;
 pub(super) mod key;
 pub(super) mod port_classes;

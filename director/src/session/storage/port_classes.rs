@@ -38,7 +38,7 @@ fn zeros<T: Default>() -> Vec<T> {
 
 fn decrement(count: &AtomicU32) {
     // The count saturates at zero. Only a decrement without a matching increment could take it lower.
-    let outcome = count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
+    let outcome = count.try_update(Ordering::Relaxed, Ordering::Relaxed, |n| n.checked_sub(1));
     debug_assert!(outcome.is_ok(), "a class count went below zero");
 }
 
@@ -124,7 +124,7 @@ impl ClassCounts {
         }
         let add = |n: u32| (n < limit).then(|| n + 1);
         self.half_open[index % COUNTERS]
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add)
             .is_ok()
     }
 

@@ -18,13 +18,14 @@ use super::slab::WORDS;
 use super::sync::{AtomicU64, Ordering, fence};
 use crate::counter_slots::CounterSlot;
 use crate::session::Side;
+use crate::session::state::State;
 use crate::syn_cookie::Cookie;
 
 /// The indexes of a record's words.
 pub(in crate::session) mod word {
     /// The number of times that the record has been used, with the [`Phase`](super::Phase) in the two low bits.
     pub const VERSION: usize = 0;
-    /// `SessionFlags` and the bits of [`state`](super::state).
+    /// The session's [`State`](crate::session::state::State).
     pub const STATE: usize = 1;
     /// The key from client to VIP. The counter slot is stored above the key bits of the last word. Fixed.
     pub const KEY: usize = 2;
@@ -53,13 +54,13 @@ pub(in crate::session) mod word {
     /// The first of four words that describe the backend's last packet.
     pub const BACKEND: usize = 24;
     /// Bits 0 to 15 hold the flags that the store is known to have. Bits 16 to 31 hold the flags last sent to the
-    /// store. While the session is expiring, the high half holds the times at which the client and the backend first
-    /// answered a probe.
+    /// store. While the session is expiring, the high half counts the probes that have had no effect.
     pub const REPORTED: usize = 28;
     /// The incarnation's creating director (high half) and the client's initial sequence number. Fixed.
     pub const CREATOR: usize = 29;
     /// The table time at which this director last sent the session or an update to the store. Until then, the word
-    /// holds the time of the record's insertion. While the session is expiring, it holds the time of the expiry.
+    /// holds the time of the record's insertion. While the session is expiring, it holds the time of the expiry
+    /// or of the last probe.
     pub const REFRESHED: usize = 30;
     /// If the session began with a SYN cookie, the high half holds `Cookie::options` and the low half holds
     /// `Cookie::delta`.
@@ -80,152 +81,6 @@ pub(in crate::session) mod half {
     /// The end sequence number and acknowledgement number of the last reported packet.
     pub const REMOTE_SEQ_ACK: usize = 3;
 }
-
-/// Bits of the state word above the session's flags.
-pub(in crate::session) mod state {
-    /// The mask of the session's flags.
-    pub const FLAGS: u64 = 0xffff;
-    /// The session counts towards the limits on half-open sessions, both in total and for its range of local ports.
-    pub const HALF_OPEN: u64 = 1 << 16;
-    /// A flush has to wait for the session. The bit is derived in `transition.rs`.
-    pub const UNREPLICATED: u64 = 1 << 17;
-    /// The session's listener disables replication.
-    pub const NEVER_REPLICATE: u64 = 1 << 18;
-    /// The store has the session.
-    pub const ACKED: u64 = 1 << 19;
-    /// The session's creation was proposed to the store at least once.
-    pub const PROPOSED: u64 = 1 << 20;
-    /// A newer session took the client key. This session only reserves its local port during the backend's TIME_WAIT.
-    pub const DETACHED: u64 = 1 << 21;
-    /// The session's owner is this director.
-    pub const OWNED: u64 = 1 << 22;
-    /// This director has taken over the session's ownership and has not yet sent that change to the store.
-    pub const ADOPTED: u64 = 1 << 23;
-    /// The session was freed.
-    pub const DEAD: u64 = 1 << 24;
-    /// The session was freed by a worker that could not lock the index. An index entry therefore remains, and the next
-    /// thread that finds the entry removes it.
-    pub const LINKED: u64 = 1 << 25;
-    /// Neither a witness nor the store has acknowledged the session. Only a live session has this bit, so it is shared.
-    pub const UNCOMMITTED: u64 = LINKED;
-    /// The session has timed out and the store no longer has it. The session is kept until its client and backend have
-    /// been probed, or until the connection proves to be alive.
-    pub const EXPIRING: u64 = 1 << 26;
-    /// The client was sent a reset with a sequence number that the client accepts.
-    pub const CLIENT_RESET: u64 = 1 << 27;
-    /// The backend was sent a reset with a sequence number that the backend accepts.
-    pub const BACKEND_RESET: u64 = 1 << 28;
-    /// The offset of the two bits that count how often the client and backend were probed.
-    pub const PROBES_SHIFT: u32 = 29;
-    /// The session's owner stopped serving while the session was expiring.
-    pub const ORPHANED: u64 = 1 << 31;
-    /// The session has timed out, but cannot expire without a quorum (`lifecycle/outage.rs`). Such a session is not
-    /// expiring, so the bit is shared with `ORPHANED`.
-    pub const OVERDUE: u64 = ORPHANED;
-    /// The session is eligible for the fast lane, so its packets may be forwarded without a worker. The bit is derived
-    /// in `transition.rs`.
-    pub const FAST_LANE_ELIGIBLE: u64 = 1 << 32;
-    /// The session was added to the fast lane.
-    pub const IN_FAST_LANE: u64 = 1 << 33;
-    /// The session yields its slot and its local port when they are needed (`lifecycle/finished.rs`).
-    pub const FINISHED: u64 = 1 << 34;
-    /// The session replaced an earlier session with the same keys, because the client reused its port.
-    pub const REOPENED: u64 = 1 << 35;
-    /// This director has adopted the session, and the store has not applied that change.
-    pub const OWNER_UNCONFIRMED: u64 = 1 << 36;
-    /// The record is a witness's copy of another director's session (`copies`).
-    pub const COPY: u64 = 1 << 37;
-    /// The session was a copy until its owner failed. It is replicated regardless of its age.
-    pub const INHERITED: u64 = 1 << 38;
-    /// The session may belong to a flood, and counts as half-open even if it is established (`lifecycle/tentative.rs`).
-    pub const TENTATIVE: u64 = 1 << 39;
-    /// All bits that describe an expiry in progress.
-    pub const EXPIRY_BITS: u64 =
-        EXPIRING | CLIENT_RESET | BACKEND_RESET | 3 << PROBES_SHIFT | ORPHANED;
-    /// If any of these bits is set, other directors need no further updates of the session.
-    pub const NO_UPDATES: u64 = NEVER_REPLICATE | DETACHED | DEAD | EXPIRING;
-    /// Another director has a second session for the same connection. The client's next segment decides which session
-    /// is kept.
-    pub const HAS_DUPLICATE: u64 = 1 << 40;
-    /// The session came from another director, or the other directors were queried for a duplicate session.
-    pub const QUERIED: u64 = 1 << 41;
-    /// The session's backend was sent a SYN whose initial sequence number differs from the session's.
-    pub const FOREIGN_SYN: u64 = 1 << 42;
-    /// The sequence numbers that this director has seen are far from those in the store.
-    pub const SEQ_DRIFTED: u64 = 1 << 43;
-    /// The session's backend was probed for its sequence numbers.
-    pub const PROBED: u64 = 1 << 44;
-    /// The session's backend was probed a second time.
-    pub const PROBED_TWICE: u64 = 1 << 45;
-    /// This director opened the session, but does not store its shard. The flow may therefore already have a replicated
-    /// session that this director does not know.
-    pub const PROVISIONAL: u64 = 1 << 46;
-    /// This director includes the session in its share of the cluster-wide session count (`load/share.rs`). The bit is
-    /// derived in `transition.rs`.
-    pub const IN_SHARE: u64 = 1 << 47;
-    /// The offset of the 16 bits that hold the time of the first or second probe, in units of `PROBED_UNIT_MS`.
-    pub const PROBED_AT_SHIFT: u32 = 48;
-    /// The mask of the probe time.
-    pub const PROBED_AT: u64 = 0xffff << PROBED_AT_SHIFT;
-    /// A UDP flow has forwarded a datagram before its first answer. UDP flows have no probe time.
-    pub const FIRST_DATAGRAM: u64 = 1 << PROBED_AT_SHIFT;
-    /// A UDP flow has forwarded several datagrams before its first answer.
-    pub const SECOND_DATAGRAM: u64 = 2 << PROBED_AT_SHIFT;
-
-    /// See [`UNCOMMITTED`].
-    #[inline]
-    pub fn is_uncommitted(bits: u64) -> bool {
-        bits & (UNCOMMITTED | DEAD) == UNCOMMITTED
-    }
-
-    /// Whether the session is uncommitted, and no answer of its backend has been forwarded. A cookie session waits only
-    /// after that answer, which determines the offset of its sequence numbers.
-    #[inline]
-    pub fn awaits_commit(bits: u64) -> bool {
-        let flags = super::SessionFlags(bits as u16);
-        let is_answered = flags.has(super::SessionFlags::BACKEND_ANSWERED);
-        let is_due = match flags.has(super::SessionFlags::SYN_COOKIE) {
-            true => is_answered && !flags.closing(),
-            false => !is_answered,
-        };
-        is_uncommitted(bits) && is_due && !flags.established()
-    }
-
-    /// Whether the session was inherited as half-open, although its client may be connected.
-    pub fn is_inherited_handshake(bits: u64) -> bool {
-        let flags = super::SessionFlags(bits as u16);
-        bits & (INHERITED | DETACHED) == INHERITED && !flags.is_verified() && !flags.closing()
-    }
-
-    /// Whether the session is closed and retransmits no data.
-    pub fn may_finish(bits: u64) -> bool {
-        let flags = super::SessionFlags(bits as u16);
-        let retransmits =
-            flags.has(super::SessionFlags::LATE_DATA) && !flags.has(super::SessionFlags::RESET);
-        bits & DEAD == 0 && !retransmits && flags.closing()
-    }
-
-    /// Whether the client's address may be forged: the session counts as half-open, and no SYN cookie has verified the
-    /// client.
-    pub fn may_be_forged(bits: u64) -> bool {
-        bits & HALF_OPEN != 0 && bits & u64::from(super::SessionFlags::SYN_COOKIE.0) == 0
-    }
-
-    /// Whether the client has acknowledged a SYN cookie, and the backend's handshake is incomplete or has failed.
-    pub fn is_unconnected_cookie(bits: u64) -> bool {
-        let flags = super::SessionFlags(bits as u16);
-        flags.is_verified() && !flags.established() && bits & DETACHED == 0
-    }
-
-    /// Like [`may_be_forged`], but includes the copies of other directors' half-open sessions.
-    pub fn is_unverified(bits: u64) -> bool {
-        may_be_forged(bits) || !super::SessionFlags(bits as u16).is_verified()
-    }
-}
-
-/// The unit of the stored probe time, in milliseconds. That time wraps after more than an hour, which is harmless
-/// because a half-open session lives for only seconds.
-pub(in crate::session) const PROBED_UNIT_MS: u64 = 64;
 
 /// A record's life-cycle phase, stored in the low bits of its version.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -405,7 +260,7 @@ impl Record<'_> {
 
     #[inline]
     pub(in crate::session) fn flags(&self) -> SessionFlags {
-        SessionFlags((self.get(word::STATE) & state::FLAGS) as u16)
+        self.state().flags()
     }
 
     /// The session's SYN cookie. If the caller has already seen the flag `BACKEND_ANSWERED`, the result includes the
@@ -439,36 +294,36 @@ impl Record<'_> {
     }
 
     /// Whether the store has the session but lacks its current handshake state. The store needs that state because a
-    /// director that takes the session over will not see the handshake. `bits` is the state word.
-    pub(in crate::session) fn handshake_unstored(&self, bits: u64) -> bool {
-        self.lacks_handshake(bits, 0)
+    /// director that takes the session over will not see the handshake.
+    pub(in crate::session) fn handshake_unstored(&self, state: State) -> bool {
+        self.lacks_handshake(state, 0)
     }
 
     /// Whether `handshake_unstored` is true and the handshake state has not even been sent to the store.
-    pub(in crate::session) fn handshake_unsent(&self, bits: u64) -> bool {
-        self.lacks_handshake(bits, 0) && self.lacks_handshake(bits, SENT_SHIFT)
+    pub(in crate::session) fn handshake_unsent(&self, state: State) -> bool {
+        self.lacks_handshake(state, 0) && self.lacks_handshake(state, SENT_SHIFT)
     }
 
     /// Whether the backend has rejected the connection with a reset, and the store has not confirmed the `DENIED` flag.
-    pub(in crate::session) fn denial_unstored(&self, bits: u64) -> bool {
-        let flags = SessionFlags((bits & state::FLAGS) as u16);
+    pub(in crate::session) fn denial_unstored(&self, state: State) -> bool {
+        let flags = state.flags();
         let stored = || SessionFlags(self.get(word::REPORTED) as u16).has(SessionFlags::DENIED);
         flags.has(SessionFlags::DENIED)
             && !flags.established()
             && !flags.closing()
-            && bits & state::NO_UPDATES == 0
-            && !(bits & state::ACKED != 0 && stored())
+            && state.needs_updates()
+            && !(state.is_stored() && stored())
     }
 
-    fn lacks_handshake(&self, bits: u64, flags_shift: u32) -> bool {
-        const HANDSHAKE: u64 =
-            (SessionFlags::BACKEND_ANSWERED.0 | SessionFlags::ESTABLISHED.0) as u64;
+    fn lacks_handshake(&self, state: State, flags_shift: u32) -> bool {
+        let handshake =
+            state.flags().0 & SessionFlags::BACKEND_ANSWERED.with(SessionFlags::ESTABLISHED).0;
         // Read `REPORTED` last, because it is in a different cache line than the state.
-        bits & state::ACKED != 0
-            && bits & state::NO_UPDATES == 0
-            && bits & HANDSHAKE != 0
-            && !SessionFlags((bits & state::FLAGS) as u16).closing()
-            && bits & !(self.get(word::REPORTED) >> flags_shift) & HANDSHAKE != 0
+        state.is_stored()
+            && state.needs_updates()
+            && handshake != 0
+            && !state.flags().closing()
+            && handshake & !((self.get(word::REPORTED) >> flags_shift) as u16) != 0
     }
 
     pub(in crate::session) fn incarnation(&self) -> Incarnation {
@@ -494,7 +349,8 @@ impl Record<'_> {
     /// Returns the table time and sequence numbers of a direction's last packet, whether this director saw the packet
     /// or another director reported it. `first` is the index of the direction's first word.
     pub(in crate::session) fn latest_observation(&self, first: usize) -> (u64, u64) {
-        let (local, remote) = (self.get(first + half::LOCAL), self.get(first + half::REMOTE));
+        let local = self.get(first + half::LOCAL);
+        let remote = self.get(first + half::REMOTE);
         if local >= remote {
             (local, self.get(first + half::LOCAL_SEQ_ACK))
         } else {
@@ -552,7 +408,8 @@ impl Record<'_> {
 
     /// The session as a record for other directors, with ages relative to `now` (table time).
     pub(in crate::session) fn describe(&self, now: u64) -> SessionRecord {
-        let (target, flags) = (self.get(word::TARGET), self.flags());
+        let target = self.get(word::TARGET);
+        let flags = self.flags();
         let cookie = self.cookie().unwrap_or_default();
         SessionRecord {
             key: self.key(Side::Client).unpack(),

@@ -92,7 +92,9 @@ impl Records {
             .filter(|(_, entry)| predicate(&entry.record))
             .map(|(key, entry)| (*key, entry.record.incarnation))
             .collect();
-        removed.iter().for_each(|(key, incarnation)| self.remove(key, incarnation));
+        for (key, incarnation) in removed.iter() {
+            self.remove(key, incarnation);
+        }
     }
 
     /// Keeps a record that the table refused, unless the session would yield its slot and port anyway.
@@ -212,9 +214,10 @@ impl RefusedRecords {
             [(&mut record.client, &update.client), (&mut record.backend_seen, &update.backend_seen)]
         {
             let Some(seen) = *seen else { continue };
-            *existing = match seen.age_ms < existing.age_ms {
-                true => seen.or_numbers_of(*existing),
-                false => existing.or_numbers_of(seen),
+            *existing = if seen.age_ms < existing.age_ms {
+                seen.or_numbers_of(*existing)
+            } else {
+                existing.or_numbers_of(seen)
             };
         }
         entry.record = record;
@@ -244,9 +247,10 @@ impl RefusedRecords {
         if let Some(records) = self.lock_if_nonempty() {
             let client = records.by_reply.get(key).unwrap_or(key);
             if let Some(entry) = records.by_key.get(client) {
-                return match entry.reply_taken {
-                    true => SessionLookup::Inconclusive,
-                    false => SessionLookup::Session(Box::new(entry.aged_to(now))),
+                return if entry.reply_taken {
+                    SessionLookup::Inconclusive
+                } else {
+                    SessionLookup::Session(Box::new(entry.aged_to(now)))
                 };
             }
         }

@@ -188,7 +188,7 @@ impl Slab {
             }
         }
         self.header(header::HIGH_WATER)
-            .fetch_update(Ordering::AcqRel, Ordering::Relaxed, |n| {
+            .try_update(Ordering::AcqRel, Ordering::Relaxed, |n| {
                 (n < u64::from(self.capacity)).then(|| n + 1)
             })
             .ok()

@@ -12,7 +12,7 @@ use crate::tables::CLASS_PORTS;
 #[test]
 fn lookup_finds_session_by_either_key() {
     let (table, _handle) = table(4);
-    let slot = table.open(new_session(1, 1, OPENED), 50).unwrap();
+    let slot = table.opener().open(new_session(1, 1, OPENED), 50).unwrap();
     assert_eq!(lookup_slot(&table, &key(1)), Some((slot, Side::Client)));
     assert_eq!(lookup_slot(&table, &reply(1)), Some((slot, Side::Backend)));
     assert_eq!(lookup_slot(&table, &key(2)), None);
@@ -45,37 +45,37 @@ fn lookup_finds_session_by_either_key() {
 #[test]
 fn open_with_key_in_use_fails_without_side_effects() {
     let (table, _handle) = table(8);
-    let slot = table.open(new_session(1, 1, OPENED), 0).unwrap();
-    assert_eq!(table.open(new_session(1, 2, OPENED), 0), Err(OpenError::Exists(slot)));
-    assert_eq!(table.open(new_session(2, 1, OPENED), 0), Err(OpenError::ReplyTaken));
+    let slot = table.opener().open(new_session(1, 1, OPENED), 0).unwrap();
+    assert_eq!(table.opener().open(new_session(1, 2, OPENED), 0), Err(OpenError::Exists(slot)));
+    assert_eq!(table.opener().open(new_session(2, 1, OPENED), 0), Err(OpenError::ReplyTaken));
     assert_eq!(lookup_slot(&table, &reply(2)), None);
     assert_eq!(lookup_slot(&table, &key(2)), None);
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.half_open, stats.unreplicated), (1, 1, 1));
-    assert_eq!(table.class_used(&reply(1)), 1);
-    assert_eq!(table.class_used(&reply(2)), 0);
+    assert_eq!(table.room().class_used(&reply(1)), 1);
+    assert_eq!(table.room().class_used(&reply(2)), 0);
 }
 
 #[test]
 fn freeing_session_releases_its_local_port() {
     let (table, _handle) = table(8);
-    let slot = table.open(new_session(1, 1, OPENED), 0).unwrap();
-    assert!(!table.remove(slot, &key(2)), "the key belongs to another session");
-    assert!(table.remove(slot, &key(1)));
-    assert!(!table.remove(slot, &key(1)));
-    assert_eq!(table.class_used(&reply(1)), 0);
-    assert!(table.open(new_session(2, 1, OPENED), 0).is_ok());
+    let slot = table.opener().open(new_session(1, 1, OPENED), 0).unwrap();
+    assert!(!table.removal().remove(slot, &key(2)), "the key belongs to another session");
+    assert!(table.removal().remove(slot, &key(1)));
+    assert!(!table.removal().remove(slot, &key(1)));
+    assert_eq!(table.room().class_used(&reply(1)), 0);
+    assert!(table.opener().open(new_session(2, 1, OPENED), 0).is_ok());
 }
 
 #[test]
 fn full_table_reuses_freed_slot_after_quiescence() {
     let (table, handle) = table(2);
-    let slot = table.open(new_session(1, 1, established()), 0).unwrap();
-    table.open(new_session(2, 2, established()), 0).unwrap();
-    assert_eq!(table.open(new_session(3, 3, OPENED), 0), Err(OpenError::Full));
-    assert!(table.remove(slot, &key(1)));
+    let slot = table.opener().open(new_session(1, 1, established()), 0).unwrap();
+    table.opener().open(new_session(2, 2, established()), 0).unwrap();
+    assert_eq!(table.opener().open(new_session(3, 3, OPENED), 0), Err(OpenError::Full));
+    assert!(table.removal().remove(slot, &key(1)));
     assert_eq!(
-        table.open(new_session(3, 3, OPENED), 0),
+        table.opener().open(new_session(3, 3, OPENED), 0),
         Err(OpenError::Full),
         "the worker may still hold the slot"
     );
@@ -83,7 +83,7 @@ fn full_table_reuses_freed_slot_after_quiescence() {
     assert_eq!(table.session(slot).key(), key(1));
     assert!(table.verify(slot, Side::Client, &key(1)).is_none());
     handle.quiescent();
-    assert_eq!(table.open(new_session(3, 3, OPENED), 0), Ok(slot));
+    assert_eq!(table.opener().open(new_session(3, 3, OPENED), 0), Ok(slot));
     assert_eq!(table.stats().full, 2);
     assert_eq!(table.stats().half_open, 1);
 }
@@ -92,17 +92,18 @@ fn full_table_reuses_freed_slot_after_quiescence() {
 fn half_open_sessions_have_their_own_limit() {
     let table = std::sync::Arc::new(SessionTable::seeded(100, 3, ME, 1, 1));
     let _handle = table.register_worker();
-    let slots: Vec<_> = (0..3).map(|n| table.open(new_session(n, n, OPENED), 0).unwrap()).collect();
-    assert!(table.open(new_session(8, 8, established()), 0).is_ok());
+    let slots: Vec<_> =
+        (0..3).map(|n| table.opener().open(new_session(n, n, OPENED), 0).unwrap()).collect();
+    assert!(table.opener().open(new_session(8, 8, established()), 0).is_ok());
     table.session(slots[0]).set_flags(established());
     table.session(slots[0]).set_flags(established());
     assert_eq!(table.stats().half_open, 2);
-    assert!(table.open(new_session(9, 9, OPENED), 0).is_ok());
+    assert!(table.opener().open(new_session(9, 9, OPENED), 0).is_ok());
     assert_eq!((table.stats().half_open, table.stats().half_open_evicted), (3, 0));
     // A reset session still counts as half-open. Otherwise a SYN followed by a RST would bypass the limit.
     table.session(slots[1]).set_flags(SessionFlags::RESET);
     assert_eq!(table.stats().half_open, 3);
-    table.remove(slots[1], &key(1));
+    table.removal().remove(slots[1], &key(1));
     assert_eq!(table.stats().half_open, 2);
 }
 
@@ -111,29 +112,30 @@ fn half_open_sessions_get_a_quarter_of_a_port_class() {
     let (table, _handle) = table(2_000);
     let quarter = CLASS_PORTS / 4;
     let local = |n: u32| n * 64;
-    let slots: Vec<_> =
-        (0..quarter).map(|n| table.open(new_session(n, local(n), OPENED), 0).unwrap()).collect();
+    let slots: Vec<_> = (0..quarter)
+        .map(|n| table.opener().open(new_session(n, local(n), OPENED), 0).unwrap())
+        .collect();
     let next = || new_session(1_000, local(1_000), OPENED);
     assert!(
-        table.open(new_session(1_001, 1, OPENED), 0).is_ok(),
+        table.opener().open(new_session(1_001, 1, OPENED), 0).is_ok(),
         "another port class has its own limit"
     );
-    assert!(table.open(new_session(1_002, local(900), established()), 0).is_ok());
+    assert!(table.opener().open(new_session(1_002, local(900), established()), 0).is_ok());
     table.session(slots[5]).set_flags(established());
-    assert!(table.open(next(), 0).is_ok());
-    assert_eq!(table.class_used(&reply(0)), quarter + 2);
+    assert!(table.opener().open(next(), 0).is_ok());
+    assert_eq!(table.room().class_used(&reply(0)), quarter + 2);
     assert_eq!(table.stats().half_open_evicted, 0);
-    assert!(table.open(new_session(1_003, local(901), OPENED), 0).is_ok());
-    assert_eq!(table.class_used(&reply(0)), quarter + 2, "one session was evicted");
+    assert!(table.opener().open(new_session(1_003, local(901), OPENED), 0).is_ok());
+    assert_eq!(table.room().class_used(&reply(0)), quarter + 2, "one session was evicted");
 }
 
 #[test]
 fn syn_on_closing_session_opens_newer_incarnation() {
     let (table, _handle) = table(8);
-    let old = table.open(new_session(1, 1, established()), 0).unwrap();
+    let old = table.opener().open(new_session(1, 1, established()), 0).unwrap();
     table.session(old).set_flags(SessionFlags::RESET);
     let reopened = NewSession { replaces: Some(old), stamp: 5, ..new_session(1, 2, OPENED) };
-    let new = table.open(reopened, 10).unwrap();
+    let new = table.opener().open(reopened, 10).unwrap();
     assert_eq!(lookup_slot(&table, &key(1)), Some((new, Side::Client)));
     assert!(table.session(new).incarnation() > table.session(old).incarnation());
     assert_eq!(lookup_slot(&table, &reply(1)), None, "a reset leaves no TIME_WAIT");
@@ -157,13 +159,13 @@ fn retried_replacement_still_gets_newer_incarnation() {
     for locked_key in [reply(local), key(1)] {
         // While the read lock is held, the index entries can be looked up but not changed.
         let held = table.l2.hold_read_lock(&packed(locked_key));
-        assert_eq!(table.open(reopened(), 10), Err(OpenError::Contended));
+        assert_eq!(table.opener().open(reopened(), 10), Err(OpenError::Contended));
         drop(held);
         assert_eq!(lookup_slot(&table, &key(1)), Some((old, Side::Client)));
         assert_eq!(lookup_slot(&table, &reply(local)), None);
         assert_eq!((table.sessions(), table.stats().half_open), (1, 0));
     }
-    let new = table.open(reopened(), 10).unwrap();
+    let new = table.opener().open(reopened(), 10).unwrap();
     assert_eq!(lookup_slot(&table, &key(1)), Some((new, Side::Client)));
     assert_eq!(lookup_slot(&table, &reply(1)), None);
     assert!(table.session(new).incarnation() > remote.incarnation);
@@ -173,38 +175,38 @@ fn retried_replacement_still_gets_newer_incarnation() {
 #[test]
 fn contended_open_fails_without_leaking() {
     let (table, _handle) = table(2);
-    let old = table.open(new_session(1, 1, established()), 0).unwrap();
+    let old = table.opener().open(new_session(1, 1, established()), 0).unwrap();
     table.session(old).set_flags(SessionFlags::RESET);
     for held in [key(1), reply(2)] {
         let held = table.l2.hold_write_lock(&PackedKey::new(&held));
         let reopened = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
-        assert_eq!(table.open(reopened, 10), Err(OpenError::Contended));
+        assert_eq!(table.opener().open(reopened, 10), Err(OpenError::Contended));
         drop(held);
         assert_eq!(lookup_slot(&table, &key(1)), Some((old, Side::Client)));
     }
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.half_open, stats.freed), (1, 0, 0));
     let reopened = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
-    assert!(table.open(reopened, 10).is_ok(), "the second slot was not leaked");
+    assert!(table.opener().open(reopened, 10).is_ok(), "the second slot was not leaked");
 }
 
 #[test]
 fn port_stays_reserved_if_backend_closed_first() {
     let (table, _handle) = table(8);
-    let old = table.open(new_session(1, 1, established()), 0).unwrap();
+    let old = table.opener().open(new_session(1, 1, established()), 0).unwrap();
     let fins = SessionFlags::CLIENT_FIN
         .with(SessionFlags::BACKEND_FIN)
         .with(SessionFlags::BACKEND_CLOSED_FIRST);
     table.session(old).set_flags(fins);
     let reopened = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
-    let new = table.open(reopened, 10).unwrap();
+    let new = table.opener().open(reopened, 10).unwrap();
     assert_eq!(lookup_slot(&table, &key(1)), Some((new, Side::Client)));
     assert_eq!(lookup_slot(&table, &reply(1)), Some((old, Side::Backend)));
     assert!(
         table.verify(old, Side::Client, &key(1)).is_none(),
         "the old session must no longer match the client key"
     );
-    assert_eq!(table.open(new_session(3, 1, OPENED), 10), Err(OpenError::ReplyTaken));
+    assert_eq!(table.opener().open(new_session(3, 1, OPENED), 10), Err(OpenError::ReplyTaken));
 }
 
 #[test]
@@ -216,8 +218,9 @@ fn flow_cache_drops_entries_of_freed_sessions() {
         cache.lookup_batch(&table, keys, &mut out);
         out
     };
-    let slots: Vec<_> =
-        (0..50).map(|n| table.open(new_session(n, n, established()), 0).unwrap()).collect();
+    let slots: Vec<_> = (0..50)
+        .map(|n| table.opener().open(new_session(n, n, established()), 0).unwrap())
+        .collect();
     let keys: Vec<FlowKey> = (0..50).flat_map(|n| [key(n), reply(n)]).collect();
     assert!(lookup(&mut cache, &keys).iter().all(Option::is_none));
     for (n, slot) in slots.iter().enumerate() {
@@ -232,12 +235,12 @@ fn flow_cache_drops_entries_of_freed_sessions() {
     }
     assert!(all.iter().flatten().count() >= 95);
     // Reuse a slot. The old session's cache entries must not match the new session in that slot.
-    table.remove(slots[0], &key(0));
+    table.removal().remove(slots[0], &key(0));
     // The first `reclaim` only starts waiting for the worker. The second finds that the worker has been quiescent.
     assert_eq!(table.reclaim(64), 0);
     handle.quiescent();
     assert_eq!(table.reclaim(64), 1);
-    let reused = table.open(new_session(99, 99, OPENED), 0).unwrap();
+    let reused = table.opener().open(new_session(99, 99, OPENED), 0).unwrap();
     assert_eq!(reused, slots[0]);
     assert_eq!(lookup(&mut cache, &[key(0), reply(0)]), [None, None]);
     assert!(cache.stats().stale > 0);
@@ -248,16 +251,16 @@ fn flow_cache_drops_entries_of_freed_sessions() {
 fn sessions_can_be_listed_and_removed() {
     let (table, _handle) = table(8);
     for n in 0..4 {
-        table.open(new_session(n, n, established()), 0).unwrap();
+        table.opener().open(new_session(n, n, established()), 0).unwrap();
     }
     let mut seen = 0;
-    table.for_each(5, |described, replicated| {
+    table.inspection().for_each(5, |described, replicated| {
         assert!(!replicated);
         assert_eq!(described.created_age_ms, 5);
         seen += 1;
     });
     assert_eq!(seen, 4);
-    assert_eq!(table.remove_where(|session| session.key() == key(2)), 1);
+    assert_eq!(table.removal().remove_where(|session| session.key() == key(2)), 1);
     assert_eq!(lookup_slot(&table, &key(2)), None);
     assert_eq!(table.stats().sessions, 3);
 }
@@ -266,13 +269,13 @@ fn sessions_can_be_listed_and_removed() {
 #[test]
 fn reused_slot_reports_no_stale_sequence_numbers() {
     let (table, handle) = table(2);
-    let before = table.open(new_session(1, 1, established()), 0).unwrap();
-    table.open(new_session(2, 2, established()), 0).unwrap();
+    let before = table.opener().open(new_session(1, 1, established()), 0).unwrap();
+    table.opener().open(new_session(2, 2, established()), 0).unwrap();
     table.session(before).touch(Side::Backend, 10, 501, 101);
-    assert!(table.remove(before, &key(1)));
-    assert_eq!(table.open(new_session(3, 3, OPENED), 20), Err(OpenError::Full));
+    assert!(table.removal().remove(before, &key(1)));
+    assert_eq!(table.opener().open(new_session(3, 3, OPENED), 20), Err(OpenError::Full));
     handle.quiescent();
-    let slot = table.open(new_session(3, 3, OPENED), 20).unwrap();
+    let slot = table.opener().open(new_session(3, 3, OPENED), 20).unwrap();
     assert_eq!(slot, before);
     let described = table.session(slot).describe(30);
     assert_eq!(
@@ -285,7 +288,7 @@ fn reused_slot_reports_no_stale_sequence_numbers() {
 #[test]
 fn probe_age_merges_close_probes_and_tolerates_clock_skew() {
     let (table, _handle) = table(4);
-    let slot = table.open(new_session(1, 1, OPENED), 0).unwrap();
+    let slot = table.opener().open(new_session(1, 1, OPENED), 0).unwrap();
     let session = table.session(slot);
     let since = |now| [false, true].map(|twice| session.undenied_probe_age_ms(twice, now));
     assert_eq!(since(9_000), [None, None]);

@@ -6,6 +6,7 @@ use holdfast_schema::session::{SessionLookup, SessionSink};
 use super::sweep::{Bench, NO_QUORUM, STEADY};
 use super::*;
 use crate::session::SweepPolicy;
+use crate::tables::fixture;
 
 const OWNER_SILENT: SweepPolicy<'static> = SweepPolicy { departed: &[OTHER], ..NO_QUORUM };
 const BATCH: BatchId = BatchId { director: OTHER, boot: 1, number: 5 };
@@ -58,7 +59,7 @@ fn copy_does_not_affect_local_sessions() {
     let mut bench = witness(established());
     assert_eq!(bench.pass(5_000, SweepPolicy { flush: true, ..STEADY }), []);
     assert_eq!(bench.table.find(&key(1)), SessionLookup::NotFound);
-    assert_eq!((bench.table.unreplicated(), bench.table.stats().pass.established), (0, 0));
+    assert_eq!((bench.table.flush().unreplicated(), bench.table.stats().pass.established), (0, 0));
     bench.open(1, OPENED, 5_000);
     assert!(has_copy(&bench, 1));
 }
@@ -112,6 +113,21 @@ fn completed_resync_ends_omitted_copy() {
     bench.table.set_resyncs(vec![OWN, BatchId { number: 6, ..BATCH }]);
     bench.pass(40_000, STEADY);
     assert_eq!(bench.table.sessions(), 0);
+}
+
+#[test]
+fn omitted_copy_of_lost_owner_is_probed_instead_of_proposed() {
+    for resyncs in [vec![OWN], vec![OWN, BatchId { boot: 2, ..BATCH }]] {
+        let mut bench = witness(established());
+        bench.table.set_resyncs(vec![OWN, BatchId { number: 6, ..BATCH }]);
+        bench.table.set_resyncs(resyncs);
+        for now in [10, 20, 2_010] {
+            assert_eq!(bench.creates(now, STEADY), []);
+        }
+        assert_eq!(bench.sweeper.take_probes().count(), 1);
+        let pass = bench.table.stats().pass;
+        assert_eq!((pass.established, pass.expiring), (0, 1));
+    }
 }
 
 #[test]
@@ -178,4 +194,18 @@ fn syn_flood_evicts_only_older_forgeable_tcp_copies() {
     (3..100).for_each(|n| register(&bench.table, &young(n, OPENED)));
     assert!((1..100).filter(|n| has_copy(&bench, *n)).eq([1].into_iter().chain(85..100)));
     assert_eq!(bench.table.copy(&udp.key).map(|copy| copy.record), Some(udp));
+}
+
+#[test]
+fn omitted_copy_of_lost_owner_ends_in_a_larger_cluster() {
+    let mut bench = witness(established());
+    let mut cluster = fixture::cluster(&[1, 1]);
+    cluster.members.insert(DirectorId(3), fixture::member(3));
+    bench.forwarding = fixture::tables(&cluster, ME.0);
+    bench.table.set_resyncs(vec![OWN, BatchId { number: 6, ..BATCH }]);
+    bench.table.set_resyncs(vec![OWN]);
+    for now in [10, 60_000] {
+        assert_eq!(bench.creates(now, STEADY), []);
+    }
+    assert_eq!((has_copy(&bench, 1), bench.table.stats().pass.expiring), (false, 0));
 }

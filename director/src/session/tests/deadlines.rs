@@ -7,13 +7,13 @@ use holdfast_schema::cluster::GroupId;
 use holdfast_schema::session::{SessionChange, SessionSink};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::super::{PassCounts, Probe, SweepPolicy, SweepProgress, Sweeper};
 use super::sweep::{Bench, FLUSH, NO_QUORUM, OTHER_GONE, STEADY};
 use super::*;
+use crate::session::state::Transition;
 use crate::session::storage::record::word;
-use crate::session::transition::Transition;
 use crate::tables::{ForwardingTables, Lease, Leases, TableInputs, fixture};
 
 const THIRD: DirectorId = DirectorId(3);
@@ -28,7 +28,8 @@ enum Fault {
 }
 
 fn forwarding(fault: Fault, now_ms: u64) -> ForwardingTables {
-    let (mut cluster, mut leases) = (fixture::cluster(&[1, 1, 1]), Leases::new());
+    let mut cluster = fixture::cluster(&[1, 1, 1]);
+    let mut leases = Leases::new();
     cluster.listeners.get_mut("http").unwrap().spec.options.reset_dead_after_ms = Some(1_500);
     let group = cluster.groups.get_mut("web").unwrap();
     match fault {
@@ -65,8 +66,8 @@ fn random_event(table: &SessionTable, rng: &mut SmallRng, now_ms: u64) {
         let remote = SessionRecord { backend, idle_timeout_ms, owner, ..record(n, n, 1, flags) };
         return match rng.random_range(0..4) {
             0 => table.created(&remote),
-            1 => _ = table.install(&remote, now_ms),
-            _ => _ = table.open(local, now_ms),
+            1 => _ = table.remote().install(&remote, now_ms),
+            _ => _ = table.opener().open(local, now_ms),
         };
     };
     let session = table.session(slot);
@@ -75,9 +76,9 @@ fn random_event(table: &SessionTable, rng: &mut SmallRng, now_ms: u64) {
         2 => session.set_flags(SessionFlags::RESET),
         3 => session.replicate_soon(),
         4 => table.expired(&key(n), &session.incarnation()),
-        5 => _ = table.remove(slot, &key(n)),
+        5 => _ = table.removal().remove(slot, &key(n)),
         6 => table.set_owner(session.record, owner, 1),
-        7 => table.propose_again(session.record),
+        7 => table.expiry().propose_again(session.record),
         8 => _ = session.record.mark_in_fast_lane(None),
         9 => _ = table.apply_transition(session.record, Transition::Tentative),
         10 => table.mark_due(session.record),
@@ -91,10 +92,15 @@ type Outcome = (Vec<(ShardId, SessionChange)>, Vec<Probe>, PassCounts, Vec<[u64;
 /// Runs sweep steps with random events between them. Returns the outcome of each step, and the number of slots that the
 /// sweep visited.
 fn run(seed: u64, scans_all: bool) -> (Vec<Outcome>, usize) {
-    let (mut bench, mut rng) = (Bench::new(), SmallRng::seed_from_u64(seed));
-    let (mut now_ms, mut policy, mut visited) = (10_000, STEADY, 0);
+    let mut bench = Bench::new();
+    let mut rng = SmallRng::seed_from_u64(seed);
+    let mut now_ms = 10_000;
+    let mut policy = STEADY;
+    let mut visited = 0;
     let step = |_| {
-        let (table, worker, sweeper) = (&bench.table, &bench.worker, &mut bench.sweeper);
+        let table = &bench.table;
+        let worker = &bench.worker;
+        let sweeper = &mut bench.sweeper;
         now_ms += rng.random_range(0..300);
         table.tick(now_ms);
         (0..rng.random_range(0..5)).for_each(|_| random_event(table, &mut rng, now_ms));
@@ -118,7 +124,8 @@ fn run(seed: u64, scans_all: bool) -> (Vec<Outcome>, usize) {
             sweeper.make_all_due();
         }
         worker.quiescent();
-        let (budget, mut changes) = (rng.random_range(0..200), Vec::new());
+        let budget = rng.random_range(0..200);
+        let mut changes = Vec::new();
         let progress =
             sweeper.step(table, &bench.forwarding, now_ms, &policy, budget, &mut changes);
         assert!(!scans_all || progress.visited == progress.scanned);
@@ -140,7 +147,8 @@ fn run(seed: u64, scans_all: bool) -> (Vec<Outcome>, usize) {
 #[test]
 fn deadlines_give_same_results_as_full_scan() {
     for seed in 0..20 {
-        let ((actual, visited), (expected, scanned)) = (run(seed, false), run(seed, true));
+        let (actual, visited) = run(seed, false);
+        let (expected, scanned) = run(seed, true);
         for (step, (actual, expected)) in actual.iter().zip(&expected).enumerate() {
             assert_eq!(actual, expected, "seed {seed}, step {step}");
         }
@@ -191,8 +199,10 @@ fn record_published_after_visit_is_visited_again() {
 fn changes_during_passes_are_not_missed() {
     const SESSIONS: u32 = 20_000;
     let (table, _worker) = table(SESSIONS);
-    let (mut sweeper, tables) = (Sweeper::new(&table), forwarding(Fault::None, 0));
-    let (done, mut changes) = (AtomicBool::new(false), Vec::new());
+    let mut sweeper = Sweeper::new(&table);
+    let tables = forwarding(Fault::None, 0);
+    let done = AtomicBool::new(false);
+    let mut changes = Vec::new();
     let mut pass = || sweeper.step(&table, &tables, 3_000, &STEADY, 1 << 20, &mut changes);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -200,7 +210,7 @@ fn changes_during_passes_are_not_missed() {
                 pass();
             }
         });
-        let slots = (0..SESSIONS).flat_map(|n| table.open(new_session(n, n, OPENED), 0));
+        let slots = (0..SESSIONS).flat_map(|n| table.opener().open(new_session(n, n, OPENED), 0));
         slots.for_each(|slot| table.session(slot).set_flags(established()));
         done.store(true, Ordering::Relaxed);
     });

@@ -2,7 +2,7 @@
 
 use holdfast_schema::session::{SessionFlags, SessionSink};
 
-use super::super::transition::Transition;
+use super::super::state::Transition;
 use super::super::{SweepPolicy, YoungScan};
 use super::sweep::{Bench, FLUSH, NO_QUORUM, STEADY};
 use super::*;
@@ -13,25 +13,29 @@ fn flush_waits_only_for_earlier_sessions() {
     bench.open(1, OPENED, 100);
     bench.open(2, established(), 200);
     let table = bench.table.clone();
-    assert_eq!(table.unreplicated_before(100), 0);
-    assert_eq!(table.unreplicated_before(101), 1);
-    assert_eq!(table.unreplicated_before(201), 2);
+    assert_eq!(table.flush().unreplicated_before(100), 0);
+    assert_eq!(table.flush().unreplicated_before(101), 1);
+    assert_eq!(table.flush().unreplicated_before(201), 2);
     let creates = bench.creates(300, FLUSH);
     table.created(&creates[0]);
-    assert_eq!(table.unreplicated_before(300), 1);
+    assert_eq!(table.flush().unreplicated_before(300), 1);
     table.created(&creates[1]);
-    assert_eq!(table.unreplicated_before(300), 0);
+    assert_eq!(table.flush().unreplicated_before(300), 0);
 }
 
 #[test]
 fn drain_does_not_wait_for_fetched_sessions() {
     let mut bench = Bench::new();
     bench.open(1, established(), 100);
-    let (table, creates) = (bench.table.clone(), bench.creates(300, FLUSH));
-    table.install(&record(2, 2, 5, established()), 200).unwrap();
-    assert!(table.owns_unreplicated_before(300));
+    let table = bench.table.clone();
+    let creates = bench.creates(300, FLUSH);
+    table.remote().install(&record(2, 2, 5, established()), 200).unwrap();
+    assert!(table.flush().owns_unreplicated_before(300));
     table.created(&creates[0]);
-    assert_eq!((table.owns_unreplicated_before(300), table.unreplicated_before(300)), (false, 1));
+    assert_eq!(
+        (table.flush().owns_unreplicated_before(300), table.flush().unreplicated_before(300)),
+        (false, 1)
+    );
 }
 
 #[test]
@@ -58,12 +62,19 @@ fn flush_waits_until_handshake_state_is_stored() {
         let session = table.session(slot);
         let creates = bench.creates(opened_at + 1, FLUSH);
         table.created(&creates[0]);
-        assert_eq!(table.unreplicated_before(opened_at + 100), 0);
+        assert_eq!(table.flush().unreplicated_before(opened_at + 100), 0);
         session.set_flags(after);
         let no_quorum = SweepPolicy { flush: true, ..NO_QUORUM };
         assert_eq!(bench.pass(opened_at + 2, no_quorum), []);
-        assert_eq!((table.unreplicated(), table.unreplicated_before(opened_at + 100)), (0, 1));
-        assert_eq!(table.unreplicated_before(opened_at), 0, "the session did not exist yet");
+        assert_eq!(
+            (table.flush().unreplicated(), table.flush().unreplicated_before(opened_at + 100)),
+            (0, 1)
+        );
+        assert_eq!(
+            table.flush().unreplicated_before(opened_at),
+            0,
+            "the session did not exist yet"
+        );
         assert_eq!(
             bench.pass(opened_at + 11, STEADY),
             [],
@@ -72,17 +83,17 @@ fn flush_waits_until_handshake_state_is_stored() {
         let updates = bench.updates(opened_at + 12, FLUSH);
         assert_eq!((updates.len(), updates[0].flags), (1, after));
         assert_eq!(bench.pass(opened_at + 22, FLUSH), [], "the update was just proposed");
-        assert_eq!(table.unreplicated_before(opened_at + 100), 1);
+        assert_eq!(table.flush().unreplicated_before(opened_at + 100), 1);
         table.updated(&updates[0]);
-        assert_eq!(table.unreplicated_before(opened_at + 100), 0);
+        assert_eq!(table.flush().unreplicated_before(opened_at + 100), 0);
         assert_eq!(bench.pass(opened_at + 3_000, FLUSH), []);
         session.set_flags(SessionFlags::RESET);
         assert_eq!(
-            table.unreplicated_before(opened_at + 100),
+            table.flush().unreplicated_before(opened_at + 100),
             0,
             "a flush does not wait for a closed session"
         );
-        table.remove(slot, &key(n));
+        table.removal().remove(slot, &key(n));
     }
 }
 
@@ -94,26 +105,26 @@ fn unstored_handshake_is_registered_with_witnesses() {
     let slot = bench.open(1, OPENED, 0);
     let table = bench.table.clone();
     let session = table.session(slot);
-    assert!(table.young_record(slot, 1).is_some());
+    assert!(table.registrations().young_record(slot, 1).is_some());
     let creates = bench.creates(1, FLUSH);
     table.created(&creates[0]);
-    assert_eq!(table.young_record(slot, 2), None, "the store has the session");
+    assert_eq!(table.registrations().young_record(slot, 2), None, "the store has the session");
     for flag in [SessionFlags::BACKEND_ANSWERED, SessionFlags::ESTABLISHED] {
         session.set_flags(flag);
         let mut scanned = Vec::new();
         YoungScan::default().step(&table, 3, 256, 256, |young| scanned.push(young));
-        assert_eq!(scanned, [table.young_record(slot, 3).unwrap()]);
+        assert_eq!(scanned, [table.registrations().young_record(slot, 3).unwrap()]);
         assert_eq!(scanned[0].flags, session.flags());
         let updates = bench.updates(3, STEADY);
         table.updated(&updates[0]);
-        assert_eq!(table.young_record(slot, 4), None);
+        assert_eq!(table.registrations().young_record(slot, 4), None);
     }
     // This director does not register a session that another director owns.
     let remote = record(2, 2, 1_000, OPENED);
     table.created(&remote);
     let (slot, _) = lookup_slot(&table, &key(2)).unwrap();
     table.session(slot).set_flags(established());
-    assert_eq!(table.young_record(slot, 5), None);
+    assert_eq!(table.registrations().young_record(slot, 5), None);
 }
 
 /// The backend *denies* a connection by resetting it. After the session's owner (the director that forwards the
@@ -124,22 +135,26 @@ fn backend_denial_is_registered_even_by_non_owner() {
     let bench = Bench::new();
     let table = bench.table.clone();
     let remote = record(1, 1, 1_000, OPENED);
-    let slot = table.install(&remote, 0).unwrap();
-    assert_eq!(table.young_record(slot, 1), None, "only the owner registers the session");
+    let slot = table.remote().install(&remote, 0).unwrap();
+    assert_eq!(
+        table.registrations().young_record(slot, 1),
+        None,
+        "only the owner registers the session"
+    );
     table.session(slot).set_flags(SessionFlags::DENIED);
     let mut scanned = Vec::new();
     YoungScan::default().step(&table, 2, 256, 256, |young| scanned.push(young));
-    assert_eq!(scanned, [table.young_record(slot, 2).unwrap()]);
+    assert_eq!(scanned, [table.registrations().young_record(slot, 2).unwrap()]);
     assert_eq!((scanned[0].owner, scanned[0].flags), (OTHER, OPENED.with(SessionFlags::DENIED)));
     // Even if the store has the session, the witnesses learn of the denial first.
     table.created(&remote);
-    assert!(table.young_record(slot, 3).is_some());
+    assert!(table.registrations().young_record(slot, 3).is_some());
     table.created(&scanned[0]);
-    assert_eq!(table.young_record(slot, 4), None, "the store has the denial");
+    assert_eq!(table.registrations().young_record(slot, 4), None, "the store has the denial");
     let established = record(2, 2, 1_000, established().with(SessionFlags::DENIED));
-    let slot = table.install(&established, 0).unwrap();
+    let slot = table.remote().install(&established, 0).unwrap();
     assert_eq!(
-        table.young_record(slot, 5),
+        table.registrations().young_record(slot, 5),
         None,
         "a denial is irrelevant to an established session"
     );

@@ -23,18 +23,18 @@ fn without_backend_2() -> Arc<ConfiguredIds> {
 /// Opens the session of flow `n` with this backend.
 fn open(table: &SessionTable, n: u32, backend: u32) -> Result<Slot, OpenError> {
     let backend = BackendId(backend);
-    table.open(NewSession { backend, ..new_session(n, n, OPENED) }, 0)
+    table.opener().open(NewSession { backend, ..new_session(n, n, OPENED) }, 0)
 }
 
 #[test]
 fn removing_a_backend_ends_its_sessions() {
     let (table, handle) = table(8);
-    assert_eq!(table.configure(&configured(|_| {})), 0);
+    assert_eq!(table.removal().configure(&configured(|_| {})), 0);
     for backend in 1..4 {
         open(&table, backend, backend).unwrap();
     }
     table.created(&record(5, 5, 1, established())); // a stored session of backend 2
-    assert_eq!(table.configure(&without_backend_2()), 2);
+    assert_eq!(table.removal().configure(&without_backend_2()), 2);
     for n in [2, 5] {
         assert_eq!((lookup_slot(&table, &key(n)), lookup_slot(&table, &reply(n))), (None, None));
         assert_eq!(
@@ -48,8 +48,8 @@ fn removing_a_backend_ends_its_sessions() {
     }
     let stats = table.stats();
     assert_eq!((stats.sessions, stats.removed, stats.unreplicated, stats.half_open), (2, 2, 2, 2));
-    assert_eq!(table.class_used(&reply(2)), 0);
-    assert_eq!(table.configure(&without_backend_2()), 0);
+    assert_eq!(table.room().class_used(&reply(2)), 0);
+    assert_eq!(table.removal().configure(&without_backend_2()), 0);
     // The slots can be reused.
     handle.quiescent();
     table.reclaim(8);
@@ -65,8 +65,8 @@ fn removing_a_listener_ends_its_sessions() {
     let (table, _handle) = table(8);
     open(&table, 1, 1).unwrap();
     let other = NewSession { listener: ListenerId(2), ..new_session(2, 2, OPENED) };
-    table.open(other, 0).unwrap();
-    assert_eq!(table.configure(&configured(|cluster| cluster.listeners.clear())), 1);
+    table.opener().open(other, 0).unwrap();
+    assert_eq!(table.removal().configure(&configured(|cluster| cluster.listeners.clear())), 1);
     assert_eq!(lookup_slot(&table, &key(1)), None);
     assert!(
         lookup_slot(&table, &key(2)).is_some(),
@@ -77,18 +77,18 @@ fn removing_a_listener_ends_its_sessions() {
 #[test]
 fn remote_records_of_removed_backend_are_rejected() {
     let (table, _handle) = table(8);
-    table.configure(&without_backend_2());
+    table.removal().configure(&without_backend_2());
     let remote = record(1, 1, 1_000, established());
-    assert_eq!(table.install(&remote, 0), Err(OpenError::Removed));
+    assert_eq!(table.remote().install(&remote, 0), Err(OpenError::Removed));
     table.created(&remote);
-    table.retry_refused();
+    table.remote().retry_refused();
     assert_eq!(
         (lookup_slot(&table, &remote.key), table.find(&remote.key)),
         (None, SessionLookup::NotFound)
     );
     // A session of a backend that is newer than this director's configuration is accepted.
     let newer = SessionRecord { backend: BackendId(4), ..record(2, 2, 1_000, established()) };
-    assert!(table.install(&newer, 0).is_ok());
+    assert!(table.remote().install(&newer, 0).is_ok());
     assert_eq!(table.stats().sessions, 1);
 }
 
@@ -104,7 +104,7 @@ fn removal_also_discards_refused_records() {
     table.created(&kept);
     assert!(table.find(&key(100)).session().is_some());
     assert_eq!(
-        table.configure(&without_backend_2()),
+        table.removal().configure(&without_backend_2()),
         0,
         "the refused records were not in the table"
     );
@@ -117,11 +117,11 @@ fn removal_also_discards_refused_records() {
 #[test]
 fn open_with_outdated_tables_is_rejected() {
     let (table, handle) = table(2);
-    table.configure(&without_backend_2());
+    table.removal().configure(&without_backend_2());
     for n in 0..8 {
         assert_eq!(open(&table, n, 2), Err(OpenError::Removed));
         assert_eq!((lookup_slot(&table, &key(n)), lookup_slot(&table, &reply(n))), (None, None));
-        assert_eq!(table.class_used(&reply(n)), 0);
+        assert_eq!(table.room().class_used(&reply(n)), 0);
         handle.quiescent();
         table.reclaim(8);
         handle.quiescent();
@@ -139,11 +139,11 @@ fn worker_does_not_block_during_forced_removal() {
     let lock_guard = table.configured.write();
     assert_eq!(open(&table, 1, 1), Err(OpenError::Contended));
     let remote = record(2, 2, 1_000, established());
-    assert_eq!(table.install(&remote, 0), Err(OpenError::Contended));
+    assert_eq!(table.remote().install(&remote, 0), Err(OpenError::Contended));
     drop(lock_guard);
     let stats = table.stats();
-    assert_eq!((stats.sessions, stats.half_open, table.class_used(&reply(1))), (0, 0, 0));
-    assert!(open(&table, 1, 1).is_ok() && table.install(&remote, 0).is_ok());
+    assert_eq!((stats.sessions, stats.half_open, table.room().class_used(&reply(1))), (0, 0, 0));
+    assert!(open(&table, 1, 1).is_ok() && table.remote().install(&remote, 0).is_ok());
 }
 
 #[test]
@@ -151,7 +151,7 @@ fn removal_ends_and_rejects_copies() {
     let (table, _handle) = table(8);
     copies::register(&table, &record(1, 1, 1_000, established()));
     assert_eq!(table.sessions(), 1);
-    table.configure(&without_backend_2());
+    table.removal().configure(&without_backend_2());
     copies::register(&table, &record(2, 2, 1_000, established()));
     assert_eq!(table.sessions(), 0);
 }

@@ -16,9 +16,10 @@ fn holds(bench: &mut Bench, now_ms: u64) -> Vec<bool> {
 
 #[test]
 fn close_of_a_fetched_session_reaches_the_store() {
-    let (mut bench, stored) = (Bench::new(), record(1, 1, 5, established()));
-    bench.table.set_stored_shards(ShardSet::NONE);
-    let session = bench.table.session(bench.table.install(&stored, 10_000).unwrap());
+    let mut bench = Bench::new();
+    let stored = record(1, 1, 5, established());
+    bench.table.shards().set_stored(ShardSet::NONE);
+    let session = bench.table.session(bench.table.remote().install(&stored, 10_000).unwrap());
     session.touch(Side::Client, 10_000, 11, 12);
     session.set_flags(SessionFlags::RESET);
     let attempts = [10_000, 10_500, 11_000].map(|now_ms| holds(&mut bench, now_ms));
@@ -31,8 +32,9 @@ fn close_of_a_fetched_session_reaches_the_store() {
 fn only_an_unused_copy_outside_its_shard_is_released() {
     for (shards, expected) in [(ShardSet::ALL, vec![]), (ShardSet::NONE, vec![false])] {
         // Use a LIP that belongs to no director, because a LIP's owner would keep its copy of the session.
-        let (mut bench, stored) = (Bench::new(), record(1, 20_000_000, 5, established()));
-        bench.table.set_stored_shards(shards);
+        let mut bench = Bench::new();
+        let stored = record(1, 20_000_000, 5, established());
+        bench.table.shards().set_stored(shards);
         bench.table.created(&stored);
         assert!(holds(&mut bench, 600_000).is_empty());
         assert_eq!(holds(&mut bench, 900_000), expected);
@@ -43,10 +45,14 @@ fn only_an_unused_copy_outside_its_shard_is_released() {
 fn released_copy_is_freed_unless_it_is_in_use() {
     let mut bench = Bench::new();
     let [unused, used] = [1, 2].map(|n| record(n, n, 5, established()));
-    [&unused, &used].into_iter().for_each(|record| bench.table.created(record));
+    for record in [&unused, &used] {
+        bench.table.created(record);
+    }
     let (slot, side) = lookup_slot(&bench.table, &used.key).unwrap();
     bench.table.session(slot).touch(side, 0, 11, 12);
-    [&unused, &used].into_iter().for_each(|r| bench.table.released(&r.key, &r.incarnation));
+    for r in [&unused, &used] {
+        bench.table.released(&r.key, &r.incarnation);
+    }
     assert_eq!(bench.table.sessions(), 1);
     assert_eq!(bench.creates(3_000, STEADY)[0].key, used.key);
 }

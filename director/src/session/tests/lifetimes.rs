@@ -22,7 +22,7 @@ fn half_open_sessions_time_out() {
     assert_eq!(bench.progress.freed, 0, "the retransmitted SYN restarted the timeout");
     bench.pass(limit + 1_000, STEADY);
     assert_eq!(bench.progress.freed, 1);
-    assert_eq!((table.stats().half_open, table.unreplicated()), (0, 0));
+    assert_eq!((table.stats().half_open, table.flush().unreplicated()), (0, 0));
     bench.worker.quiescent();
     assert_eq!(table.reclaim(10), 1, "the slot is reclaimed");
 }
@@ -63,7 +63,7 @@ fn oldest_finished_sessions_yield_slots_to_any_insertion() {
             match n % 3 {
                 0 => _ = bench.open(n, flags, now_ms),
                 1 => bench.table.created(&record(n, n, 1, flags)),
-                _ => _ = bench.table.install(&record(n, n, 1, flags), now_ms).unwrap(),
+                _ => _ = bench.table.remote().install(&record(n, n, 1, flags), now_ms).unwrap(),
             }
             bench.worker.quiescent();
         };
@@ -71,7 +71,7 @@ fn oldest_finished_sessions_yield_slots_to_any_insertion() {
             flows.for_each(|n| insert(&bench, n, closed(), now_ms));
             bench.pass(now_ms + 1_000, policy);
         }
-        assert_eq!((bench.table.sessions(), bench.table.live_sessions()), (240, 0));
+        assert_eq!((bench.table.sessions(), bench.table.room().live_sessions()), (240, 0));
         for n in 240..361 {
             insert(&bench, n, established(), 13_000);
             bench.table.reclaim(64);
@@ -96,9 +96,10 @@ fn unreported_close_yields_its_slot_last() {
 #[test]
 fn stale_finished_record_never_takes_back_its_port() {
     let bench = Bench::new();
-    let (old, new) = (record(1, 1, 1, closed()), record(2, 1, 2, OPENED));
+    let old = record(1, 1, 1, closed());
+    let new = record(2, 1, 2, OPENED);
     bench.table.created(&old);
-    bench.table.install(&new, 0).unwrap();
+    bench.table.remote().install(&new, 0).unwrap();
     bench.table.created(&old);
     assert_eq!(bench.table.find(&reply(1)).session().unwrap().key, new.key);
     assert!(bench.table.refused.lock_if_nonempty().is_none());
@@ -111,7 +112,7 @@ fn closed_dsr_session_stays_until_its_slot_is_needed() {
     let mut bench = Bench::new();
     for n in 0..250 {
         let new = NewSession { mode: ForwardingMode::DsrL2, ..new_session(n, n, closed()) };
-        bench.table.open(new, 0).unwrap();
+        bench.table.opener().open(new, 0).unwrap();
     }
     bench.pass(u64::from(TIME_WAIT_LINGER_MS) - 1, STEADY);
     assert_eq!(bench.table.sessions(), 240);
@@ -200,14 +201,14 @@ fn sessions_awaiting_quorum_are_evicted_for_new_sessions() {
         bench.open(n * 64, established(), 0);
     }
     bench.pass(2_000_001, NO_QUORUM);
-    assert_eq!(bench.table.class_used(&reply(64)), 503, "there is room");
+    assert_eq!(bench.table.room().class_used(&reply(64)), 503, "there is room");
     bench.open(504 * 64, established(), 2_000_000);
     // A connection is probed before it yields its port.
     for second in 1..=3 {
-        assert_eq!(bench.table.class_used(&reply(64)), 504);
+        assert_eq!(bench.table.room().class_used(&reply(64)), 504);
         bench.pass(2_000_001 + second * 1_000, NO_QUORUM);
     }
-    assert_eq!(bench.table.class_used(&reply(64)), 503);
+    assert_eq!(bench.table.room().class_used(&reply(64)), 503);
 
     // Half-open sessions approach their limit for the table in the first case, and for one port class in the second.
     for (step, sessions, limit) in [(1, 256, 128), (64, 4_096, 126)] {
@@ -233,7 +234,8 @@ fn session_lost_by_store_eventually_expires() {
     let mut bench = Bench::new();
     bench.replicated(1);
     let table = bench.table.clone();
-    let (limit, more) = (900_000, 600_000);
+    let limit = 900_000;
+    let more = 600_000;
     // When the quorum returns, the wait for the store starts again.
     bench.pass(10_000_000, NO_QUORUM);
     bench.pass(20_000_000, STEADY);
@@ -266,9 +268,13 @@ fn assert_only_other_is_proposed(
     assert_eq!(created(bench.creates(4_000, flush)), [key(other)]);
     let creates = bench.creates(5_000, STEADY);
     assert_eq!(creates.len(), 2);
-    creates.iter().for_each(|record| table.created(record));
+    for record in creates.iter() {
+        table.created(record);
+    }
     // Refreshes, without which the store would expire a session, are also proposed only to the available shard.
-    slots.iter().for_each(|slot| table.session(*slot).touch(Side::Client, 6_000, 1, 1));
+    for slot in slots.iter() {
+        table.session(*slot).touch(Side::Client, 6_000, 1, 1);
+    }
     let updates = bench.updates(300_000, policy);
     assert_eq!(updates.iter().map(|u| u.key).collect::<Vec<_>>(), [key(other)]);
     slots
@@ -301,10 +307,14 @@ fn shard_without_quorum_does_not_affect_others() {
     let ended = SessionFlags::CLIENT_FIN
         .with(SessionFlags::BACKEND_FIN)
         .with(SessionFlags::BACKEND_CLOSED_FIRST);
-    slots.iter().for_each(|slot| table.session(*slot).set_flags(ended));
+    for slot in slots.iter() {
+        table.session(*slot).set_flags(ended);
+    }
     let updates = bench.updates(301_000, STEADY);
     assert_eq!(updates.len(), 2);
-    updates.iter().for_each(|update| table.updated(update));
+    for update in updates.iter() {
+        table.updated(update);
+    }
     bench.pass(301_000 + 2 * u64::from(TIME_WAIT_LINGER_MS), policy);
     assert_eq!(bench.progress.freed, 1);
     assert!(

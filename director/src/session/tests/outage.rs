@@ -27,7 +27,7 @@ fn only_new_udp_flows_expire_during_an_outage() {
     bench.open(1, established(), 1);
     let mut flow = new_session(2, 2, established());
     (flow.key.protocol, flow.reply.protocol) = (Protocol::Udp, Protocol::Udp);
-    bench.table.open(flow, 1).unwrap();
+    bench.table.opener().open(flow, 1).unwrap();
     bench.pass(IDLE, NO_QUORUM);
     assert_eq!(counted(&bench), 2);
     assert_eq!(probes_from(&mut bench, IDLE + 1), [false; 3]);
@@ -60,6 +60,7 @@ fn replicated_session_yields_only_on_a_serving_director() {
             if is_serving {
                 bench
                     .table
+                    .opener()
                     .open(
                         NewSession {
                             idle_timeout_ms: 9_000_000,

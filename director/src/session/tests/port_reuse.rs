@@ -16,7 +16,14 @@ fn port_reuse_moves_both_keys_to_new_session_once_index_is_unlocked() {
     table.created(&remote);
     let (old, _) = lookup_slot(&table, &key(1)).unwrap();
     let reopen = || {
-        table.reopen(old, (table.session(old).backend(), table.session(old).mode()), ISN, 1_000, 60)
+        table.opener().reopen(
+            old,
+            table.session(old).backend(),
+            table.session(old).mode(),
+            ISN,
+            1_000,
+            60,
+        )
     };
     for held in [key(1), reply(1)] {
         let held = table.l2.hold_read_lock(&PackedKey::new(&held));
@@ -32,12 +39,12 @@ fn port_reuse_moves_both_keys_to_new_session_once_index_is_unlocked() {
     assert_eq!((session.mode(), session.backend()), (ForwardingMode::FullNat, remote.backend));
     assert_eq!(session.record.get(word::TIMES), pack(900_000, LISTENER_REPLICATE_AFTER));
     let stats = table.stats();
-    assert_eq!((stats.sessions, stats.half_open, table.class_used(&reply(1))), (1, 1, 1));
+    assert_eq!((stats.sessions, stats.half_open, table.room().class_used(&reply(1))), (1, 1, 1));
     assert_eq!(reopen(), Err(OpenError::Contended), "the old session is already replaced");
     // Only the new session remains, and removing it leaves nothing behind.
-    assert!(table.remove(new, &key(1)));
+    assert!(table.removal().remove(new, &key(1)));
     handle.quiescent();
     table.reclaim(8);
     let stats = table.stats();
-    assert_eq!((stats.sessions, stats.half_open, table.class_used(&reply(1))), (0, 0, 0));
+    assert_eq!((stats.sessions, stats.half_open, table.room().class_used(&reply(1))), (0, 0, 0));
 }

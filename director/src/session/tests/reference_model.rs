@@ -24,7 +24,9 @@ enum Op {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let (n, local, stamp) = (0..SPACE, 0..SPACE, 900u64..1_100);
+    let n = 0..SPACE;
+    let local = 0..SPACE;
+    let stamp = 900u64..1_100;
     prop_oneof![
         (n.clone(), local.clone(), any::<bool>(), any::<bool>())
             .prop_map(|(n, local, open, replace)| Op::Open { n, local, open, replace }),
@@ -125,7 +127,8 @@ impl Model {
             other.map(|n| self.sessions.remove(&n));
             detached_at.map(|at| self.detached.remove(at));
         }
-        let (incarnation, flags) = (remote.incarnation, remote.flags);
+        let incarnation = remote.incarnation;
+        let flags = remote.flags;
         let entry = Entry { local, incarnation, flags, is_local: false, acked, expiring: false };
         self.sessions.insert(n, entry);
     }
@@ -147,8 +150,9 @@ fn apply(table: &SessionTable, model: &mut Model, op: &Op) {
         Op::Open { n, local, open, replace } => {
             let old = lookup_slot(table, &key(n)).map(|(slot, _)| slot);
             let replaces = old.filter(|_| replace);
-            let outcome =
-                table.open(NewSession { replaces, ..new_session(n, local, flags(open)) }, 0);
+            let outcome = table
+                .opener()
+                .open(NewSession { replaces, ..new_session(n, local, flags(open)) }, 0);
             let expected = if model.occupant(local).is_some() || model.is_reserved(local) {
                 Err(OpenError::ReplyTaken)
             } else if let (Some(old), None) = (old, replaces) {
@@ -163,7 +167,8 @@ fn apply(table: &SessionTable, model: &mut Model, op: &Op) {
                     assert!(incarnation > older.incarnation);
                 }
                 model.supersede(n);
-                let (flags, is_local) = (flags(open), true);
+                let flags = flags(open);
+                let is_local = true;
                 let entry =
                     Entry { local, incarnation, flags, is_local, acked: false, expiring: false };
                 model.sessions.insert(n, entry);
@@ -178,7 +183,7 @@ fn apply(table: &SessionTable, model: &mut Model, op: &Op) {
         }
         Op::Remove { n } => {
             if let Some((slot, _)) = lookup_slot(table, &key(n)) {
-                assert!(table.remove(slot, &key(n)));
+                assert!(table.removal().remove(slot, &key(n)));
                 model.sessions.remove(&n);
             }
         }
@@ -189,7 +194,7 @@ fn apply(table: &SessionTable, model: &mut Model, op: &Op) {
         }
         Op::Installed { n, local, stamp, open } => {
             let remote = record(n, local, stamp, flags(open));
-            let _ = table.install(&remote, 0);
+            let _ = table.remote().install(&remote, 0);
             model.accept(n, &remote, local, false);
         }
         Op::Confirmed { n } => {
@@ -237,12 +242,12 @@ fn check(table: &SessionTable, model: &Model) {
         // Several port classes (subsets of the local ports) may share one counter.
         let used =
             (0..SPACE).filter(|other| taken(*other) && class(*other) == class(local)).count();
-        assert_eq!(table.class_used(&reply(local)) as usize, used, "class of port {local}");
+        assert_eq!(table.room().class_used(&reply(local)) as usize, used, "class of port {local}");
     }
     let all = model.sessions.values();
     let unreplicated =
         all.clone().filter(|e| !e.acked && !e.expiring && !e.flags.closing()).count();
-    assert_eq!(table.unreplicated(), unreplicated as u64, "unreplicated");
+    assert_eq!(table.flush().unreplicated(), unreplicated as u64, "unreplicated");
     assert_eq!(table.sessions() as usize, model.sessions.len() + model.detached.len(), "sessions");
     let half_open =
         all.chain(&model.detached).filter(|e| e.is_local && !e.flags.established()).count();

@@ -13,19 +13,19 @@ fn full_table(max_sessions: u32) -> (Arc<SessionTable>, WorkerHandle) {
     table.set_cluster(&BucketKey([1; 16]), &ShardTable::spread(2));
     table.tick(10_000);
     for n in 0..max_sessions {
-        table.open(new_session(n, n, established()), 10_000).unwrap();
+        table.opener().open(new_session(n, n, established()), 10_000).unwrap();
     }
     (table, handle)
 }
 
 /// Retries the refused records twice, because the first round may start after the last record.
 fn retry(table: &SessionTable) {
-    (0..2).for_each(|_| table.retry_refused());
+    (0..2).for_each(|_| table.remote().retry_refused());
 }
 
 fn remove_and_reclaim(table: &SessionTable, handle: &WorkerHandle, n: u32) {
     let (slot, _) = lookup_slot(table, &key(n)).unwrap();
-    assert!(table.remove(slot, &key(n)));
+    assert!(table.removal().remove(slot, &key(n)));
     handle.quiescent();
     table.reclaim(64);
     handle.quiescent();
@@ -99,15 +99,20 @@ fn refused_record_keeps_known_numbers_in_either_order_of_reports() {
 #[test]
 fn expired_or_replaced_record_is_not_retried() {
     let (table, handle) = full_table(8);
-    let (old, other) = (record(100, 100, 1, established()), record(101, 101, 1, established()));
+    let old = record(100, 100, 1, established());
+    let other = record(101, 101, 1, established());
     let new = record(100, 102, 2, established());
-    [&old, &other, &new].into_iter().for_each(|remote| table.created(remote));
+    for remote in [&old, &other, &new] {
+        table.created(remote);
+    }
     assert_eq!(table.find(&old.reply), SessionLookup::NotFound);
     assert_eq!(table.find(&old.key).session().unwrap().incarnation, new.incarnation);
     table.expired(&old.key, &old.incarnation);
     table.expired(&other.key, &other.incarnation);
     assert_eq!(table.find(&other.key), SessionLookup::NotFound);
-    [0, 1].into_iter().for_each(|n| remove_and_reclaim(&table, &handle, n));
+    for n in [0, 1] {
+        remove_and_reclaim(&table, &handle, n);
+    }
     retry(&table);
     assert!(lookup_slot(&table, &new.key).is_some());
     assert_eq!((lookup_slot(&table, &other.key), lookup_slot(&table, &old.reply)), (None, None));
@@ -116,7 +121,8 @@ fn expired_or_replaced_record_is_not_retried() {
 #[test]
 fn established_record_wins_among_refused_duplicates() {
     let (table, handle) = full_table(8);
-    let (half_open, open) = (record(100, 100, 2, OPENED), record(100, 101, 1, established()));
+    let half_open = record(100, 100, 2, OPENED);
+    let open = record(100, 101, 1, established());
     table.created(&half_open);
     table.created(&open);
     table.created(&half_open);
@@ -131,13 +137,13 @@ fn established_record_wins_among_refused_duplicates() {
 fn query_is_inconclusive_if_another_session_uses_the_port() {
     let (table, _handle) = table(8);
     table.tick(10_000);
-    table.open(new_session(1, 1, established()), 10_000).unwrap();
+    table.opener().open(new_session(1, 1, established()), 10_000).unwrap();
     let remote = record(2, 1, 1, OPENED);
     table.created(&remote);
     assert_eq!(table.find(&remote.key), SessionLookup::Inconclusive);
     assert_eq!(table.find(&remote.reply).session().unwrap().key, key(1));
     let (slot, _) = lookup_slot(&table, &key(1)).unwrap();
-    assert!(table.remove(slot, &key(1)));
+    assert!(table.removal().remove(slot, &key(1)));
     retry(&table);
     assert_eq!(table.find(&remote.key).session().unwrap().incarnation, remote.incarnation);
     assert!(lookup_slot(&table, &remote.key).is_some());
@@ -148,15 +154,17 @@ fn too_many_refused_records_make_queries_inconclusive_until_resync() {
     let (table, handle) = full_table(8);
     let shard_0 = |n: u32| record(n, n * 2, 1, established());
     let refused: Vec<_> = (100..110).map(shard_0).collect();
-    refused.iter().for_each(|remote| table.created(remote));
+    for remote in refused.iter() {
+        table.created(remote);
+    }
     for remote in &refused {
         assert_ne!(table.find(&remote.key), SessionLookup::NotFound);
     }
     assert_eq!(table.find(&key(500)), SessionLookup::Inconclusive);
-    assert!(!table.needs_resync(), "there is no room yet");
+    assert!(!table.remote().needs_resync(), "there is no room yet");
     (0..8).for_each(|n| remove_and_reclaim(&table, &handle, n));
     retry(&table);
-    assert!(table.needs_resync());
+    assert!(table.remote().needs_resync());
     table.installed(ShardId(1), &[]);
     assert_eq!(
         table.find(&key(500)),
@@ -164,7 +172,7 @@ fn too_many_refused_records_make_queries_inconclusive_until_resync() {
         "only another shard was resynchronized"
     );
     table.installed(ShardId(0), &refused[..3]);
-    assert!(!table.needs_resync());
+    assert!(!table.remote().needs_resync());
     assert_eq!(table.find(&key(500)), SessionLookup::NotFound);
     assert_eq!(table.find(&refused[9].key), SessionLookup::NotFound);
     assert!(refused[..3].iter().all(|remote| lookup_slot(&table, &remote.key).is_some()));

@@ -40,11 +40,11 @@ fn session_from_store_is_found_by_either_key() {
 fn listing_reports_packet_age_only_for_locally_seen_client() {
     let (table, _handle) = table(8);
     table.tick(10_000);
-    let slot = table.open(new_session(1, 1, established()), 9_000).unwrap();
+    let slot = table.opener().open(new_session(1, 1, established()), 9_000).unwrap();
     table.created(&record(2, 2, 1_000, established()));
     let seen = || {
         let mut seen = Vec::new();
-        table.for_each_seen(10_000, |described, _, ms| seen.push((described.key, ms)));
+        table.inspection().for_each_seen(10_000, |described, _, ms| seen.push((described.key, ms)));
         seen
     };
     assert_eq!(seen(), [(key(1), Some(1_000)), (key(2), None)]);
@@ -56,9 +56,9 @@ fn listing_reports_packet_age_only_for_locally_seen_client() {
 fn store_create_acknowledges_and_updates_local_session() {
     let (table, _handle) = table(8);
     table.tick(5_000);
-    let slot = table.open(new_session(1, 1, established()), 0).unwrap();
+    let slot = table.opener().open(new_session(1, 1, established()), 0).unwrap();
     let session = table.session(slot);
-    assert_eq!(table.unreplicated(), 1);
+    assert_eq!(table.flush().unreplicated(), 1);
     let mut described = session.describe(5_000);
     session.touch(Side::Client, 4_000, 100, 200);
     described.flags = described.flags.with(SessionFlags::CLIENT_FIN);
@@ -66,7 +66,7 @@ fn store_create_acknowledges_and_updates_local_session() {
     described.backend_seen = DirectionState { age_ms: 50, seq: 5, ack: 6 };
     table.created(&described);
     assert!(session.replicated());
-    assert_eq!(table.unreplicated(), 0);
+    assert_eq!(table.flush().unreplicated(), 0);
     assert!(session.flags().has(SessionFlags::CLIENT_FIN));
     assert_eq!(session.seq_numbers(Side::Client), Some((100, 200)), "the local packet is newer");
     assert_eq!(session.seq_numbers(Side::Backend), Some((5, 6)));
@@ -102,12 +102,12 @@ fn own_update_from_before_restart_is_applied() {
 #[test]
 fn the_newer_incarnation_wins() {
     let (table, _handle) = table(8);
-    let local_slot = table.open(new_session(1, 1, established()), 0).unwrap();
+    let local_slot = table.opener().open(new_session(1, 1, established()), 0).unwrap();
     let older = record(1, 5, 999, established());
     table.created(&older);
     assert_eq!(lookup_slot(&table, &key(1)), Some((local_slot, Side::Client)));
     assert_eq!(lookup_slot(&table, &reply(5)), None);
-    assert_eq!(table.install(&older, 0), Err(OpenError::Exists(local_slot)));
+    assert_eq!(table.remote().install(&older, 0), Err(OpenError::Exists(local_slot)));
     let newer = record(1, 5, 1_001, established());
     table.created(&newer);
     assert_eq!(table.find(&key(1)).session().unwrap().incarnation, newer.incarnation);
@@ -141,11 +141,12 @@ fn established_duplicate_wins_in_any_order() {
             store.created(&existing);
             store.created(&remote);
             let (peer, _) = table(8);
-            let slot = peer.install(&existing, 0).unwrap();
-            let installed = peer.install(&remote, 0);
-            let (winner, loser) = match remote.supersedes(&existing) {
-                true => (&remote, &existing),
-                false => (&existing, &remote),
+            let slot = peer.remote().install(&existing, 0).unwrap();
+            let installed = peer.remote().install(&remote, 0);
+            let (winner, loser) = if remote.supersedes(&existing) {
+                (&remote, &existing)
+            } else {
+                (&existing, &remote)
             };
             assert_eq!(installed.err(), (winner == &existing).then_some(OpenError::Exists(slot)));
             for table in [store, peer] {
@@ -162,12 +163,12 @@ fn established_duplicate_wins_in_any_order() {
 fn unseen_backend_has_no_sequence_numbers() {
     let (table, _handle) = table(8);
     let remote = record(1, 1, 1_000, OPENED);
-    let slot = table.install(&remote, 9_000).unwrap();
+    let slot = table.remote().install(&remote, 9_000).unwrap();
     assert_eq!(table.session(slot).seq_numbers(Side::Backend), None);
     let mut answered = remote.clone();
     answered.flags = OPENED.with(SessionFlags::BACKEND_ANSWERED);
     answered.backend_seen = DirectionState { age_ms: 1, seq: 501, ack: 101 };
-    assert_eq!(table.install(&answered, 9_000), Ok(slot));
+    assert_eq!(table.remote().install(&answered, 9_000), Ok(slot));
     assert_eq!(table.session(slot).seq_numbers(Side::Backend), Some((501, 101)));
 }
 
@@ -175,7 +176,7 @@ fn unseen_backend_has_no_sequence_numbers() {
 #[test]
 fn delayed_report_without_numbers_does_not_hide_local_numbers() {
     let (table, _handle) = table(8);
-    let session = table.session(table.open(new_session(1, 1, OPENED), 1_000).unwrap());
+    let session = table.session(table.opener().open(new_session(1, 1, OPENED), 1_000).unwrap());
     let early = session.describe(1_000);
     session.touch(Side::Backend, 1_001, 501, 101);
     table.tick(1_020);
@@ -186,7 +187,7 @@ fn delayed_report_without_numbers_does_not_hide_local_numbers() {
 #[test]
 fn reply_key_conflict_favours_established_then_newer_session() {
     let (table, _handle) = table(8);
-    table.open(new_session(1, 1, OPENED), 0).unwrap();
+    table.opener().open(new_session(1, 1, OPENED), 0).unwrap();
     table.created(&record(2, 1, 500, established()));
     assert_eq!(
         table.find(&reply(1)).session().unwrap().key,
@@ -203,17 +204,17 @@ fn reply_key_conflict_favours_established_then_newer_session() {
         "the newer of two established sessions wins"
     );
     assert_eq!(table.stats().sessions, 1);
-    assert_eq!(table.class_used(&reply(1)), 1);
+    assert_eq!(table.room().class_used(&reply(1)), 1);
 }
 
 #[test]
 fn record_fetched_from_another_director_is_installed_as_unreplicated() {
     let (table, _handle) = table(8);
     let remote = record(1, 1, 1_000, OPENED);
-    let slot = table.install(&remote, 9_000).unwrap();
-    assert_eq!(table.install(&remote, 9_000), Ok(slot));
+    let slot = table.remote().install(&remote, 9_000).unwrap();
+    assert_eq!(table.remote().install(&remote, 9_000), Ok(slot));
     assert!(!table.session(slot).replicated());
-    assert_eq!(table.unreplicated(), 1);
+    assert_eq!(table.flush().unreplicated(), 1);
     assert_eq!(
         table.stats().half_open,
         0,
@@ -268,12 +269,13 @@ fn expiry_frees_only_the_matching_incarnation() {
     table.expired(&remote.key, &remote.incarnation);
     assert!(table.find(&remote.key).session().is_none());
     assert_eq!(lookup_slot(&table, &reply(1)), None);
-    // An open session stays until its client and backend have been probed (tests/idle_expiry.rs). For now, a lookup
-    // does not return the session.
+    // An open session stays until its client and backend have been probed (tests/idle_expiry.rs). A lookup
+    // reports it as expiring.
     let open = record(2, 2, 1_000, established());
     table.created(&open);
     table.expired(&open.key, &open.incarnation);
-    assert_eq!(table.find(&open.key), SessionLookup::Inconclusive);
+    let found = table.find(&open.key).session().unwrap();
+    assert!(crate::session::lifecycle::idle_expiry::is_expiring(&found));
     assert!(lookup_slot(&table, &reply(2)).is_some());
 }
 
@@ -288,11 +290,11 @@ fn recent_local_packet_cancels_expiry() {
     table.expired(&remote.key, &remote.incarnation);
     assert_eq!(lookup_slot(&table, &key(1)), Some((slot, Side::Client)));
     assert!(!table.session(slot).replicated(), "the session must be proposed again");
-    assert_eq!((table.unreplicated(), table.stats().expiries_cancelled), (1, 1));
+    assert_eq!((table.flush().unreplicated(), table.stats().expiries_cancelled), (1, 1));
     table.tick(1_000_000);
     table.expired(&remote.key, &remote.incarnation);
     assert_eq!(table.stats().expiries_cancelled, 1, "the session is now idle locally too");
-    assert_eq!(table.unreplicated(), 0);
+    assert_eq!(table.flush().unreplicated(), 0);
 }
 
 #[test]
@@ -305,7 +307,7 @@ fn snapshot_is_applied_as_a_diff() {
         table.created(&record(n, local(n), 1_000, established()));
     }
     table.created(&record(10, 1, 1_000, established())); // shard 1
-    table.open(new_session(11, local(11), established()), 50_000).unwrap(); // never acknowledged
+    table.opener().open(new_session(11, local(11), established()), 50_000).unwrap(); // never acknowledged
     let (alive, _) = lookup_slot(&table, &key(1)).unwrap();
     table.session(alive).touch(Side::Client, 49_000, 1, 1);
     let renewed = record(2, local(20), 2_000, established());
@@ -321,14 +323,14 @@ fn snapshot_is_applied_as_a_diff() {
     assert_eq!(stamp_of(11), Some(1_000), "a session that the store never had stays");
     assert_eq!(stamp_of(30), Some(1_000));
     assert_eq!(table.stats().sessions, 6);
-    assert_eq!(table.unreplicated(), 2);
+    assert_eq!(table.flush().unreplicated(), 2);
 }
 
 #[test]
 fn lookup_of_never_replicated_session_is_inconclusive() {
     let (table, _handle) = table(8);
     let never = NewSession { replicate_after: ReplicateAfter::Never, ..new_session(1, 1, OPENED) };
-    table.open(never, 0).unwrap();
+    table.opener().open(never, 0).unwrap();
     assert_eq!(
         table.find(&key(1)),
         SessionLookup::Inconclusive,
@@ -336,7 +338,7 @@ fn lookup_of_never_replicated_session_is_inconclusive() {
     );
     assert_eq!(table.find(&reply(1)), SessionLookup::Inconclusive);
     assert_eq!(table.find(&key(2)), SessionLookup::NotFound);
-    assert_eq!(table.unreplicated(), 0);
+    assert_eq!(table.flush().unreplicated(), 0);
 }
 
 #[test]

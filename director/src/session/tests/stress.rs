@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_schema::session::SessionSink;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::super::{FlowCache, SweepPolicy, Sweeper};
 use super::*;
@@ -61,10 +61,11 @@ fn worker(shared: &Shared, seed: u64) {
         let mut held_slots = Vec::new();
         let new = |n: u32, local: u32, replaces| {
             let stamp = shared.stamps.fetch_add(1, Ordering::Relaxed);
-            let (backend, idle_timeout_ms) = (backend_of(n, stamp), idle(stamp));
+            let backend = backend_of(n, stamp);
+            let idle_timeout_ms = idle(stamp);
             let local = n + FLOWS * local;
             let new = new_session(n, local, established());
-            table.open(NewSession { stamp, backend, idle_timeout_ms, replaces, ..new }, 1)
+            table.opener().open(NewSession { stamp, backend, idle_timeout_ms, replaces, ..new }, 1)
         };
         for (n, found) in flows.iter().zip(out) {
             if let Some((slot, _)) = found {
@@ -89,7 +90,7 @@ fn worker(shared: &Shared, seed: u64) {
                 && rng.random_ratio(1, 3)
             {
                 table.session(*slot).touch(Side::Client, 2, *n, *n);
-                table.remove(*slot, &key(*n));
+                table.removal().remove(*slot, &key(*n));
             }
         }
         if rng.random_ratio(1, 8) {
@@ -118,7 +119,7 @@ fn store(shared: &Shared, seed: u64) {
             assert_eq!(found.idle_timeout_ms, idle(found.incarnation.stamp));
             shared.table.expired(&found.key, &found.incarnation);
         }
-        shared.table.for_each(1, |reported, _| {
+        shared.table.inspection().for_each(1, |reported, _| {
             assert_eq!(reported.idle_timeout_ms, idle(reported.incarnation.stamp));
             assert_eq!(
                 u32::from(reported.reply.dst_port - 1_024) % FLOWS,
@@ -133,7 +134,7 @@ fn remover(shared: &Shared, seed: u64) {
     let mut rng = SmallRng::seed_from_u64(seed);
     while !shared.stop.load(Ordering::Relaxed) {
         let n = rng.random_range(0..FLOWS);
-        shared.table.remove_where(|session| session.key() == key(n));
+        shared.table.removal().remove_where(|session| session.key() == key(n));
     }
 }
 
@@ -183,9 +184,9 @@ fn slot_is_not_reused_while_a_worker_holds_it() {
     // Discard the records that the table refused earlier. Otherwise the sweep would
     // insert them again.
     table.refused.lock().remove_where(|_| true);
-    table.remove_where(|_| true);
+    table.removal().remove_where(|_| true);
     assert_eq!(table.sessions(), 0);
-    assert_eq!(table.unreplicated(), 0);
+    assert_eq!(table.flush().unreplicated(), 0);
     assert_eq!(table.stats().half_open, 0);
     // The sweep finishes freeing the sessions that workers left half freed. Each round ends one epoch of slot
     // reclamation.
@@ -198,10 +199,10 @@ fn slot_is_not_reused_while_a_worker_holds_it() {
     for n in 0..FLOWS {
         assert_eq!(lookup_slot(table, &key(n)), None);
         for turn in 0..4 {
-            assert_eq!(table.class_used(&reply(n + FLOWS * turn)), 0);
+            assert_eq!(table.room().class_used(&reply(n + FLOWS * turn)), 0);
         }
     }
     for n in 0..SLOTS {
-        table.open(new_session(1_000 + n, 1_000 + n, OPENED), 1).expect("a slot was lost");
+        table.opener().open(new_session(1_000 + n, 1_000 + n, OPENED), 1).expect("a slot was lost");
     }
 }

@@ -68,7 +68,7 @@ impl Bench {
     }
 
     pub(super) fn open(&self, n: u32, flags: SessionFlags, now_ms: u64) -> Slot {
-        self.table.open(new_session(n, n, flags), now_ms).unwrap()
+        self.table.opener().open(new_session(n, n, flags), now_ms).unwrap()
     }
 
     /// Opens an established session at time 0, and lets the store acknowledge it.
@@ -120,11 +120,11 @@ fn replicate_after_falls_back_to_listener_setting() {
         replicate_after: ReplicateAfter::Millis(0),
         ..new_session(1, 1, established())
     };
-    bench.table.open(at_once, 10).unwrap();
+    bench.table.opener().open(at_once, 10).unwrap();
     assert_eq!(bench.creates(10, STEADY).len(), 1);
     // A session that was fetched from another director uses the listener's setting of three seconds.
     let found = SessionRecord { created_age_ms: 2_000, ..record(2, 2, 1, established()) };
-    bench.table.install(&found, 20).unwrap();
+    bench.table.remote().install(&found, 20).unwrap();
     assert_eq!(bench.pass(900, STEADY), []);
     assert_eq!(bench.creates(1_020, STEADY).len(), 2);
 }
@@ -137,7 +137,7 @@ fn flush_skips_never_replicated_sessions() {
         idle_timeout_ms: 120_000,
         ..new_session(1, 1, established())
     };
-    bench.table.open(never, 0).unwrap();
+    bench.table.opener().open(never, 0).unwrap();
     for now in [0, 10_000, 119_999] {
         assert_eq!(bench.pass(now, FLUSH), []);
         assert_eq!(bench.progress.unreplicated, 0);
@@ -242,7 +242,8 @@ fn refreshes_are_spread_over_time() {
         bench.table.session(slot).touch(Side::Client, 3_001, 1, 1);
     }
     let quarter = 900_000 / 4;
-    let (from, to) = (3_000 + quarter * 7 / 8, 3_000 + quarter);
+    let from = 3_000 + quarter * 7 / 8;
+    let to = 3_000 + quarter;
     assert_eq!(bench.pass(from - 1, STEADY), []);
     let counts: Vec<usize> =
         (1..=8).map(|i| bench.pass(from + (to - from) * i / 8, STEADY).len()).collect();
@@ -270,7 +271,7 @@ fn session_of_live_owner_is_adopted_only_after_owner_stops_reporting_packets() {
     assert_eq!(bench.pass(300_000, STEADY), []);
     assert_eq!(session.owner(), OTHER, "the adoption waits for the next refresh");
     let gauges = || {
-        let sums = table.counter_values().0[0].totals;
+        let sums = table.counters().values().0[0].totals;
         (sums.sessions(), sums.replicated(), sums.unreplicated())
     };
     assert_eq!(gauges(), (0, 1, 0), "a replica is counted without being owned");
@@ -389,7 +390,7 @@ fn session_replaced_in_store_is_proposed_again() {
     assert!(duplicate.supersedes(&create), "the stored record is still half-open");
     table.created(&duplicate);
     assert!(!session.replicated());
-    assert_eq!((table.unreplicated(), table.stats().expiries_cancelled), (1, 0));
+    assert_eq!((table.flush().unreplicated(), table.stats().expiries_cancelled), (1, 0));
     let reproposed = bench.creates(11, FLUSH).remove(0);
     assert_eq!(reproposed.incarnation, create.incarnation);
     assert!(reproposed.supersedes(&duplicate), "the new create wins");
@@ -433,7 +434,7 @@ fn reserved_port_is_freed_after_time_wait() {
     table.session(old).touch(Side::Backend, 10_000, 1, 1);
     table.session(old).set_flags(fins);
     let reopened = NewSession { replaces: Some(old), ..new_session(1, 2, OPENED) };
-    table.open(reopened, 11_000).unwrap();
+    table.opener().open(reopened, 11_000).unwrap();
     let end = 10_000 + u64::from(TIME_WAIT_LINGER_MS);
     // The new session is half-open and expires earlier.
     assert_eq!(bench.pass(end - 1, STEADY), []);
@@ -454,11 +455,11 @@ fn sweep_finishes_a_deferred_unlink() {
     drop(held);
     assert_eq!(table.sessions(), 0);
     // The reply key still maps to the freed session, so the key cannot be reused yet.
-    assert_eq!(table.open(new_session(2, 1, OPENED), 0), Err(OpenError::ReplyTaken));
+    assert_eq!(table.opener().open(new_session(2, 1, OPENED), 0), Err(OpenError::ReplyTaken));
     bench.pass(1, STEADY);
     assert_eq!(table.lookup(&reply(1)), Lookup::Absent);
-    assert_eq!(table.class_used(&reply(1)), 0);
-    assert!(table.open(new_session(2, 1, OPENED), 0).is_ok());
+    assert_eq!(table.room().class_used(&reply(1)), 0);
+    assert!(table.opener().open(new_session(2, 1, OPENED), 0).is_ok());
 }
 
 /// A thread that finds the index entries of a freed session removes them itself, instead of waiting for the sweep.
@@ -479,7 +480,7 @@ fn next_access_finishes_a_deferred_unlink() {
         let remote = record(1, 1, 5_000, established());
         table.created(&remote);
         assert_eq!(table.find(&held).session().unwrap().incarnation, remote.incarnation);
-        assert_eq!((table.stats().refused, table.class_used(&reply(1))), (0, 1));
+        assert_eq!((table.stats().refused, table.room().class_used(&reply(1))), (0, 1));
         // A worker finishes the unlink during a lookup, so the entry is gone in the next batch.
         let table = freed(held).table;
         let busy = table.l2.hold_read_lock(&PackedKey::new(&held));
@@ -487,7 +488,7 @@ fn next_access_finishes_a_deferred_unlink() {
         drop(busy);
         assert_eq!(table.lookup(&held), Lookup::Contended);
         assert_eq!(table.lookup(&held), Lookup::Absent);
-        assert_eq!(table.class_used(&reply(1)), 0);
+        assert_eq!(table.room().class_used(&reply(1)), 0);
         // The slot is released exactly once.
         let mut bench = freed(held);
         bench.table.lookup(&held);
@@ -530,7 +531,7 @@ fn closed_session_that_retransmits_data_stays_live() {
     for (flags, live) in [(closed, 0), (SessionFlags::LATE_DATA, 1), (SessionFlags::RESET, 0)] {
         bench.table.session(slot).set_flags(flags);
         bench.pass(2_000, STEADY);
-        assert_eq!((bench.table.sessions(), bench.table.live_sessions()), (1, live));
+        assert_eq!((bench.table.sessions(), bench.table.room().live_sessions()), (1, live));
     }
 }
 

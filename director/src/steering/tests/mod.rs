@@ -42,10 +42,8 @@ pub(crate) const LOOPBACK: u32 = 1;
 impl Steering {
     /// Loads the programs for one interface with the address `MAC`.
     pub(crate) fn for_test(sessions: u32, frame_bytes: u32) -> Steering {
-        let (layout, wiring) = (
-            FrameLayout { chunk_bytes: 4_096, frame_bytes },
-            Wiring { interfaces: 1, pair: 99, workers: 1, translates_vips: false },
-        );
+        let layout = FrameLayout { chunk_bytes: 4_096, frame_bytes };
+        let wiring = Wiring { interfaces: 1, pair: 99, workers: 1, translates_vips: false };
         let steering = Steering::load(sessions, layout, wiring).unwrap();
         steering.fast_lane.set_port(0, PortEntry { index: LOOPBACK, mac: MAC, accepts_xdp: false });
         steering
@@ -68,9 +66,10 @@ impl Steering {
 }
 
 fn address(host: u8, is_v6: bool) -> IpAddr {
-    match is_v6 {
-        true => [0x2001, 0xdb8, 0, 0, 0, 0, 0, host.into()].into(),
-        false => [203, 0, 113, host].into(),
+    if is_v6 {
+        [0x2001, 0xdb8, 0, 0, 0, 0, 0, host.into()].into()
+    } else {
+        [203, 0, 113, host].into()
     }
 }
 
@@ -97,15 +96,16 @@ fn cases(is_v6: bool) -> Vec<(&'static str, Vec<u8>, u32)> {
         frame
     };
     let error_about = |port| {
-        let (quote, mut frame) = (datagram(CLIENT, BACKEND, (40_000, port)), Vec::new());
-        let (error, unreachable) = (packet(9, CLIENT, is_v6), DestUnreachableHeader::Port);
-        match is_v6 {
-            true => error
-                .icmpv6(Icmpv6Type::PacketTooBig { mtu: 1_400 })
-                .write(&mut frame, &quote[14..]),
-            false => error
+        let quote = datagram(CLIENT, BACKEND, (40_000, port));
+        let mut frame = Vec::new();
+        let error = packet(9, CLIENT, is_v6);
+        let unreachable = DestUnreachableHeader::Port;
+        if is_v6 {
+            error.icmpv6(Icmpv6Type::PacketTooBig { mtu: 1_400 }).write(&mut frame, &quote[14..])
+        } else {
+            error
                 .icmpv4(Icmpv4Type::DestinationUnreachable(unreachable))
-                .write(&mut frame, &quote[14..]),
+                .write(&mut frame, &quote[14..])
         }
         .unwrap();
         frame
@@ -237,7 +237,8 @@ fn both_programs_load_without_cap_perfmon() {
         const CAP_PERFMON: u32 = 38;
         // The header selects capability version 3 and this thread. The data are the effective, permitted and
         // inheritable sets, in two halves.
-        let (mut header, mut sets) = ([0x2008_0522_u32, 0], [[0u32; 3]; 2]);
+        let mut header = [0x2008_0522_u32, 0];
+        let mut sets = [[0u32; 3]; 2];
         // SAFETY: both arguments have the layout of that version, and outlive the call.
         assert_eq!(unsafe { libc::syscall(libc::SYS_capget, &raw mut header, &raw mut sets) }, 0);
         sets[0][0] &= !(1 << CAP_SYS_ADMIN);

@@ -12,7 +12,7 @@ use holdfast_schema::session::ForwardingMode::{self, Dnat, DsrL2, DsrTunnel, Ful
 use holdfast_test_support::privileged;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::core::{Core, CoreConfig, Frame, HEADROOM, Verdict};
 use crate::fast_lane::tests::run::run;
@@ -83,7 +83,8 @@ fn cluster(mode: ForwardingMode, tunnel: Tunnel, (is_v6, to_v6): (bool, bool)) -
 }
 
 fn frame(client: IpAddr, tcp: TcpHeader, ttl: u8, data: &[u8]) -> Vec<u8> {
-    let (link, mut frame) = (PacketBuilder::ethernet2([2, 1, 2, 3, 4, 5], MAC), Vec::new());
+    let link = PacketBuilder::ethernet2([2, 1, 2, 3, 4, 5], MAC);
+    let mut frame = Vec::new();
     let packet = match (client, ip(VIPS[usize::from(client.is_ipv6())])) {
         (IpAddr::V4(from), IpAddr::V4(to)) => link.ipv4(from.octets(), to.octets(), ttl),
         (IpAddr::V6(from), IpAddr::V6(to)) => link.ipv6(from.octets(), to.octets(), ttl),
@@ -97,9 +98,10 @@ fn usual_syn(rng: &mut SmallRng, is_v6: bool, port: u16) -> (IpAddr, TcpHeader) 
     let mut tcp = TcpHeader::new(rng.random(), port, rng.random(), rng.random());
     (tcp.syn, tcp.ece, tcp.acknowledgment_number) = (true, rng.random(), rng.random());
     tcp.set_options_raw(LINUX).unwrap();
-    match is_v6 {
-        true => ((rng.random::<u128>() >> 4 | 1 << 125).to_be_bytes().into(), tcp),
-        false => ((rng.random::<u32>() >> 3 | 1 << 30).to_be_bytes().into(), tcp),
+    if is_v6 {
+        ((rng.random::<u128>() >> 4 | 1 << 125).to_be_bytes().into(), tcp)
+    } else {
+        ((rng.random::<u32>() >> 3 | 1 << 30).to_be_bytes().into(), tcp)
     }
 }
 
@@ -121,7 +123,9 @@ fn random_syn(rng: &mut SmallRng, is_v6: bool, ports: &[u16]) -> (Vec<u8>, bool)
     let (mut client, mut tcp) = usual_syn(rng, is_v6, port);
     let options: Vec<u8> = (0..rng.random_range(0..6)).flat_map(|_| random_option(rng)).collect();
     tcp.set_options_raw(&options).unwrap();
-    let (oddity, mut ttl, mut data) = (rng.random_range(0..24), 64, &[][..]);
+    let oddity = rng.random_range(0..24);
+    let mut ttl = 64;
+    let mut data = &[][..];
     match oddity {
         0 | 1 => client = ip(ODD_SOURCES[usize::from(is_v6)].choose(rng).unwrap()),
         2 => tcp.destination_port = *[0, 199, 300, 601].choose(rng).unwrap(),
@@ -133,7 +137,8 @@ fn random_syn(rng: &mut SmallRng, is_v6: bool, ports: &[u16]) -> (Vec<u8>, bool)
         _ => {}
     }
     let mut frame = frame(client, tcp, ttl, data);
-    let (len, at) = (frame.len(), rng.random_range(14..frame.len()));
+    let len = frame.len();
+    let at = rng.random_range(14..frame.len());
     match oddity {
         8 | 9 => frame[at] ^= 1 << rng.random_range(0..8),
         10 => frame.truncate(at),
@@ -159,11 +164,12 @@ impl Pair {
         let steering = Steering::for_test(1_024, frame_bytes);
         assert_eq!(steering.fast_lane().closed_reason(), None);
         let table = Arc::new(SessionTable::seeded(1_024, 256, DirectorId(1), 1, 1));
-        table.set_fast_lane(steering.fast_lane().clone());
+        table.flow_entries().set_fast_lane(steering.fast_lane().clone());
         // Set the worker's clock an hour ahead, so that the fast lane's lease does not expire during the test.
         let now_ns = monotonic_ns() + 3_600_000_000_000;
         steering.fast_lane().renew_lease(now_ns / 1_000_000);
-        let (worker, config) = (table.register_worker(), CoreConfig::for_workers(1_024, 1));
+        let worker = table.register_worker();
+        let config = CoreConfig::for_workers(1_024, 1);
         let core = Core::new(table, worker, config, 1, Arc::default());
         let tables = Arc::new(fixture::tables(&fixture::cluster(&[1]), 1));
         Some(Pair { program: steering.program_fd(super::AT_XDP), steering, core, tables, now_ns })
@@ -194,7 +200,7 @@ impl Pair {
             .update(
                 self.tables.clone(),
                 self.core.table().cookie_keys.get(),
-                self.core.table().counter_slots(),
+                self.core.table().counters().slots(),
             )
             .unwrap();
     }
@@ -215,15 +221,16 @@ impl Pair {
 
     fn by_worker(&mut self, frame: &[u8]) -> Option<Vec<u8>> {
         let mut chunk = [&[0; HEADROOM], frame, &[0; 100]].concat();
-        let (mut frames, mut verdicts) =
-            ([Frame::new(&mut chunk, HEADROOM, frame.len())], [Verdict::Parked]);
+        let mut frames = [Frame::new(&mut chunk, HEADROOM, frame.len())];
+        let mut verdicts = [Verdict::Parked];
         self.core.process(&self.tables, self.now_ns, &mut frames, &mut verdicts);
         (verdicts == [Verdict::Transmit]).then(|| frames[0].packet().to_vec())
     }
 
     fn compare(&mut self, rng: &mut SmallRng, is_v6: bool, ports: &[u16], syns: u32) {
         self.rotate_keys(rng);
-        let (before, mut sent) = (self.steering.fast_lane().sent_by(0), 0);
+        let before = self.steering.fast_lane().sent_by(0);
+        let mut sent = 0;
         for _ in 0..syns {
             let (frame, is_usual) = random_syn(rng, is_v6, ports);
             let Some(mut got) = self.by_program(&frame) else {
@@ -338,7 +345,8 @@ fn limits_of_the_plan_match_the_bpf_source() {
 #[test]
 fn syns_get_cookies_while_the_worker_is_behind() {
     let Some(mut pair) = Pair::load(4_096) else { return };
-    let (rng, _socket) = (&mut SmallRng::seed_from_u64(2), pair.steering.add_idle_socket());
+    let rng = &mut SmallRng::seed_from_u64(2);
+    let _socket = pair.steering.add_idle_socket();
     pair.install(&cluster(FullNat, Tunnel::Ipip, (false, false)));
     pair.rotate_keys(rng);
     let [at_tc, behind_pair] = [super::AT_TC, crate::steering::attach::BEHIND_PAIR]

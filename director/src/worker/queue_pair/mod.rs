@@ -73,10 +73,11 @@ impl QueuePair {
     pub(crate) fn new(rings: Rings, counters: Arc<IoCounters>) -> QueuePair {
         let Rings { umem, frame_bytes, chunks: free, fill, completion, rx, tx } = rings;
         let held = [const { None }; BATCH];
-        let reassembler = match frame_bytes > umem.chunk_bytes() {
+        let reassembler = if frame_bytes > umem.chunk_bytes() {
             // Allocate for one packet more than a full batch, because the next packet may be partly received.
-            true => Reassembler::new(BATCH + 1, frame_bytes as usize),
-            false => Reassembler::default(),
+            Reassembler::new(BATCH + 1, frame_bytes as usize)
+        } else {
+            Reassembler::default()
         };
         let mut queue_pair = QueuePair {
             umem,
@@ -204,7 +205,9 @@ impl QueuePair {
                 }
                 (_, reassembled) => {
                     self.free.push(held.chunk);
-                    reassembled.into_iter().for_each(|bytes| self.reassembler.recycle(bytes));
+                    if let Some(bytes) = reassembled {
+                        self.reassembler.recycle(bytes);
+                    }
                     Ok(())
                 }
             };
@@ -229,13 +232,10 @@ impl QueuePair {
                 let bytes = self.record_ticket(&mut chunk, start, length);
                 (start, length) = (start + bytes, length - bytes);
             }
-            let held = match continued || descriptor.options & XDP_PKT_CONTD != 0 {
-                false => Some(HeldFrame { chunk, reassembled: None, start, length }),
-                true => self.append_buffer(
-                    chunk,
-                    (start, length),
-                    descriptor.options & XDP_PKT_CONTD != 0,
-                ),
+            let held = if continued || descriptor.options & XDP_PKT_CONTD != 0 {
+                self.append_buffer(chunk, (start, length), descriptor.options & XDP_PKT_CONTD != 0)
+            } else {
+                Some(HeldFrame { chunk, reassembled: None, start, length })
             };
             if held.is_some() {
                 self.held[count] = held;
@@ -288,7 +288,8 @@ impl QueuePair {
 
     /// Discards the current contents of the receive ring. Returns the number of frames and of bytes.
     pub(crate) fn discard(&mut self) -> (u64, u64) {
-        let (mut waiting, mut bytes) = (0, 0);
+        let mut waiting = 0;
+        let mut bytes = 0;
         let mut continued = self.reassembler.has_partial();
         for _ in 0..self.rx.waiting() {
             let Some(descriptor) = self.rx.pop() else { break };

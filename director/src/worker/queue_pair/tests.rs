@@ -196,7 +196,9 @@ fn long_packet_is_received_and_sent_in_several_buffers() {
     let bytes: Vec<u8> =
         sent[1..].iter().flat_map(|buffer| kernel.read(&queue_pair, buffer)).collect();
     assert_eq!(bytes, packet[..4_498]);
-    sent.iter().for_each(|buffer| kernel.complete(buffer.address));
+    for buffer in sent.iter() {
+        kernel.complete(buffer.address);
+    }
     queue_pair.recycle();
     assert_eq!(queue_pair.free.len() + kernel.fill.waiting() as usize, CHUNKS as usize);
 

@@ -107,7 +107,9 @@ impl Director {
             ..cluster()
         };
         let mut director = Director::of(ME, cluster, kind.1);
-        weights.iter().for_each(|weight| director.add_backend(*weight));
+        for weight in weights.iter() {
+            director.add_backend(*weight);
+        }
         director
     }
 
@@ -166,12 +168,12 @@ impl Director {
             )),
             max_bindings: Director::BINDINGS,
         };
-        let previous = Some(&self.lab.tables).filter(|_| has_previous);
+        let previous = has_previous.then_some(&self.lab.tables);
         let tables = ForwardingTables::build_from(&self.cluster, inputs, previous);
         self.lab.tables = tables.with_dead_since(self.now_ms(), |_| true, previous);
-        self.lab.table.configure(self.lab.tables.configured());
+        self.lab.table.removal().configure(self.lab.tables.configured());
         self.lab.table.fast_lane().unwrap().prepare(&self.lab.tables);
-        self.lab.table.revalidate_flow_entries(&self.lab.tables);
+        self.lab.table.flow_entries().revalidate(&self.lab.tables);
     }
 
     pub fn group(&mut self) -> &mut Group {
@@ -227,8 +229,8 @@ impl Director {
     pub fn receive(&mut self, packet: &Packet) -> Output {
         let bytes = packet.bytes();
         let mut chunk = [&[0; 100][..], &bytes, &[0; 700]].concat();
-        let (mut frames, mut verdicts) =
-            ([Frame::new(&mut chunk, 100, bytes.len())], [Verdict::Parked]);
+        let mut frames = [Frame::new(&mut chunk, 100, bytes.len())];
+        let mut verdicts = [Verdict::Parked];
         let before = counting::count();
         self.lab.core.process(&self.lab.tables, self.lab.now_ns, &mut frames, &mut verdicts);
         self.lab.core.take_young(|slot| {
@@ -266,7 +268,8 @@ impl Director {
         &mut self,
         call: impl FnOnce(&mut Core, &ForwardingTables, u64, &mut Release<'_>),
     ) -> Vec<Output> {
-        let (mut released, mut by_test) = (Vec::new(), 0);
+        let mut released = Vec::new();
+        let mut by_test = 0;
         let before = counting::count();
         call(&mut self.lab.core, &self.lab.tables, self.lab.now_ns, &mut |frame, verdict| {
             let before = counting::count();
@@ -280,7 +283,8 @@ impl Director {
 
     /// Decides a claim as the client's arbiter.
     pub fn grant(&self, query: &MissQuery) -> Option<Binding> {
-        let (MissKind::Claim(backend), key) = (query.kind, query.key) else { return None };
+        let MissKind::Claim(backend) = query.kind else { return None };
+        let key = query.key;
         let listener = self.lab.tables.listener(&key.dst, key.dst_port, key.protocol)?;
         let claim =
             BindingClaim { key: listener.affinity?.key(&key.src), backend, stamp: self.now_ms() };

@@ -46,7 +46,8 @@ fn time_until_moved(director: &mut Director, is_answered: bool) -> Option<u64> {
         }
         director.lab.advance_ms(500);
         director.install();
-        let (lab, policy) = (&director.lab, SweepPolicy::STEADY);
+        let lab = &director.lab;
+        let policy = SweepPolicy::STEADY;
         sweeper.step(&lab.table, &lab.tables, director.now_ms(), &policy, 64, &mut Vec::new());
         director.resume(FROM).unwrap() == 2
     })
@@ -81,7 +82,7 @@ fn answered_flow_stays_with_vanished_backend_and_in_fast_lane() {
     let mut director = with_flow((FullNat, Udp));
     vanish(&mut director);
     assert_eq!(time_until_moved(&mut director, true), None);
-    assert!(director.lab.table.is_in_fast_lane(&director.session(FROM).key));
+    assert!(director.lab.table.flow_entries().is_in_fast_lane(&director.session(FROM).key));
     assert_eq!(time_until_moved(&mut director, false), Some(IDLE_MS - 500));
 }
 
@@ -96,7 +97,8 @@ fn flow_leaves_draining_backend_with_unreachable_port() {
         report(&mut director, Host);
         assert_eq!(director.resume(FROM), Ok(1), "neither error ends the flow");
         report(&mut director, Port);
-        let (mut other, ended) = (director.peer(), director.session(FROM));
+        let mut other = director.peer();
+        let ended = director.session(FROM);
         assert_eq!(director.resume(FROM), Ok(2), "{mode:?}");
         other.lab.table.created(&ended);
         assert_eq!(other.resume(FROM), Ok(2), "the end is part of the replicated session");
@@ -108,7 +110,8 @@ fn icmpv6_error_ends_flow_of_draining_backend() {
     let mut case = Case::new(FullNat, (true, true), ListenerOptions::default());
     let datagram = write(&case.to_vip(Udp, (0, 0, 0), b"query"));
     let sent = case.lab.sent(&datagram);
-    let (lip, old) = (read(&sent).src, read(&sent).dst);
+    let lip = read(&sent).src;
+    let old = read(&sent).dst;
     let backends = &mut case.cluster.groups.get_mut("modes").unwrap().backends;
     let mut new = backends.values().next().unwrap().clone();
     backends.values_mut().for_each(|backend| backend.spec.draining = true);

@@ -24,7 +24,7 @@ fn with_session(kind: (ForwardingMode, Protocol)) -> Director {
 
 fn keep_busy(director: &mut Director) {
     (0..3).for_each(|_| assert_eq!(director.resume(FROM), Ok(1)));
-    assert!(director.lab.table.is_in_fast_lane(&director.session(FROM).key));
+    assert!(director.lab.table.flow_entries().is_in_fast_lane(&director.session(FROM).key));
 }
 
 /// Makes backend `number` the group's active backend, with a lease of three seconds.
@@ -42,7 +42,8 @@ fn sweep(director: &mut Director) -> Vec<SocketAddrV4> {
 }
 
 fn sweep_with(director: &mut Director, policy: &SweepPolicy<'_>) -> Vec<SocketAddrV4> {
-    let (lab, mut sweeper) = (&director.lab, Sweeper::new(&director.lab.table));
+    let lab = &director.lab;
+    let mut sweeper = Sweeper::new(&director.lab.table);
     sweeper.step(&lab.table, &lab.tables, director.now_ms(), policy, 64, &mut Vec::new());
     let sent = director.released_by(|core, tables, now_ns, release| {
         sweeper.take_probes().for_each(|probe| core.probe(tables, now_ns, &probe, release));
@@ -103,7 +104,8 @@ fn expired_lease_suspends_sessions_without_new_tables() {
         director.lab.advance_ms(3_000);
         assert_eq!(director.resume(FROM), Err(DropReason::NoLease));
         assert_eq!(director.open(client(5, 2_000)), Err(DropReason::NoLease));
-        let (key, tables) = (director.session(FROM).key, &director.lab.tables);
+        let key = director.session(FROM).key;
+        let tables = &director.lab.tables;
         let listener = tables.listener(&key.dst, key.dst_port, key.protocol).unwrap();
         let inquiry = Inquiry {
             tables,
@@ -170,7 +172,8 @@ fn silent_ends_do_not_prolong_drain() {
 
 #[test]
 fn leader_probes_the_idle_connections_of_a_departed_owner() {
-    let (owner, shards) = (with_session((FullNat, Tcp)), Vec::from_iter((0..64).map(ShardId)));
+    let owner = with_session((FullNat, Tcp));
+    let shards = Vec::from_iter((0..64).map(ShardId));
     for (departed, led_shards, probes) in
         [(&[ME][..], &shards[..], 2), (&[], &shards, 0), (&[ME], &[], 0)]
     {

@@ -84,8 +84,9 @@ fn closed_session_is_registered_again() {
         fill(&mut director);
         let registers_end = |director: &mut Director| {
             let slot = director.registered.take();
-            let record =
-                slot.and_then(|slot| director.lab.table.young_record(slot, director.now_ms()));
+            let record = slot.and_then(|slot| {
+                director.lab.table.registrations().young_record(slot, director.now_ms())
+            });
             record.is_some_and(|record| record.flags.ending())
         };
         director.close(client(1, 2_000));
@@ -110,7 +111,8 @@ fn rate_budget_refills_and_ignores_retransmissions() {
 
 #[test]
 fn new_syns_for_open_session_obey_rate_limit() {
-    let (mut director, from) = (limited((FullNat, Tcp), RATE_LIMITS[0]), client(1, 2_000));
+    let mut director = limited((FullNat, Tcp), RATE_LIMITS[0]);
+    let from = client(1, 2_000);
     // With a PROXY header, each new SYN replaces the session.
     director.set_options(|o| o.client_address = ClientAddress::ProxyV2);
     for n in 0..20 {
@@ -165,7 +167,8 @@ fn syn_flood_uses_up_no_connection_limit() {
 #[test]
 fn excess_handshake_waits_for_room() {
     for (mode, limit) in MODES.into_iter().flat_map(|mode| OPEN_LIMITS.map(|limit| (mode, limit))) {
-        let (mut director, late) = (limited((mode, Tcp), limit), client(1, 2_002));
+        let mut director = limited((mode, Tcp), limit);
+        let late = client(1, 2_002);
         director.open(late).unwrap();
         fill(&mut director);
         (0..2).for_each(|_| assert_eq!(director.complete(late), Err(limit.1), "{mode:?}"));
@@ -187,7 +190,8 @@ fn with_two_places(mode: ForwardingMode) -> Director {
 fn report_during_handshake_delays_it_only_if_all_backends_are_full() {
     for mode in MODES {
         for (taken, expected) in [(1, Ok(1)), (2, Err(DropReason::BackendLimit))] {
-            let (mut one, from) = (with_two_places(mode), client(9, 2_000));
+            let mut one = with_two_places(mode);
+            let from = client(9, 2_000);
             let mut other = one.peer();
             (1..=taken).for_each(|n| assert_eq!(other.connect(client(n.into(), 2_000)), Ok(n)));
             assert_eq!(one.open(from), Ok(1));
@@ -213,7 +217,8 @@ fn one_directors_handshakes_never_exceed_a_backends_limit() {
 #[test]
 fn admitted_connection_continues_without_backends_packets() {
     for limit in OPEN_LIMITS {
-        let (mut director, from) = (limited((Dnat, Tcp), limit), client(1, 1_999));
+        let mut director = limited((Dnat, Tcp), limit);
+        let from = client(1, 1_999);
         assert_eq!((director.open(from), director.resume(from)), (Ok(1), Ok(1)));
         fill(&mut director);
         assert_eq!(director.resume(from), Ok(1));

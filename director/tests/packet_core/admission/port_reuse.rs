@@ -79,7 +79,7 @@ fn reused_dsr_port_keeps_backend_outside_shard() {
         let mut other =
             Director::new((DsrL2, Tcp), &[1, 1, 1], |o| o.scheduler = Scheduler::RoundRobin);
         assert_eq!(other.connect(client(2, 2_000)), Ok(2));
-        other.lab.table.set_stored_shards(ShardSet::NONE);
+        other.lab.table.shards().set_stored(ShardSet::NONE);
         let syn = other.packet(from, SYN, NEXT_ISN, 0);
         assert_eq!(other.receive(&syn).0, Verdict::Parked);
         let id = other.query().id;

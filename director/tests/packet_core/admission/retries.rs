@@ -1,6 +1,5 @@
 //! Tests that a SYN which a backend refuses or ignores is sent to another backend.
 
-use holdfast_schema::format::Format;
 use std::collections::BTreeSet;
 
 use etherparse::Icmpv4Type::DestinationUnreachable;
@@ -23,7 +22,8 @@ fn refuse(director: &mut Director, (_, syn): &Output) -> Output {
 
 #[test]
 fn retried_syn_keeps_options_and_connects() {
-    let (mut director, from) = (retrying(2, 1), client(1, 2_000));
+    let mut director = retrying(2, 1);
+    let from = client(1, 2_000);
     let options = vec![2, 4, 5, 180, 1, 3, 3, 7];
     let syn =
         Packet { l4: L4::Tcp { flags: SYN, seq: ISN, ack: 0, options }, ..director.syn(from) };
@@ -41,8 +41,6 @@ fn retried_syn_keeps_options_and_connects() {
 #[test]
 fn refused_syn_is_retried_by_default() {
     let mut director = Director::new((FullNat, Tcp), &[1, 1], |_| {});
-    director.cluster.format = Format::ELEVENTH;
-    director.install();
     let first = director.send(&director.syn(client(1, 2_000)));
     let second = refuse(&mut director, &first);
     assert_eq!(destination(&second), Ok(3 - destination(&first).unwrap()));
@@ -53,9 +51,11 @@ fn client_is_reset_after_last_retry_or_backend() {
     use Scheduler::*;
     for (backends, retries, attempts) in [(5, 0, 1), (5, 1, 2), (5, 3, 4), (2, 3, 2), (1, 3, 1)] {
         for scheduler in [Maglev, SourceHash, RoundRobin, LeastConnections, First] {
-            let (mut director, from) = (retrying(backends, retries), client(1, 2_000));
+            let mut director = retrying(backends, retries);
+            let from = client(1, 2_000);
             director.set_options(|o| o.scheduler = scheduler);
-            let (mut output, mut tried) = (director.send(&director.syn(from)), BTreeSet::new());
+            let mut output = director.send(&director.syn(from));
+            let mut tried = BTreeSet::new();
             for _ in 0..attempts {
                 assert!(
                     tried.insert(destination(&output).unwrap()),
@@ -83,7 +83,8 @@ fn retry_passes_client_address_once() {
 
 #[test]
 fn other_resets_cause_no_retry() {
-    let (mut director, from) = (retrying(2, 1), client(1, 2_000));
+    let mut director = retrying(2, 1);
+    let from = client(1, 2_000);
     let backend = director.open(from);
     let reply = director.reply(from, RST | ACK);
     director.send(&Packet::tcp(reply.src, reply.dst, RST | ACK, 7, ISN + 5_000));
@@ -106,7 +107,8 @@ fn retry_is_not_charged_to_rate_limit() {
 
 #[test]
 fn new_client_is_bound_to_accepting_backend() {
-    let (mut director, from) = (retrying(3, 1), client(1, 2_000));
+    let mut director = retrying(3, 1);
+    let from = client(1, 2_000);
     director.set_options(|o| o.persistence_ms = Some(60_000));
     let first = director.send(&director.syn(from));
     let backend = destination(&refuse(&mut director, &first));
@@ -120,7 +122,8 @@ fn lost_syn_does_not_move_a_client_that_must_keep_its_backend() {
     let persistence = |o: &mut ListenerOptions| o.persistence_ms = Some(60_000);
     let source_hash = |o: &mut ListenerOptions| o.scheduler = Scheduler::SourceHash;
     for option in [persistence, source_hash] {
-        let (mut director, from) = (retrying(2, 1), client(1, 2_000));
+        let mut director = retrying(2, 1);
+        let from = client(1, 2_000);
         director.set_options(option);
         let first = director.open(from);
         director.lab.advance_ms(1_000);
@@ -138,7 +141,8 @@ fn only_errors_about_the_syn_cause_retry() {
         (Port, ISN + 1, false),
         (too_big, ISN, false),
     ] {
-        let (mut director, from) = (retrying(2, 1), client(1, 2_000));
+        let mut director = retrying(2, 1);
+        let from = client(1, 2_000);
         let first = director.open(from).unwrap();
         let Packet { src: backend, dst: lip, .. } = director.reply(from, ACK);
         let quote = Packet::tcp(lip, backend, SYN, seq, 0).ip_bytes();
@@ -154,7 +158,8 @@ fn only_errors_about_the_syn_cause_retry() {
 
 #[test]
 fn repeated_syn_leaves_silent_backend() {
-    let (mut director, from) = (retrying(3, 1), client(1, 2_000));
+    let mut director = retrying(3, 1);
+    let from = client(1, 2_000);
     let first = director.open(from).unwrap();
     let late = director.reply(from, SYN | ACK);
     assert_eq!(director.open(from), Ok(first), "a copy from the network is no retransmission");
@@ -170,7 +175,8 @@ fn repeated_syn_leaves_silent_backend() {
 
 #[test]
 fn lost_syn_ack_causes_no_retry() {
-    let (mut director, from) = (retrying(2, 1), client(1, 2_000));
+    let mut director = retrying(2, 1);
+    let from = client(1, 2_000);
     let first = director.open(from);
     director.send(&director.reply(from, SYN | ACK));
     director.lab.advance_ms(1_000);
@@ -179,19 +185,23 @@ fn lost_syn_ack_causes_no_retry() {
 
 #[test]
 fn other_director_does_not_retry_a_syn_that_may_have_been_answered() {
-    let (mut creator, from) = (retrying(2, 1), client(1, 2_000));
-    let (first, mut other) = (creator.open(from).unwrap(), creator.peer());
+    let mut creator = retrying(2, 1);
+    let from = client(1, 2_000);
+    let first = creator.open(from).unwrap();
+    let mut other = creator.peer();
     other.lab.advance_ms(1_000);
     let record = SessionRecord { created_age_ms: 1_000, ..creator.session(from) };
-    assert!(other.lab.table.learn(&record, other.now_ms()));
+    assert!(other.lab.table.duplicates().learn(&record, other.now_ms()));
     assert_eq!(other.open(from), Ok(first));
     assert_eq!(other.session(from).incarnation, record.incarnation);
 }
 
 #[test]
 fn duplicate_does_not_prevent_a_retry() {
-    let (mut creator, from) = (retrying(2, 1), client(1, 2_000));
-    let (silent, mut other) = (creator.open(from).unwrap(), creator.peer());
+    let mut creator = retrying(2, 1);
+    let from = client(1, 2_000);
+    let silent = creator.open(from).unwrap();
+    let mut other = creator.peer();
     other.lab.advance_ms(1);
     other.open(from).unwrap();
     creator.lab.table.duplicate_found(&other.session(from));
@@ -201,8 +211,10 @@ fn duplicate_does_not_prevent_a_retry() {
 
 #[test]
 fn silent_duplicate_does_not_restart_the_retries() {
-    let (mut first, from) = (retrying(3, 2), client(1, 2_000));
-    let (silent, mut other) = (first.open(from).unwrap(), first.peer());
+    let mut first = retrying(3, 2);
+    let from = client(1, 2_000);
+    let silent = first.open(from).unwrap();
+    let mut other = first.peer();
     other.lab.advance_ms(1_000);
     assert_eq!(other.open(from), Ok(silent));
     let own = other.session(from).incarnation;

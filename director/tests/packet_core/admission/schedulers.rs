@@ -80,7 +80,9 @@ fn least_connections_ignores_closed_sessions() {
             Director::new((mode, Tcp), &[1, 1], |o| o.scheduler = Scheduler::LeastConnections);
         let clients = (0..10).map(|host| client(host, 2_000));
         let on_first: Vec<_> = clients.filter(|from| director.connect(*from) == Ok(1)).collect();
-        on_first.into_iter().for_each(|from| director.close(from));
+        for from in on_first {
+            director.close(from);
+        }
         assert_eq!(director.shares(5), [5, 0], "{mode:?}");
     }
 }
@@ -90,7 +92,9 @@ fn short_connections_follow_weights_beside_busy_backend() {
     let mut director =
         Director::new((FullNat, Tcp), &[60], |o| o.scheduler = Scheduler::LeastConnections);
     assert_eq!(director.shares(1), [1]);
-    [10, 30].into_iter().for_each(|weight| director.add_backend(weight));
+    for weight in [10, 30] {
+        director.add_backend(weight);
+    }
     let mut shares = [0; 3];
     for from in (0..400).map(|host| client(host, 3_000)) {
         shares[usize::from(director.connect(from).unwrap()) - 1] += 1;
@@ -109,7 +113,9 @@ fn least_connections_counts_other_directors_sessions() {
         one.report_to(&mut other);
         if replicated {
             for record in (0..6).map(|host| one.session(client(host, 2_000))).collect::<Vec<_>>() {
-                [&one, &other].iter().for_each(|director| director.lab.table.created(&record));
+                for director in [&one, &other].iter() {
+                    director.lab.table.created(&record);
+                }
             }
             one.report_to(&mut other);
         }
@@ -141,7 +147,8 @@ fn moved_udp_flow_keeps_its_backend() {
     for mode in MODES {
         let mut one =
             Director::new((mode, Udp), &[1, 1, 1], |o| o.scheduler = Scheduler::RoundRobin);
-        let (mut other, from) = (one.peer(), client(1, 2_000));
+        let mut other = one.peer();
+        let from = client(1, 2_000);
         let backend = one.connect(from);
         assert_eq!(destination(&other.send_asking(&one, &one.ack(from))), backend, "{mode:?}");
         assert_eq!(other.count(Count::SessionsOpenedUdp), 0);

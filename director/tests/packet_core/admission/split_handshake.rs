@@ -24,8 +24,9 @@ fn replicate(directors: &mut [Director; 2], seconds: u32) -> usize {
         let mut changes = Vec::new();
         for director in directors.iter_mut() {
             director.lab.advance_ms(1_000);
-            let (table, tables, now_ms) =
-                (&director.lab.table, &director.lab.tables, director.now_ms());
+            let table = &director.lab.table;
+            let tables = &director.lab.tables;
+            let now_ms = director.now_ms();
             let policy = &SweepPolicy::STEADY;
             Sweeper::new(table).step(table, tables, now_ms, policy, 10_000, &mut changes);
         }
@@ -50,7 +51,8 @@ fn is_established(director: &Director, from: SocketAddrV4) -> bool {
 
 #[test]
 fn first_reply_after_a_large_upload_establishes_the_session() {
-    let (mut one, from) = (Director::new((Dnat, Tcp), &[1], |_| {}), client(1, 2_000));
+    let mut one = Director::new((Dnat, Tcp), &[1], |_| {});
+    let from = client(1, 2_000);
     let (_, backend) = verified_endpoints(&one.send(&Packet::tcp(from, one.vip, SYN, 100, 0)).1);
     for seq in [101, 2 << 20] {
         one.send(&Packet::tcp(from, one.vip, ACK, seq, 901));
@@ -109,7 +111,7 @@ fn silent_connection_survives_among_many_half_open_sessions() {
     for host in 2..1_100 {
         directors[0].open(client(host, 2_000)).unwrap();
     }
-    assert!(directors[0].lab.table.is_flooded());
+    assert!(directors[0].lab.table.half_open().is_flooded());
     replicate(&mut directors, 45);
     assert_eq!(directors.each_ref().map(|director| is_established(director, from)), [true; 2]);
 }

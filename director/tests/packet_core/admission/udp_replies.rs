@@ -39,7 +39,9 @@ fn flow_ends_when_every_datagram_is_answered() {
         (1..queries).for_each(|_| assert_eq!(director.open(FROM), Ok(backend)));
         for _ in 1..queries * replies {
             assert!(!answer(&mut director));
-            assert!(!director.lab.table.is_in_fast_lane(&director.session(FROM).key));
+            assert!(
+                !director.lab.table.flow_entries().is_in_fast_lane(&director.session(FROM).key)
+            );
         }
         director.registered = None;
         assert!(answer(&mut director) && director.registered.is_some());
@@ -51,7 +53,8 @@ fn flow_ends_when_every_datagram_is_answered() {
 fn busy_socket_holds_one_port_for_each_backend() {
     for (mode, replies) in MODES.map(|mode| (mode, 0)).into_iter().chain([(FullNat, 1), (Dnat, 1)])
     {
-        let (mut director, mut last) = (expecting(mode, replies), 0);
+        let mut director = expecting(mode, replies);
+        let mut last = 0;
         for _ in 0..5_000 {
             let backend = director.open(FROM).unwrap();
             assert_ne!(std::mem::replace(&mut last, backend), backend, "{mode:?}");
@@ -83,7 +86,8 @@ fn ended_flow_expires_while_incomplete_flow_stays() {
         (0..queries).for_each(|_| _ = director.open(FROM));
         answer(&mut director);
         director.lab.advance_ms(6_000);
-        let (lab, mut proposed) = (&director.lab, Vec::new());
+        let lab = &director.lab;
+        let mut proposed = Vec::new();
         let mut sweeper = Sweeper::new(&lab.table);
         sweeper.step(
             &lab.table,
@@ -94,7 +98,7 @@ fn ended_flow_expires_while_incomplete_flow_stays() {
             &mut proposed,
         );
         assert_eq!((lab.table.sessions(), proposed.len() as u32), (remaining, remaining));
-        assert_eq!(lab.table.live_sessions(), remaining);
+        assert_eq!(lab.table.room().live_sessions(), remaining);
     }
 }
 
@@ -123,7 +127,9 @@ fn fragmented_reply_counts_once_and_arrives_whole() {
     let mut director = expecting(FullNat, 2);
     director.open(FROM).unwrap();
     let reply = director.reply(FROM, ACK).payload(&[7; 3_000]).bytes();
-    split(&reply, 1, 1_400).iter().for_each(|fragment| _ = director.lab.sent(fragment));
+    for fragment in split(&reply, 1, 1_400).iter() {
+        director.lab.sent(fragment);
+    }
     assert!(!director.session(FROM).flags.closing());
     for fragment in split(&reply, 2, 1_400) {
         director.lab.sent(&fragment);

@@ -32,7 +32,8 @@ struct SecondDirector {
 
 impl SecondDirector {
     fn new(port: u16) -> SecondDirector {
-        let (mut first, mut lab) = (half_open(port), Lab::new());
+        let mut first = half_open(port);
+        let mut lab = Lab::new();
         (first.record.incarnation.creator, first.record.owner) = (OTHER, OTHER);
         first.record.incarnation.stamp -= 1_000;
         let syn = Packet::tcp(first.client, first.vip, SYN, 100, 0);
@@ -146,7 +147,7 @@ impl SecondDirector {
     }
 
     fn reregisters(&self) -> bool {
-        self.lab.table.next_reregistration().is_some()
+        self.lab.table.duplicates().next_reregistration().is_some()
     }
 }
 
@@ -185,7 +186,7 @@ fn expired_duplicate_does_not_replace_the_session() {
     expired.client.age_ms = expired.idle_limit_ms();
     expired.backend_seen.age_ms = expired.idle_limit_ms();
     second.lab.table.duplicate_found(&expired);
-    second.lab.table.learn(&expired, second.lab.now_ns / 1_000_000);
+    second.lab.table.duplicates().learn(&expired, second.lab.now_ns / 1_000_000);
     assert_eq!(second.record().incarnation, local_incarnation);
     assert!(second.resets().is_empty());
     // A duplicate that is about to expire does not replace the local session either.
@@ -354,7 +355,8 @@ fn ack_for_another_backend_is_not_sent_to_local_backend() {
     for answer in ["own", "no", "unknown", "nothing"] {
         let mut second = SecondDirector::answered(46_007);
         let ack = second.ack(FIRST_ISN);
-        let (local_incarnation, id) = (second.record(), second.assert_queried(&ack).id);
+        let local_incarnation = second.record();
+        let id = second.assert_queried(&ack).id;
         let released = second.lab.answer(match answer {
             "own" => MissAnswer::Found { id, record: local_incarnation.clone() },
             "no" => MissAnswer::Denied { id },
@@ -501,7 +503,8 @@ fn ack_selects_duplicate_when_local_backend_is_silent() {
 #[test]
 fn third_director_queries_again_with_the_ack_number() {
     let mut second = SecondDirector::answered(46_030);
-    let (older, newer) = (second.first_answered(), second.record());
+    let older = second.first_answered();
+    let newer = second.record();
     let ack = second.ack(OWN_ISN);
     second.lab = Lab::new();
     assert_eq!(second.lab.process_one(&ack.bytes()).0, Verdict::Parked);
@@ -518,15 +521,16 @@ fn third_director_queries_again_with_the_ack_number() {
 /// The client's ACK may reach a third director, which needs the backend's sequence number from the witnesses.
 #[test]
 fn non_owner_registers_the_syn_ack() {
-    let (mut first, mut lab) = (half_open(40_000), Lab::new());
+    let mut first = half_open(40_000);
+    let mut lab = Lab::new();
     (first.record.incarnation.creator, first.record.owner) = (OTHER, OTHER);
     let now_ms = lab.now_ns / MS;
-    let slot = lab.table.install(&first.record, now_ms).unwrap();
-    assert_eq!(lab.table.young_record(slot, now_ms), None);
+    let slot = lab.table.remote().install(&first.record, now_ms).unwrap();
+    assert_eq!(lab.table.registrations().young_record(slot, now_ms), None);
     lab.sent(&Packet::tcp(first.backend, first.local, SYN | ACK, FIRST_ISN, 101).bytes());
     let mut registered = Vec::new();
     lab.core.take_young(|slot| {
-        registered.extend(lab.table.young_record(slot, now_ms));
+        registered.extend(lab.table.registrations().young_record(slot, now_ms));
         true
     });
     let [record] = &registered[..] else { panic!("{registered:?}") };
@@ -537,7 +541,8 @@ fn non_owner_registers_the_syn_ack() {
 /// This happens when the store merges the records of two directors, of which only one has seen the SYN-ACK.
 #[test]
 fn placeholder_from_the_store_does_not_hide_the_backend_isn() {
-    let (first, mut lab) = (half_open(40_000), Lab::new());
+    let first = half_open(40_000);
+    let mut lab = Lab::new();
     let mut stored = first.record.clone();
     (stored.incarnation.creator, stored.owner) = (OTHER, OTHER);
     stored.flags = stored.flags.with(SessionFlags::BACKEND_ANSWERED);
@@ -546,7 +551,8 @@ fn placeholder_from_the_store_does_not_hide_the_backend_isn() {
     let ack = Packet::tcp(first.client, first.vip, ACK, 101, FIRST_ISN + 1);
     assert_eq!(lab.process_one(&ack.bytes()).0, Verdict::Parked);
     let backend_seen = DirectionState { age_ms: 20, seq: FIRST_ISN + 1, ack: 101 };
-    let (id, record) = (lab.take_queries()[0].id, SessionRecord { backend_seen, ..stored });
+    let id = lab.take_queries()[0].id;
+    let record = SessionRecord { backend_seen, ..stored };
     let forwarded = ack.forwarded(first.local, first.backend).bytes();
     assert_eq!(lab.answer(MissAnswer::Found { id, record }), [(Verdict::Transmit, forwarded)]);
 }

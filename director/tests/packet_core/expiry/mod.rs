@@ -1,13 +1,13 @@
 //! Tests the expiry of idle connections.
 //!
 //! The store is the set of Raft groups (shards) that replicate sessions. When the store expires a
-//! session, a director sends a probe to both endpoints. A probe is an ACK with an old sequence number, which a live
+//! session, a director probes the backend, and then the client. A probe is an ACK with an old sequence number, which a live
 //! endpoint answers with an ACK. The connection is kept if both endpoints answer, or if either shows new activity.
 //!
 //! The sweep is the periodic scan of the session table. It frees ended sessions, requests probes, and proposes changes
 //! to the store.
 
-use holdfast_director::core::{Count, MissAnswer, Verdict};
+use holdfast_director::core::{Count, Verdict};
 use holdfast_director::session::{SweepPolicy, Sweeper};
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::DirectorId;
@@ -57,9 +57,11 @@ impl Case {
     /// A connection on which both sides have sent data and are now idle.
     fn new((client_isn, backend_isn): Isns) -> Case {
         let mut lab = Lab::new();
-        let (client, vip) = (at(CLIENT, 44_000), at(VIP, WEB));
+        let client = at(CLIENT, 44_000);
+        let vip = at(VIP, WEB);
         let (local, backend) = open(&mut lab, &Packet::tcp(client, vip, SYN, client_isn, 0));
-        let (c, b) = (client_isn.wrapping_add(1), backend_isn.wrapping_add(1));
+        let c = client_isn.wrapping_add(1);
+        let b = backend_isn.wrapping_add(1);
         for (src, dst, bits, seq, ack, len) in [
             (backend, local, SYN | ACK, backend_isn, c, 0),
             (client, vip, ACK, c, b, 0),
@@ -69,7 +71,8 @@ impl Case {
         ] {
             lab.sent(&Packet::tcp(src, dst, bits, seq, ack).payload(&vec![7; len]).bytes());
         }
-        let (client_next, backend_next) = (c.wrapping_add(30), b.wrapping_add(1_000));
+        let client_next = c.wrapping_add(30);
+        let backend_next = b.wrapping_add(1_000);
         Case::with_lab(lab, client, vip, local, backend, (client_next, backend_next))
     }
 
@@ -140,7 +143,8 @@ impl Case {
 
     /// Advances the clock past the idle timeout, and then reports that the store has expired the session.
     fn expire(&mut self) {
-        let (key, incarnation) = (self.key(), self.record().incarnation);
+        let key = self.key();
+        let incarnation = self.record().incarnation;
         self.lab.advance_ms(4_000);
         self.sweep();
         self.lab.advance_ms(IDLE_MS);
@@ -163,7 +167,8 @@ impl Case {
 
     /// The answers of the idle client and the idle backend to a probe.
     fn answers(&self) -> [Packet; 2] {
-        let (c, b) = (self.client_next, self.backend_next);
+        let c = self.client_next;
+        let b = self.backend_next;
         [
             Packet::tcp(self.client, self.vip, ACK, c, b),
             Packet::tcp(self.backend, self.local, ACK, b, c),
@@ -188,11 +193,14 @@ impl Case {
         (count(Count::ExpiredClientsReset), count(Count::ExpiredBackendsReset))
     }
 
-    /// Delivers an endpoint's answer to a probe, and returns the frame that the director sends. The director first asks
-    /// the other directors whether the other endpoint has answered, and none of them knows.
-    #[track_caller]
-    fn sent_after_unknown_answer(&mut self, answer: &Packet) -> Vec<u8> {
-        sent_after_unknown_answer(&mut self.lab, answer)
+    /// Runs the sweep for some seconds, and returns the destinations of the probes.
+    fn probed_within(&mut self, seconds: u64) -> Vec<SocketAddrV4> {
+        let mut probes = Vec::new();
+        for _ in 0..seconds {
+            self.lab.advance_ms(1_000);
+            probes.extend(self.sweep());
+        }
+        probes.iter().map(|probe| verified_endpoints(probe).1).collect()
     }
 
     fn exists(&self) -> bool {
@@ -206,33 +214,29 @@ impl Case {
     }
 }
 
-#[track_caller]
-fn sent_after_unknown_answer(lab: &mut Lab, answer: &Packet) -> Vec<u8> {
-    assert_eq!(lab.process_one(&answer.bytes()).0, Verdict::Parked);
-    let id = lab.take_queries()[0].id;
-    let mut released = lab.answer(MissAnswer::Unknown { id });
-    let (verdict, bytes) = released.remove(0);
-    assert_eq!((verdict, released.len()), (Verdict::Transmit, 0));
-    bytes
-}
-
 #[test]
 fn connection_is_kept_when_both_endpoints_answer() {
     // Ordinary sequence numbers, and ones that wrap during the connection.
     for isns in [(100, 5_000), (u32::MAX - 20, u32::MAX - 500), (u32::MAX, u32::MAX - 1_001)] {
         let mut case = Case::new(isns);
-        let (c, b) = (case.client_next, case.backend_next);
-        let (client, vip, local, backend) = (case.client, case.vip, case.local, case.backend);
+        let c = case.client_next;
+        let b = case.backend_next;
+        let client = case.client;
+        let vip = case.vip;
+        let local = case.local;
+        let backend = case.backend;
         let probes = case.expire_and_probe();
         let old = |next: u32| next.wrapping_sub(1);
-        let expected = [
-            Packet::tcp(vip, client, ACK, old(b), c).generated_by_director(true).bytes(),
-            Packet::tcp(local, backend, ACK, old(c), b).generated_by_director(false).bytes(),
-        ];
+        let expected =
+            [Packet::tcp(local, backend, ACK, old(c), b).generated_by_director(false).bytes()];
         assert_eq!(probes, expected, "{isns:?}");
         let [from_client, from_backend] = case.answers();
-        case.assert_forwarded(&from_client);
         case.assert_forwarded(&from_backend);
+        assert_eq!(
+            case.sweep(),
+            [Packet::tcp(vip, client, ACK, old(b), c).generated_by_director(true).bytes()]
+        );
+        case.assert_forwarded(&from_client);
         assert!(!case.expiring(), "{isns:?}");
         assert_eq!(case.lab.counters().count(Count::IdleKept), 1);
         case.lab.advance_ms(1_000);
@@ -243,116 +247,60 @@ fn connection_is_kept_when_both_endpoints_answer() {
     }
 }
 
-/// One endpoint answers the probe without showing new activity. Then the other endpoint's answer shows that it has sent
-/// more data. That data was lost, is still in flight, or passed through another director without this one knowing.
 #[test]
-fn idle_endpoint_is_not_reset_when_its_peer_answers_later() {
-    for backend_first in [true, false] {
-        let mut case = Case::new((100, 5_000));
-        assert_eq!(case.expire_and_probe().len(), 2);
-        let [mut idle, mut active] = case.answers();
-        if backend_first {
-            std::mem::swap(&mut idle, &mut active);
-        }
-        case.assert_forwarded(&idle);
-        // A copy of the answer that the network duplicated does not count as a second answer.
-        case.lab.advance_ms(300);
-        case.assert_forwarded(&idle);
-        let active = with_numbers(active, 582, 0);
-        let (src, dst) = match backend_first {
-            true => (case.local, case.backend),
-            false => (case.vip, case.client),
-        };
-        assert_eq!(case.lab.sent(&active.bytes()), active.forwarded(src, dst).bytes());
-        assert!(!case.expiring());
-        case.lab.advance_ms(1_000);
-        assert_eq!(case.sweep(), Vec::<Vec<u8>>::new());
-        assert_eq!(case.resets(), (0, 0));
-    }
-}
-
-#[test]
-fn connection_survives_a_lost_and_a_late_answer() {
-    for (client_is_late, interval_ms) in [(true, 1_000), (false, 1_000), (true, 1_990)] {
+fn connection_survives_a_link_that_is_silent_for_a_minute() {
+    for client_is_silent in [true, false] {
         let mut case = Case::new((100, 5_000));
         case.expire_and_probe();
-        let [mut prompt, mut late] = case.answers();
-        if client_is_late {
-            std::mem::swap(&mut prompt, &mut late);
+        let [from_client, from_backend] = case.answers();
+        if client_is_silent {
+            case.assert_forwarded(&from_backend);
+            case.sweep();
         }
-        case.assert_forwarded(&prompt);
-        case.lab.advance_ms(interval_ms);
-        let probed = Vec::from_iter(case.sweep().iter().map(|probe| verified_endpoints(probe).1));
-        assert_eq!(probed, [late.src], "a second answer would reset the prompt endpoint");
-        case.lab.advance_ms(900);
-        assert_eq!(case.sweep(), Vec::<Vec<u8>>::new());
-        case.assert_forwarded(&late);
+        let silent = if client_is_silent { case.client } else { case.backend };
+        assert_eq!(case.probed_within(60), [silent; 12]);
+        case.assert_forwarded(&from_backend);
+        case.assert_forwarded(&from_client);
         assert!(!case.expiring() && case.exists());
         assert_eq!(case.resets(), (0, 0));
     }
 }
 
-/// One endpoint answers the probes twice while its peer stays silent, so the director assumes that the peer is dead.
 #[test]
-fn endpoint_with_silent_peer_is_reset_after_answering_two_probes() {
+fn endpoint_is_reset_after_its_peer_has_been_silent_for_a_minute() {
     // Ordinary sequence numbers, and ones that wrap during the connection.
     let isns = [(100, 5_000), (u32::MAX - 20, u32::MAX - 500), (u32::MAX, u32::MAX - 1_001)];
     for (isns, client_answers) in isns.into_iter().flat_map(|isns| [(isns, true), (isns, false)]) {
-        for lost in [false, true] {
-            let mut case = Case::new(isns);
-            case.expire_and_probe();
-            let [from_client, from_backend] = case.answers();
-            let answer = if client_answers { from_client } else { from_backend };
-            if lost {
-                case.lab.advance_ms(1_000);
-                assert_eq!(case.sweep().len(), 2);
-            }
-            case.assert_forwarded(&answer);
-            for probed_ends in [1, 2] {
-                case.lab.advance_ms(1_000);
-                assert_eq!(case.sweep().len(), probed_ends);
-            }
-            let number = if client_answers { case.backend_next } else { case.client_next };
-            let (src, dst) = (answer.dst, answer.src);
-            let reset = Packet::tcp(src, dst, RST, number, 0).generated_by_director(client_answers);
-            assert_eq!(case.sent_after_unknown_answer(&answer), reset.bytes());
-            assert_eq!(case.resets(), if client_answers { (1, 0) } else { (0, 1) });
-            // The silent endpoint is probed four times in total.
-            if !lost {
-                case.lab.advance_ms(1_000);
-                assert_eq!(case.sweep().len(), 1);
-            }
-            assert!(case.exists());
-            case.lab.advance_ms(1_000);
-            assert_eq!(case.sweep(), Vec::<Vec<u8>>::new());
-            assert!(!case.exists());
-            assert_eq!(case.lab.table.stats().ends_unanswered, 1);
+        let mut case = Case::new(isns);
+        case.expire_and_probe();
+        let [from_client, from_backend] = case.answers();
+        if !client_answers {
+            case.assert_forwarded(&from_backend);
+            case.sweep();
         }
+        let answer = if client_answers { from_client } else { from_backend };
+        assert!(!case.probed_within(64).contains(&answer.src));
+        assert_eq!(case.probed_within(1), [case.client, case.backend]);
+        let number = if client_answers { case.backend_next } else { case.client_next };
+        let reset = Packet::tcp(answer.dst, answer.src, RST, number, 0);
+        assert_eq!(
+            case.lab.sent(&answer.bytes()),
+            reset.generated_by_director(client_answers).bytes()
+        );
+        assert_eq!(case.resets(), if client_answers { (1, 0) } else { (0, 1) });
+        assert_eq!(case.probed_within(3).len(), 2);
+        assert!(!case.exists());
+        assert_eq!(case.lab.table.stats().ends_unanswered, 1);
     }
-}
-
-/// An endpoint's earlier answer does not count when the session expires again.
-#[test]
-fn cancelled_expiry_discards_earlier_probe_answers() {
-    let mut case = Case::new((100, 5_000));
-    case.expire_and_probe();
-    let [from_client, from_backend] = case.answers();
-    case.assert_forwarded(&from_client);
-    case.lab.sent(&with_flags(from_backend.clone().payload(b"still here"), ACK | PSH).bytes());
-    let acked = with_numbers(from_client, 0, 10);
-    case.lab.sent(&acked.bytes());
-    (case.client_next, case.backend_next) = (case.client_next, case.backend_next + 10);
-    case.sweep();
-    assert_eq!(case.expire_and_probe().len(), 2);
-    let [_, from_backend] = case.answers();
-    case.assert_forwarded(&from_backend);
-    assert_eq!(case.resets(), (0, 0));
 }
 
 impl Case {
     fn record_while_expiring(&self) -> SessionRecord {
         let mut found = None;
-        self.lab.table.for_each(self.lab.now_ns / MS, |record, _| found = Some(record.clone()));
+        self.lab
+            .table
+            .inspection()
+            .for_each(self.lab.now_ns / MS, |record, _| found = Some(record.clone()));
         found.expect("the session exists")
     }
 }
@@ -403,9 +351,10 @@ fn packet_from_active_endpoint_is_forwarded_and_cancels_expiry() {
             let mut case = Case::new(isns);
             case.expire_and_probe();
             let packet = sign(&case);
-            let (src, dst) = match packet.src == case.client {
-                true => (case.local, case.backend),
-                false => (case.vip, case.client),
+            let (src, dst) = if packet.src == case.client {
+                (case.local, case.backend)
+            } else {
+                (case.vip, case.client)
             };
             assert_eq!(
                 case.lab.sent(&packet.bytes()),
@@ -422,9 +371,10 @@ fn packet_from_active_endpoint_is_forwarded_and_cancels_expiry() {
             // The other endpoint's answer to the probe is now forwarded too, although it shows no new activity.
             let [from_client, from_backend] = case.answers();
             let late = if packet.src == case.client { from_backend } else { from_client };
-            let (src, dst) = match late.src == case.client {
-                true => (case.local, case.backend),
-                false => (case.vip, case.client),
+            let (src, dst) = if late.src == case.client {
+                (case.local, case.backend)
+            } else {
+                (case.vip, case.client)
             };
             assert_eq!(case.lab.sent(&late.bytes()), late.forwarded(src, dst).bytes(), "{name}");
             assert_eq!(case.resets(), (0, 0), "{name}");
@@ -434,7 +384,8 @@ fn packet_from_active_endpoint_is_forwarded_and_cancels_expiry() {
 
 fn with_numbers(packet: Packet, more_seq: u32, more_ack: u32) -> Packet {
     let L4::Tcp { flags, seq, ack, options } = packet.l4 else { panic!("expected a TCP packet") };
-    let (seq, ack) = (seq.wrapping_add(more_seq), ack.wrapping_add(more_ack));
+    let seq = seq.wrapping_add(more_seq);
+    let ack = ack.wrapping_add(more_ack);
     Packet { l4: L4::Tcp { flags, seq, ack, options }, ..packet }
 }
 
@@ -459,7 +410,8 @@ fn ack_before_first_probe_is_forwarded_and_cancels_expiry() {
 #[test]
 fn a_packet_within_the_timeout_keeps_the_session() {
     let mut case = Case::new((100, 5_000));
-    let (key, incarnation) = (case.key(), case.record().incarnation);
+    let key = case.key();
+    let incarnation = case.record().incarnation;
     case.lab.advance_ms(4_000);
     case.sweep();
     // A packet arrives just before the timeout, but the store expires the session without learning of the packet.
@@ -530,7 +482,7 @@ fn no_probes_without_known_sequence_numbers() {
     remote.owner = OTHER;
     case.departed = vec![OTHER];
     let all = probes_with(&remote, &case);
-    assert_eq!(all.len(), 2);
+    assert_eq!(all.len(), 1);
     assert_eq!(probes_with(&unseen(remote.clone(), false), &case), all);
     let neither = unseen(unseen(remote.clone(), false), true);
     assert_eq!(probes_with(&neither, &case), Vec::<Vec<u8>>::new());
@@ -547,7 +499,8 @@ fn fast_lane_packet_cancels_expiry() {
     }
     case.lab.advance_ms(4_000);
     case.sweep();
-    let (key, incarnation) = (case.key(), case.record().incarnation);
+    let key = case.key();
+    let incarnation = case.record().incarnation;
     case.lab.advance_ms(IDLE_MS);
     case.lab.sent(&packet.bytes());
     case.lab.table.expired(&key, &incarnation);

@@ -15,7 +15,7 @@ use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::client_address::{PROXY_VERSIONS, proxy_header};
 use super::dual_stack::{Case, family_pairs, read, write_with};
@@ -56,7 +56,8 @@ impl Attack {
         let options = ListenerOptions { client_address, ..Default::default() };
         let mut case = Case::new(ForwardingMode::FullNat, ipv6, options);
         case.lab.skip_counter_slot_checks();
-        let (backend, rng) = (Backend::new(cookies), SmallRng::seed_from_u64(seed));
+        let backend = Backend::new(cookies);
+        let rng = SmallRng::seed_from_u64(seed);
         let (isns, replies, sent, cookies, claimed) = Default::default();
         Attack { case, backend, rng, isns, replies, sent, cookies, claimed }
     }
@@ -195,9 +196,10 @@ impl Attack {
             let is_first =
                 matches!(query.kind, MissKind::Cookie(_)) && !self.claimed.contains(&query.kind);
             self.claimed.push(query.kind);
-            out.extend(lab.answer(match is_first || matches!(query.kind, MissKind::Commit(_)) {
-                true => unopposed(&query),
-                false => unsuccessful(&query),
+            out.extend(lab.answer(if is_first || matches!(query.kind, MissKind::Commit(_)) {
+                unopposed(&query)
+            } else {
+                unsuccessful(&query)
             }));
         }
         lab.advance_ms(25);

@@ -42,7 +42,8 @@ fn request_waits_for_the_backend_and_numbers_are_translated() {
         let mut rig = Rig::with(ipv6, |_| ());
         let expected = rig.open();
         assert!(rig.client((ACK, CLIENT_FIRST, expected), b"GET", &[]).is_empty());
-        let (sent, held) = (rig.syn_ack(&[]), (ACK, CLIENT_FIRST, BACKEND_FIRST));
+        let sent = rig.syn_ack(&[]);
+        let held = (ACK, CLIENT_FIRST, BACKEND_FIRST);
         assert_eq!(numbers(&sent), [(ACK, expected, CLIENT_FIRST), held, held]);
         assert_eq!(read(&sent[2]).payload, b"GET");
         for offset in [0, 2, 4] {
@@ -97,7 +98,8 @@ fn refusal_is_retried_and_then_resets_the_client() {
     let mut rig = Rig::with((false, false), |options| options.retries = Some(1));
     rig.case.cluster.listeners.get_mut("modes-tcp").unwrap().spec.group = "web".into();
     rig.case.lab.install(&rig.case.cluster);
-    let (expected, first) = (rig.open(), rig.connection.unwrap().1);
+    let expected = rig.open();
+    let first = rig.connection.unwrap().1;
     let retry = rig.backend((RST | ACK, 0, CLIENT_FIRST), b"", &[]);
     assert_eq!(window_and_options(&retry[0]).1, [2, 4, 5, 180, 1, 1, 4, 2, 1, 3, 3, 9]);
     assert_ne!(rig.connection.unwrap().1, first);
@@ -115,10 +117,12 @@ fn earlier_connection_on_the_backend_is_reset() {
 
 #[test]
 fn earlier_connection_with_similar_numbers_is_reset_only_after_a_denial() {
-    let (mut rig, tcp) = (Rig::new(), (ACK, 77, CLIENT_FIRST + 900));
+    let mut rig = Rig::new();
+    let tcp = (ACK, 77, CLIENT_FIRST + 900);
     rig.open();
     assert!(rig.backend(tcp, b"", &[]).is_empty());
-    let ((dst, src), lab) = (rig.connection.unwrap(), &mut rig.case.lab);
+    let (dst, src) = rig.connection.unwrap();
+    let lab = &mut rig.case.lab;
     lab.process_one(&write_with(&PacketSpec { src, dst, protocol: Tcp, tcp, payload: b"" }, &[]));
     let query = lab.take_queries()[0];
     assert_eq!(read(&lab.answer(unopposed(&query))[0].1).tcp, (RST, tcp.2, 0));
@@ -133,15 +137,20 @@ fn repeated_syn_ack_makes_the_client_repeat_its_ack() {
 
 #[test]
 fn syn_ack_may_reach_another_director() {
-    let (mut rig, mut other) = (Rig::new(), Rig::new());
-    let (expected, table) = (rig.open(), Arc::new(SessionTable::seeded(100, 50, OTHER, 1, 1)));
+    let mut rig = Rig::new();
+    let mut other = Rig::new();
+    let expected = rig.open();
+    let table = Arc::new(SessionTable::seeded(100, 50, OTHER, 1, 1));
     let config = CoreConfig::for_workers(100, 8);
     other.case.lab = Lab::with_table(table.clone(), tables_of(&rig.case.cluster), config);
-    let (mut witnessed, now_ms) = (rig.case.session(Tcp).unwrap(), rig.case.lab.now_ns / MS);
-    let slot = table.install(&witnessed, now_ms).unwrap();
+    let mut witnessed = rig.case.session(Tcp).unwrap();
+    let now_ms = rig.case.lab.now_ns / MS;
+    let slot = table.remote().install(&witnessed, now_ms).unwrap();
     other.connection = rig.connection;
     other.syn_ack(&[]);
-    witnessed.merge(&table.young_record(slot, now_ms).expect("the answer is registered"));
+    witnessed.merge(
+        &table.registrations().young_record(slot, now_ms).expect("the answer is registered"),
+    );
 
     rig.case.lab.advance_ms(10);
     let id = rig.case.lab.take_queries()[0].id;
@@ -170,9 +179,10 @@ fn opening_a_session_allocates_nothing() {
     let frames = [(SYN, 100, 0), ack].map(|tcp| write_with(&rig.case.to_vip(Tcp, tcp, b""), &[]));
     let mut chunks = frames.each_ref().map(|frame| [&[0; HEADROOM][..], frame, &[0; 99]].concat());
     let mut frames = chunks.each_mut().map(|chunk| Frame::new(chunk, HEADROOM, frames[0].len()));
-    let (Lab { core, tables, now_ns, .. }, mut queries) =
-        (&mut rig.case.lab, Vec::with_capacity(1));
-    let (before, mut syns) = (counting::count(), 0);
+    let Lab { core, tables, now_ns, .. } = &mut rig.case.lab;
+    let mut queries = Vec::with_capacity(1);
+    let before = counting::count();
+    let mut syns = 0;
     core.process(tables, *now_ns, &mut frames, &mut [Verdict::Parked; 2]);
     core.take_queries(*now_ns, &mut queries);
     core.answer(tables, *now_ns, &unopposed(&queries[0]), &mut |_, _| ());

@@ -73,12 +73,11 @@ impl Rig {
                 let is_first = matches!(query.kind, MissKind::Cookie(_))
                     && !self.claimed.contains(&query.kind);
                 self.claimed.push(query.kind);
-                out.extend(lab.answer(
-                    match is_first || matches!(query.kind, MissKind::Commit(_)) {
-                        true => unopposed(&query),
-                        false => unsuccessful(&query),
-                    },
-                ));
+                out.extend(lab.answer(if is_first || matches!(query.kind, MissKind::Commit(_)) {
+                    unopposed(&query)
+                } else {
+                    unsuccessful(&query)
+                }));
             }
         }
         lab.core.probe_pending(&lab.tables, lab.now_ns, &mut |frame, verdict| {

@@ -11,7 +11,8 @@ const BATCH: BatchId = BatchId { director: ME, boot: 1, number: 0 };
 
 /// Returns a director that has sent its SYN to the backend, its witness, and the number that the client expects.
 fn connecting() -> (Rig, Rig, u32) {
-    let (mut rig, mut witness) = (Rig::new(), Rig::new());
+    let mut rig = Rig::new();
+    let mut witness = Rig::new();
     rig.case.lab.table.set_plan(&PLAN);
     witness.case.lab = director(OTHER);
     witness.case.lab.install(&rig.case.cluster);
@@ -50,13 +51,18 @@ fn cookie_session_without_a_witness_is_unprotected() {
     rig.case.lab.table.set_plan(&Plan { mode: Mode::Forward, ..Plan::OFF });
     advance(&mut rig.case.lab);
     assert_eq!(numbers(&rig.process(&[])), [(ACK, CLIENT_FIRST, BACKEND_FIRST)]);
-    assert_eq!(rig.case.lab.table.unprotected(), 1);
+    assert_eq!(rig.case.lab.table.commits().unprotected(), 1);
 }
 
 #[test]
 fn syn_ack_at_another_director_waits_for_a_witness() {
     let (rig, mut other, expected) = connecting();
-    other.case.lab.table.learn(&rig.case.session(Tcp).unwrap(), other.case.lab.now_ns / MS);
+    other
+        .case
+        .lab
+        .table
+        .duplicates()
+        .learn(&rig.case.session(Tcp).unwrap(), other.case.lab.now_ns / MS);
     assert!(other.syn_ack(&[]).is_empty());
     let commits = advance(&mut other.case.lab).1;
     answer(&other.case.lab, &rig.case.lab, &commits);

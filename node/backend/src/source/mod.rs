@@ -102,7 +102,7 @@ fn tls_config(directors: &Directors) -> anyhow::Result<ClientConfig> {
     }
     let key = PrivateKeyDer::from_pem_file(&directors.key)
         .map_err(|e| anyhow!("cannot read the key from {}: {e}", directors.key.display()))?;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(holdfast_common::tls::provider());
     ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()

@@ -1,6 +1,7 @@
 //! Tests fetching the cluster's facts over TLS, from genuine directors and from servers that must be rejected.
 
-use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+use holdfast_test_support::certificates::{Certified, server_params};
+use rcgen::ExtendedKeyUsagePurpose;
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -9,48 +10,28 @@ use tokio_rustls::TlsAcceptor;
 
 use super::*;
 
-struct Authority {
-    issuer: Issuer<'static, KeyPair>,
-    pem: String,
-}
-
-impl Authority {
-    fn new() -> Authority {
-        let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        let pem = params.self_signed(&key).unwrap().pem();
-        Authority { issuer: Issuer::new(params, key), pem }
-    }
-
-    /// Issues a certificate, and returns the certificate and its private key in PEM format.
-    fn sign(&self, purpose: ExtendedKeyUsagePurpose) -> (String, String) {
-        let key = KeyPair::generate().unwrap();
-        let mut params = CertificateParams::new(vec!["d1.cluster.holdfast".to_owned()]).unwrap();
-        params.extended_key_usages = vec![purpose];
-        (params.signed_by(&key, &self.issuer).unwrap().pem(), key.serialize_pem())
-    }
+fn issue(authority: &Certified, purpose: ExtendedKeyUsagePurpose) -> Certified {
+    let mut params = server_params(&["d1.cluster.holdfast"]);
+    params.extended_key_usages = vec![purpose];
+    Certified::new(params, Some(authority))
 }
 
 /// Starts a server that answers every request for the facts with `response`.
 async fn start_director(
-    authority: &Authority,
+    authority: &Certified,
     purpose: ExtendedKeyUsagePurpose,
     response: &'static str,
 ) -> SocketAddr {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(holdfast_common::tls::provider());
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(authority.pem.as_bytes()).unwrap()).unwrap();
+    roots.add(authority.der.clone()).unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
-    let (certificate, key) = authority.sign(purpose);
+    let own = issue(authority, purpose);
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_client_cert_verifier(verifier.build().unwrap())
-        .with_single_cert(
-            vec![CertificateDer::from_pem_slice(certificate.as_bytes()).unwrap()],
-            PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap(),
-        )
+        .with_single_cert(vec![own.der.clone()], own.key_der())
         .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -80,8 +61,9 @@ async fn fetch_skips_invalid_directors() {
         std::fs::write(&path, text).unwrap();
         path
     };
-    let (ours, other) = (Authority::new(), Authority::new());
-    let (certificate, key) = ours.sign(ExtendedKeyUsagePurpose::ClientAuth);
+    let ours = Certified::ca("cluster");
+    let other = Certified::ca("cluster");
+    let Certified { pem: certificate, key, .. } = issue(&ours, ExtendedKeyUsagePurpose::ClientAuth);
     let server = ExtendedKeyUsagePurpose::ServerAuth;
     let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let mut directors = Directors {
@@ -108,7 +90,7 @@ async fn fetch_skips_invalid_directors() {
     directors.addresses.push(start_director(&ours, server, FACTS).await);
     assert_eq!(fetch_from_directors(&directors).await.unwrap().revision, 9);
 
-    directors.key = path("key", &ours.sign(ExtendedKeyUsagePurpose::ClientAuth).1);
+    directors.key = path("key", &issue(&ours, ExtendedKeyUsagePurpose::ClientAuth).key);
     let error = fetch_from_directors(&directors).await.unwrap_err().to_string();
     assert!(error.contains("does not match the key"), "{error}");
     directors.ca = path("ca", "nothing");

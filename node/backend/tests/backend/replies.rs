@@ -18,9 +18,10 @@ fn request(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
 fn fragments(from: SocketAddr, to: SocketAddr) -> [Vec<u8>; 2] {
     const SPLIT: usize = 1200;
     let (whole, id) = (request(from, to), from.port());
-    let body = match from.is_ipv4() {
-        true => whole[20..].to_vec(),
-        false => [&[IpNumber::UDP.0, 0, 1, 4, 0, 0, 0, 0], &whole[40..]].concat(),
+    let body = if from.is_ipv4() {
+        whole[20..].to_vec()
+    } else {
+        [&[IpNumber::UDP.0, 0, 1, 4, 0, 0, 0, 0], &whole[40..]].concat()
     };
     [(0, &body[..SPLIT]), (SPLIT as u16, &body[SPLIT..])].map(|(offset, data)| {
         let headers = if let (IpAddr::V4(from), IpAddr::V4(to)) = (from.ip(), to.ip()) {

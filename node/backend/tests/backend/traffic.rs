@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use etherparse::IpNumber;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::support::client::{Connection, Port, Reply};
 use crate::support::server::{DUAL_PORT, IPV4_PORT};

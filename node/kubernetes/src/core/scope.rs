@@ -83,5 +83,5 @@ pub fn shorten(name: &str) -> String {
 }
 
 pub fn digest(text: &str) -> String {
-    format!("{:.16x}", Sha256::digest(text))
+    Sha256::digest(text)[..8].iter().map(|byte| format!("{byte:02x}")).collect()
 }

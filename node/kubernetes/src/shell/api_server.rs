@@ -116,6 +116,8 @@ impl ApiServer {
         // Use a proxy only if the kubeconfig names it. Discard a proxy that kube has taken from $HTTPS_PROXY, because
         // kube ignores $NO_PROXY.
         config.proxy_url.take_if(|url| !proxies.contains(url));
+        // The callers repeat requests themselves, within their deadlines.
+        config.default_retry = false;
         let agent = concat!("holdfast-kubernetes/", env!("CARGO_PKG_VERSION"));
         config.headers.push((USER_AGENT, HeaderValue::from_static(agent)));
         tracing::info!(server = %config.cluster_url, "connecting to Kubernetes");
@@ -248,7 +250,7 @@ fn describe(error: KubeconfigError) -> String {
     match error {
         KubeconfigError::ReadConfig(error, _) => error.to_string(),
         // Replace the parser's message, because it would quote the file, which may contain secrets.
-        KubeconfigError::InvalidStructure(_) => {
+        KubeconfigError::Parse(_) => {
             "it has the wrong structure; check it with `kubectl config view`".into()
         }
         error => error.to_string(),

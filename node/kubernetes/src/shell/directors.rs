@@ -93,12 +93,13 @@ impl Directors {
             // The previous token stays in use while the file is damaged.
             status.report(Part::TokenFile, self.load_token().err().as_ref().map(describe));
             let (began, listing) = (Instant::now(), limited(self.list()).await);
-            let problem = listing.as_ref().err().map(|failure| match self.is_managed {
-                true => {
+            let problem = listing.as_ref().err().map(|failure| {
+                if self.is_managed {
                     let fact = failure.message().split("; ").next().unwrap_or_default();
                     format!("cannot use Holdfast: {fact} (see the logs of the chart's Deployment)")
+                } else {
+                    format!("cannot use Holdfast: {}", describe(failure))
                 }
-                false => format!("cannot use Holdfast: {}", describe(failure)),
             });
             let interval = if problem.is_none() { LISTING_INTERVAL } else { RETRY_INTERVAL };
             status.report(Part::Directors, problem);
@@ -143,8 +144,6 @@ impl Writer {
                 Change::Put(change) => {
                     Ok(Some(self.client.send(Method::PUT, &path, change).await?.value))
                 }
-                // Send `dry_run` in the body. A director of release 0.4.0 refuses the unknown field, whereas it would
-                // ignore a query parameter and make the change.
                 Change::Try(change) => {
                     let body = json!({ "spec": change.spec, "dry_run": true });
                     Ok(Some(self.client.send(Method::PUT, &path, &body).await?.value))
@@ -185,9 +184,7 @@ async fn limited<T>(request: impl Future<Output = Result<T, Failure>>) -> Result
 fn read(path: &Path) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)?.take(MAX_TOKEN_BYTES).read_to_end(&mut bytes)?;
-    let text =
-        decode(bytes).map_err(|_| anyhow::anyhow!("it is not UTF-8 text; {}", TextError::HINT))?;
-    Ok(text.trim_start_matches('\u{feff}').to_owned())
+    decode(bytes).map_err(|_| anyhow::anyhow!("it is not UTF-8 text; {}", TextError::HINT))
 }
 
 pub fn describe(failure: &Failure) -> String {

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_node_backends::health::failure::{Failure, printable};
+use holdfast_common::text::abridged;
+use holdfast_node_backends::health::failure::{Failure, MAX_REASON_CHARS};
 use holdfast_node_backends::health::program::Programs;
 use http_body_util::Full;
 use hyper_rustls::HttpsConnectorBuilder;
@@ -48,21 +49,19 @@ async fn post(url: &str, events: &[Event]) -> anyhow::Result<http::response::Par
             Vec::from_iter(events.iter().map(|event| event.text.as_str())).join("\n").into();
         body["events"] = serde_json::to_value(events)?;
     }
-    let (builder, provider) =
-        (HttpsConnectorBuilder::new(), tokio_rustls::rustls::crypto::ring::default_provider());
+    let (builder, provider) = (HttpsConnectorBuilder::new(), holdfast_common::tls::provider());
     let request = http::Request::post(url).header(http::header::CONTENT_TYPE, "application/json");
     let request = request.body(Full::<Bytes>::from(serde_json::to_vec(&body)?))?;
     let client = Client::builder(TokioExecutor::new());
-    let response = match url.starts_with("https:") {
-        true => {
-            let connector = builder
-                .with_provider_and_platform_verifier(provider)?
-                .https_only()
-                .enable_http1()
-                .build();
-            client.build(connector).request(request).await?
-        }
-        false => client.build_http().request(request).await?,
+    let response = if url.starts_with("https:") {
+        let connector = builder
+            .with_provider_and_platform_verifier(provider)?
+            .https_only()
+            .enable_http1()
+            .build();
+        client.build(connector).request(request).await?
+    } else {
+        client.build_http().request(request).await?
     };
     Ok(response.into_parts().0)
 }
@@ -74,7 +73,7 @@ async fn execute(api: &Api, program: &str, event: &Event) -> anyhow::Result<()> 
     let programs = Programs::of_daemon(&api.node.spec);
     match programs.run_named(program, &arguments, &variables).await {
         Err(Failure::Backend(cause) | Failure::Local(cause) | Failure::Setup(cause)) => {
-            Err(anyhow::Error::msg(printable(&cause)))
+            Err(anyhow::Error::msg(abridged(&cause, MAX_REASON_CHARS)))
         }
         _ => Ok(()),
     }

@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_admin::HttpTraffic;
-use holdfast_node_cluster::text::printable;
+use holdfast_common::text::abridged;
 use holdfast_schema::cluster::{BackendId, ClusterState, PROXY_GROUP};
-use holdfast_schema::proxy::{MAX_UNUSABLE_BACKENDS, ProxyReport, ProxyState};
+use holdfast_schema::proxy::{
+    MAX_UNUSABLE_BACKENDS, ProxyReport, ProxyState, RequestOutcomes, Siblings,
+};
 use parking_lot::Mutex;
 
 /// The maximum number of connections of one proxy. Each process that is finishing its work after an upgrade has one.
@@ -53,6 +55,8 @@ pub struct Registry {
     known: Mutex<BTreeMap<String, Known>>,
     /// Each proxy's latest request counts, keyed by the ID of its connection to this director.
     traffic: Mutex<BTreeMap<u64, HttpTraffic>>,
+    /// The outcomes of the requests that no verdict includes yet.
+    outcomes: Mutex<BTreeMap<String, RequestOutcomes>>,
 }
 
 impl Registry {
@@ -65,7 +69,7 @@ impl Registry {
         // Remove control characters, because these texts are shown on terminals and may quote a backend's reply.
         let texts = report.errors.iter_mut().chain(report.unusable.values_mut());
         for text in texts.chain([&mut report.version]) {
-            *text = printable(text, MAX_TEXT_CHARS);
+            *text = abridged(text, MAX_TEXT_CHARS);
         }
         let mut known = self.known.lock();
         let reports = &mut known.entry(name.to_owned()).or_default().reports;
@@ -76,13 +80,19 @@ impl Registry {
         has_room
     }
 
-    /// Records a proxy's report of its recent requests. Returns whether this report or the previous report counts any
-    /// 5xx responses.
-    pub fn record_traffic(&self, connection: u64, traffic: HttpTraffic) -> bool {
-        let has_errors =
-            |traffic: &HttpTraffic| traffic.listeners.values().any(|counts| counts.classes[4] > 0);
-        has_errors(&traffic)
-            | self.traffic.lock().insert(connection, traffic).as_ref().is_some_and(has_errors)
+    /// Records a proxy's report of its recent requests.
+    pub fn record_traffic(&self, connection: u64, mut traffic: HttpTraffic) {
+        let mut sums = self.outcomes.lock();
+        for (name, outcomes) in std::mem::take(&mut traffic.outcomes) {
+            let sum = sums.entry(name).or_default();
+            *sum = sum.combine(outcomes, u64::saturating_add);
+        }
+        self.traffic.lock().insert(connection, traffic);
+    }
+
+    /// Returns the outcomes that the proxies have reported since the last call.
+    pub fn take_outcomes(&self) -> BTreeMap<String, RequestOutcomes> {
+        std::mem::take(&mut self.outcomes.lock())
     }
 
     /// The recent requests of all proxies, if any proxy reports them.
@@ -110,6 +120,22 @@ impl Registry {
     /// What is known about a proxy.
     pub fn get(&self, name: &str) -> Known {
         self.known.lock().get(name).cloned().unwrap_or_default()
+    }
+
+    /// The load of a proxy's processes, except the one that has this connection.
+    pub fn siblings(&self, name: &str, connection: u64) -> Siblings {
+        let mut sum = Siblings::default();
+        let known = self.known.lock();
+        let Some(known) = known.get(name) else { return sum };
+        let own = known.reports.get(&connection).map(|report| report.instance);
+        for process in known.processes().into_iter().filter(|p| Some(p.instance) != own) {
+            sum.connections = sum.connections.saturating_add(process.connections);
+            for (backend, count) in &process.requests {
+                let total = sum.requests.entry(*backend).or_default();
+                *total = total.saturating_add(*count);
+            }
+        }
+        sum
     }
 
     /// The proxies that are stopping, as backends of their group.
@@ -167,8 +193,11 @@ mod tests {
         assert_eq!(known.processes().len(), 1);
         let errors = &known.latest().unwrap().errors;
         assert_eq!((errors.len(), errors[0].len()), (MAX_ERRORS, MAX_TEXT_CHARS));
-        assert!(errors[0].starts_with(" [2J"));
+        assert!(errors[0].starts_with(r"\u{1b}[2J"));
         let unusable = &known.latest().unwrap().unusable;
-        assert_eq!((unusable.len(), &*unusable[&BackendId(0)]), (MAX_UNUSABLE_BACKENDS, "a  b"));
+        assert_eq!(
+            (unusable.len(), &*unusable[&BackendId(0)]),
+            (MAX_UNUSABLE_BACKENDS, r"a\n\u{202e}b")
+        );
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use holdfast_admin::CertificateStatus;
+use holdfast_admin::{CertificateStatus, Finding, FindingKind};
 use holdfast_node_os::clock::unix_ms;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_state_store::authority_expiry_s;
@@ -46,25 +46,27 @@ pub fn status(
 }
 
 /// Warnings for the certificates that have expired or will expire soon.
-pub fn warnings(certificates: &[CertificateStatus]) -> Vec<String> {
+pub fn warnings(certificates: &[CertificateStatus]) -> Vec<Finding> {
     let expiring = certificates.iter().filter(|c| c.ends_in_s < WARNING_THRESHOLD_S);
     expiring.map(warning).collect()
 }
 
-fn warning(certificate: &CertificateStatus) -> String {
+fn warning(certificate: &CertificateStatus) -> Finding {
     let expiry = match certificate.ends_in_s {
         remaining if remaining < 0 => format!("expired {} days ago", -remaining / DAY_S),
         remaining => format!("expires in {} days", remaining / DAY_S),
     };
     match &certificate.director {
-        None => format!(
-            "the certificate of the CA {expiry}: `holdfast cluster rotate-ca` creates a new one"
+        None => FindingKind::Certificate.warning(
+            "",
+            format!("the certificate of the CA {expiry}"),
+            "create a new one with `holdfast cluster rotate-ca`",
         ),
-        Some(name) => {
-            format!(
-                "the certificate of {name} {expiry}, and {name} has not renewed it: see its log for the reason"
-            )
-        }
+        Some(name) => FindingKind::Certificate.warning(
+            name,
+            format!("the certificate of {name} {expiry}, and {name} has not renewed it"),
+            "see its log for the reason",
+        ),
     }
 }
 
@@ -84,6 +86,7 @@ mod tests {
             certificate(Some("d1"), 60),
             certificate(Some("d2"), -3),
         ]);
+        let messages = Vec::from_iter(messages.iter().map(Finding::to_string));
         assert_eq!(messages.len(), 2, "{messages:?}");
         assert!(messages[0].contains("CA expires in 29 days") && messages[0].contains("rotate-ca"));
         assert!(messages[1].contains("d2 expired 3 days ago"), "{messages:?}");

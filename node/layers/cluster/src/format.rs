@@ -1,12 +1,14 @@
 //! Manages the cluster's *format*, the version of the data that directors store and exchange.
 //!
 //! When all members can read a newer format, the cluster switches to it on request, or after a delay. An
-//! operator can prevent the switch by setting a *hold* on any director.
+//! operator can prevent the switch by setting a *hold* on any director. A cluster whose format is too old to serve is
+//! switched at once, by [`pass_gate`].
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use holdfast_admin::FormatStatus;
 use holdfast_node_os::clock::{TICK, mono_ms};
@@ -17,11 +19,16 @@ use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::format::Format;
 use holdfast_state_store::StoreError;
-use holdfast_state_store::control::format::{FormatSwitch, readable_by_all};
+use holdfast_state_store::control::format::{
+    FormatSwitch, Gate, Obstacle, Report, gate, readable_by_all,
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::node::{Call, Node, parse_response};
+
+/// The longest pause between two attempts to pass the gate.
+const GATE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An operator's request to keep the cluster at its current format. The request is stored in the data directory.
 pub struct FormatHold {
@@ -47,12 +54,13 @@ impl FormatHold {
 
     /// Sets or clears the hold. The change is on disk when this returns.
     pub fn set(&self, held: bool) -> io::Result<()> {
-        match held {
-            true => std::fs::File::create(&self.file)?.sync_all()?,
-            false => match std::fs::remove_file(&self.file) {
+        if held {
+            std::fs::File::create(&self.file)?.sync_all()?
+        } else {
+            match std::fs::remove_file(&self.file) {
                 Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
                 _ => {}
-            },
+            }
         }
         if let Some(directory) = self.file.parent() {
             std::fs::File::open(directory)?.sync_all()?;
@@ -95,29 +103,95 @@ async fn ask_tie_breaker(node: &Node, hold: &FormatHold, cluster: &ClusterState)
         .store
         .call(id, serde_json::to_vec(&Request::NewestFormat).unwrap_or_default(), TICK)
         .await;
-    // Release 0.5.0 refuses the request.
+    // A tie-breaker that refuses the request is too old for any switch.
     *hold.tie_breaker_reads.lock() =
-        response.ok().map(|json| (id, parse_response(&json).unwrap_or(Format::TENTH)));
+        response.ok().map(|json| (id, parse_response(&json).unwrap_or_default()));
+}
+
+fn holds(node: &Node, hold: &FormatHold, director: DirectorId) -> bool {
+    if node.me() == Some(director) {
+        return hold.is_held();
+    }
+    node.summaries.get(director).is_some_and(|summary| summary.holds_format)
 }
 
 /// The names of the directors on which an operator has set a hold.
 pub fn holders(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> Vec<String> {
-    let holds = |director: &DirectorId| match node.me() == Some(*director) {
-        true => hold.is_held(),
-        false => node.summaries.get(*director).is_some_and(|summary| summary.holds_format),
+    let held = cluster.members.values().filter(|member| holds(node, hold, member.id));
+    held.map(|member| member.name.clone()).collect()
+}
+
+fn decide_gate(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> Gate {
+    gate(cluster, |member| {
+        let reads = newest_readable(node, hold, member)?;
+        Some(Report { reads, holds: holds(node, hold, member) })
+    })
+}
+
+/// Describes why the cluster's format keeps this director from serving, and the way out. Returns `None` if it does not.
+pub fn gate_problem(node: &Node, hold: &FormatHold) -> Option<String> {
+    let cluster = node.cluster()?;
+    describe_gate(&cluster, &decide_gate(node, hold, &cluster))
+}
+
+fn describe_gate(cluster: &ClusterState, gate: &Gate) -> Option<String> {
+    let describe = |(id, obstacle): &(DirectorId, Obstacle)| {
+        let name = cluster.control_member(*id).map_or("a member", |member| &member.name);
+        match obstacle {
+            Obstacle::Silent => format!(
+                "{name} does not respond: start it, or run `holdfast node remove {name} --force REASON`"
+            ),
+            Obstacle::TooOld => format!(
+                "{name} runs a release before {}: upgrade it, or return this director to that release",
+                Format::OLDEST_SERVED.oldest_release()
+            ),
+            Obstacle::Hold => {
+                format!(
+                    "{name} has a hold on the format: run `holdfast cluster release-format` there"
+                )
+            }
+        }
     };
-    let held = cluster.members.values().filter(|m| holds(&m.id));
-    held.map(|m| m.name.clone()).collect()
+    let causes = match gate {
+        Gate::Open => return None,
+        Gate::Switch => "the switch is waiting for a majority".to_owned(),
+        Gate::Closed(obstacles) => Vec::from_iter(obstacles.iter().map(describe)).join("; "),
+    };
+    Some(format!("the cluster's format {} is too old to serve; {causes}", cluster.format))
+}
+
+/// Waits until this director is a member of a cluster that it may serve, and switches the format if that is needed.
+/// Meanwhile, `report` receives each new [problem](gate_problem).
+pub async fn pass_gate(node: &Node, hold: &FormatHold, report: impl Fn(&str)) {
+    let mut changes = node.changes();
+    let mut reported = None;
+    loop {
+        let Some(cluster) = node.cluster() else {
+            changes.wait(None).await;
+            continue;
+        };
+        let gate = decide_gate(node, hold, &cluster);
+        let Some(problem) = describe_gate(&cluster, &gate) else { return };
+        if reported.as_ref() != Some(&problem) {
+            report(&problem);
+            reported = Some(problem);
+        }
+        if gate != Gate::Switch {
+            ask_tie_breaker(node, hold, &cluster).await;
+            changes.wait(Some(GATE_INTERVAL)).await;
+        } else if let Err(error) =
+            switch(node, &cluster, Format::OLDEST_SERVED, "this release serves no older format")
+                .await
+        {
+            tracing::warn!(%error, "cannot switch to the new format; retrying");
+            tokio::time::sleep(GATE_INTERVAL).await;
+        }
+    }
 }
 
 /// What a cluster lacks until it has switched to each format.
-const POSTPONED: [(Format, &str); 5] = [
-    (Format::TENTH, "tie-breakers, and active backends and drain deadlines that survive a restart"),
-    (Format::ELEVENTH, "the guarantee that a new connection survives the loss of its director"),
-    (Format::ELEVENTH, "authenticated PROXY headers for the proxies"),
-    (Format::ELEVENTH, "notices to removed machines, and LIPs that a replacement inherits"),
-    (Format::TWELFTH, "tie-breakers that store neither the CA's key nor secrets"),
-];
+const POSTPONED: [(Format, &str); 1] =
+    [(Format::TWELFTH, "tie-breakers that store neither the CA's key nor secrets")];
 
 /// The format information for `holdfast status`.
 pub fn status(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> FormatStatus {
@@ -127,6 +201,9 @@ pub fn status(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> FormatS
             match newest_readable(node, hold, member.id) {
                 None => waits_for
                     .push(format!("{} has not reported which formats it supports", member.name)),
+                Some(format) if !format.is_served() => {
+                    waits_for.push(format!("{} runs a release that is too old", member.name));
+                }
                 Some(format) if format < Format::NEWEST => {
                     waits_for.push(format!("{} reads up to format {format}", member.name));
                 }
@@ -139,8 +216,8 @@ pub fn status(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> FormatS
                 .map(|name| format!("{name} has a hold on the format")),
         );
     }
-    let switches_in_s = (is_pending && waits_for.is_empty())
-        .then(|| hold.switch.lock().remaining_ms(cluster) / 1_000);
+    let switches_in_s =
+        (is_pending && waits_for.is_empty()).then(|| hold.switch.lock().remaining_ms() / 1_000);
     let postponed = POSTPONED.iter().filter(|(format, _)| cluster.format < *format);
     let postponed = postponed.map(|(_, what)| (*what).to_owned()).collect();
     FormatStatus {
@@ -152,8 +229,7 @@ pub fn status(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> FormatS
     }
 }
 
-/// Switches to a newer format if `feature` needs that. The new format is the previous release's, if that suffices, so
-/// that a downgrade stays possible. A hold prevents the switch.
+/// Switches to a newer format if `feature` needs that. A hold prevents the switch.
 pub async fn require(
     node: &Node,
     hold: &FormatHold,
@@ -167,10 +243,7 @@ pub async fn require(
     ask_tie_breaker(node, hold, &cluster).await;
     let readable = readable_by_all(&cluster, |member| newest_readable(node, hold, member));
     match readable.ok().flatten().filter(|to| *to >= needed && holders(node, hold, &cluster).is_empty()) {
-        Some(to) => {
-            let sufficient = needed.max(Format(Format::NEWEST.0 - 1));
-            switch(node, &cluster, to.min(sufficient), feature).await
-        }
+        Some(_) => switch(node, &cluster, needed, feature).await,
         None => Err(StoreError::Refused(Refusal {
             code: RefusalCode::Precondition,
             message: format!(
@@ -226,7 +299,7 @@ pub async fn run(node: Arc<Node>, hold: Arc<FormatHold>) {
         let (waited_ms, due) = {
             let mut switch = hold.switch.lock();
             switch.observe(mono_ms(), readable);
-            (switch.waited_ms, switch.due(&cluster))
+            (switch.waited_ms, switch.due())
         };
         if saved.replace(waited_ms / SAVE_MS) != Some(waited_ms / SAVE_MS) {
             let (file, text) =
@@ -250,6 +323,23 @@ pub async fn run(node: Arc<Node>, hold: Arc<FormatHold>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn closed_gate_names_each_member_and_its_way_out() {
+        let members = [(DirectorId(1), holdfast_node_fixture::member(1, false))].into();
+        let cluster =
+            ClusterState { members, format: Format(10), ..holdfast_node_fixture::cluster() };
+        let describe = |gate| describe_gate(&cluster, &gate);
+        assert_eq!(describe(Gate::Open), None);
+        for (obstacle, way_out) in [
+            (Obstacle::Silent, "`holdfast node remove d1 --force REASON`"),
+            (Obstacle::TooOld, "d1 runs a release before 0.6.0: upgrade it"),
+            (Obstacle::Hold, "d1 has a hold on the format: run `holdfast cluster release-format`"),
+        ] {
+            let text = describe(Gate::Closed(vec![(DirectorId(1), obstacle)])).unwrap();
+            assert!(text.contains("format 10 is too old") && text.contains(way_out), "{text}");
+        }
+    }
 
     #[test]
     fn format_hold_survives_restart() {

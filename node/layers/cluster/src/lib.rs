@@ -15,5 +15,6 @@ pub mod saved;
 pub mod summary;
 pub mod take_over;
 pub mod text;
+pub mod unsettled;
 
 pub use node::{Call, Node, Shutdown};

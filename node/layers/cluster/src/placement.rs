@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use holdfast_admin::{DirectorPlacement, DrainStatus, PlacementStatus};
+use holdfast_admin::{
+    DirectorPlacement, DrainStatus, Finding, FindingKind, PlacementStatus, Severity,
+};
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, DirectorId, Member, MemberState};
 use holdfast_state_store::GroupStatus;
@@ -77,6 +79,24 @@ pub fn unsettled(cluster: &ClusterState, status: &PlacementStatus) -> Vec<String
         reasons.push("replicas of session groups are waiting to move".to_owned());
     }
     reasons
+}
+
+/// Reports the failure domains whose loss would leave Raft groups without a majority. While a director is out of
+/// service, the votes cannot be spread as usual, so these findings are only notes.
+pub fn domain_findings(cluster: &ClusterState, status: &PlacementStatus) -> Vec<Finding> {
+    let is_complete = cluster.members.values().all(|m| m.state == MemberState::Active && !m.down);
+    let severity =
+        if is_complete && status.moving == 0 { Severity::Warning } else { Severity::Note };
+    let describe = |(domain, groups): (&String, &u32)| {
+        let plural = if *groups == 1 { "" } else { "s" };
+        let finding = FindingKind::Replicas.warning(
+            format!("failure domain {domain}"),
+            format!("failure domain {domain} has the majority of {groups} Raft group{plural}"),
+            "spread the directors evenly over at least three failure domains",
+        );
+        Finding { severity, ..finding }
+    };
+    status.majorities.iter().map(describe).collect()
 }
 
 /// Keeps a director's drain in progress until its replicas have moved.

@@ -51,9 +51,10 @@ impl Watch {
 pub async fn run(node: Arc<Node>) {
     let (mut watch, mut changes) = (Watch::default(), node.changes());
     loop {
-        match node.cluster().is_some_and(|cluster| !cluster.planned.is_empty()) {
-            true => tokio::time::sleep(TICK).await,
-            false => changes.wait(None).await,
+        if node.cluster().is_some_and(|cluster| !cluster.planned.is_empty()) {
+            tokio::time::sleep(TICK).await
+        } else {
+            changes.wait(None).await
         }
         let Some(cluster) = node.cluster() else { continue };
         // Followers track the changes too, so that a newly elected leader already knows how old each change is.

@@ -104,9 +104,10 @@ pub async fn plan(node: &Arc<Node>) -> Result<RecoveryPlan, StoreError> {
     let (mut answering, mut silent) = (Vec::new(), Vec::new());
     for member in cluster.control_members() {
         let answers = failed.iter().any(|(id, _)| *id == member.id);
-        match answers || survey.seen_alive_by(member.id).is_some() {
-            true => answering.push(member.name.clone()),
-            false => silent.push(member.name.clone()),
+        if answers || survey.seen_alive_by(member.id).is_some() {
+            answering.push(member.name.clone())
+        } else {
+            silent.push(member.name.clone())
         }
     }
     if let Some(refusal) = survey.reason_not_to_recover() {

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use arc_swap::ArcSwap;
-use holdfast_admin::Announcement;
-use holdfast_node_os::clock::mono_ms;
-use holdfast_schema::cluster::DirectorId;
+use holdfast_admin::{Announcement, Finding};
+use holdfast_node_os::clock::{mono_ms, unix_ms};
+use holdfast_schema::cluster::{DirectorId, Member};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::protection::Protection;
@@ -45,12 +45,20 @@ pub struct Summary {
     pub is_blocked: bool,
     /// The number of sessions that the director owns.
     pub owned: u64,
-    /// The protection of the director's new sessions. Releases up to 0.5.0 do not send this field.
+    /// The protection of the director's new sessions.
     #[serde(default, deserialize_with = "holdfast_admin::known_protection")]
     pub protection: Option<Protection>,
+    /// The last membership epoch in which the director has confirmed its copies of all sessions. Release 0.6.0 does not
+    /// send this field.
+    #[serde(default)]
+    pub copies_epoch: Option<u64>,
     /// The number of open sessions that began without a second copy, and are not replicated yet.
     #[serde(default)]
     pub unprotected_sessions: u64,
+    /// The number of the director's open sessions whose listeners disable replication. Release 0.6.0 does not send this
+    /// field.
+    #[serde(default)]
+    pub never_replicated: Option<u64>,
     /// The VIPs that have a healthy backend according to the director's own checks.
     #[serde(default)]
     pub healthy_vips: BTreeSet<IpAddr>,
@@ -68,11 +76,10 @@ pub struct Summary {
     pub table_hash: u64,
     /// Whether the director's Raft replicas have caught up.
     pub caught_up: bool,
-    /// The newest data format that the director can read. The first software release does not send this field.
+    /// The newest data format that the director can read.
     #[serde(default)]
     pub reads: Format,
-    /// The director's key level, which determines the configuration keys that it supports. Releases before level 4 do
-    /// not send this field.
+    /// The director's key level, which determines the configuration keys that it supports.
     #[serde(default)]
     pub key_level: Option<u16>,
     /// Whether an operator has configured this director to keep the cluster at its current data format.
@@ -103,6 +110,23 @@ pub struct Summary {
     /// The flooded listeners for which the director handles SYNs without creating sessions.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub defending_listeners: BTreeSet<holdfast_schema::cluster::ListenerId>,
+    /// Release 0.6.0 does not send this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub diagnosis: Option<Diagnosis>,
+}
+
+/// The part of a summary that only operators read. Its changes wait for the next regular broadcast.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Diagnosis {
+    /// The version of the director's `holdfastd`.
+    pub version: String,
+    /// The director's wall clock, in milliseconds since the Unix epoch.
+    pub unix_ms: u64,
+    /// Whether the director has lacked the leader of a Raft group for longer than an election takes.
+    pub lacks_leader: bool,
+    /// The faults that only this director can detect.
+    pub findings: Vec<Finding>,
 }
 
 /// The clock by which all directors rotate their SYN cookie keys. It is not a secret.
@@ -115,10 +139,31 @@ pub struct CookieClock {
 }
 
 impl Summary {
-    /// Whether two summaries differ in more than the numbers of sessions and the clock, which change all the time.
+    /// Whether two summaries differ in more than the numbers of sessions, the clock and the diagnosis, which change all
+    /// the time.
     pub fn differs_from(&self, other: &Summary) -> bool {
-        let Summary { owned, unprotected_sessions, cookie_clock, .. } = *self;
-        *self != Summary { owned, unprotected_sessions, cookie_clock, ..other.clone() }
+        let Summary { owned, unprotected_sessions, never_replicated, cookie_clock, .. } = *self;
+        let diagnosis = self.diagnosis.clone();
+        *self
+            != Summary {
+                owned,
+                unprotected_sessions,
+                never_replicated,
+                cookie_clock,
+                diagnosis,
+                ..other.clone()
+            }
+    }
+
+    /// The version of the director's `holdfastd`.
+    pub fn version(&self) -> &str {
+        self.diagnosis.as_ref().map_or(self.reads.oldest_release(), |d| &d.version)
+    }
+
+    /// Whether this boot of a member has confirmed its copies of all sessions in the current membership epoch.
+    pub fn has_copies(&self, member: &Member, epoch: u64) -> bool {
+        self.incarnation == member.incarnation
+            && self.copies_epoch.map_or(self.caught_up, |confirmed| confirmed >= epoch)
     }
 
     /// Whether this director could take traffic, but has lowered its routes after an isolation.
@@ -168,6 +213,12 @@ pub struct Summaries {
     pub own: ArcSwap<Summary>,
     /// Whether this director is isolated, and has offered its LIPs to the others.
     pub offers_lips: AtomicBool,
+    /// The value of [`Summary::copies_epoch`] for this director.
+    pub copies_epoch: AtomicU64,
+    /// The directors whose heartbeats on the LAN have ceased.
+    pub lost_on_lan: ArcSwap<Vec<DirectorId>>,
+    /// This director's latest diagnosis.
+    pub diagnosis: ArcSwap<Diagnosis>,
     received: Mutex<BTreeMap<DirectorId, (Arc<Summary>, u64)>>,
 }
 
@@ -184,6 +235,19 @@ impl Summaries {
         let received = self.received.lock();
         let (summary, at_ms) = received.get(&director)?;
         (mono_ms() < at_ms + SUMMARY_LIFETIME_MS).then(|| summary.clone())
+    }
+
+    /// For each director with a fresh summary, the milliseconds by which its clock is ahead of this director's clock. A
+    /// delay of the summary lowers the result.
+    pub fn clock_offsets(&self) -> Vec<(DirectorId, i64)> {
+        let (now_ms, now_unix_ms) = (mono_ms(), unix_ms());
+        let offset = |(id, (summary, at_ms)): (&DirectorId, &(Arc<Summary>, u64))| {
+            let age_ms =
+                Some(now_ms.saturating_sub(*at_ms)).filter(|ms| *ms < SUMMARY_LIFETIME_MS)?;
+            let their_ms = summary.diagnosis.as_ref()?.unix_ms.wrapping_add(age_ms);
+            Some((*id, their_ms.wrapping_sub(now_unix_ms).cast_signed()))
+        };
+        self.received.lock().iter().filter_map(offset).collect()
     }
 
     /// Returns true if it is certain that no other director took over traffic while this director was stalled. This

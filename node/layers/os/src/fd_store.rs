@@ -89,7 +89,7 @@ impl FdStorage {
         let mut usable = None;
         let taken = previous.map(|previous| {
             let previous = previous?;
-            table.recover_from(&previous, mono_ms()).inspect(|_| usable = Some(previous))
+            table.restart().recover_from(&previous, mono_ms()).inspect(|_| usable = Some(previous))
         });
         match taken {
             None if restarted => tracing::info!(
@@ -112,7 +112,7 @@ impl FdStorage {
                 tracing::warn!(%reason, "cannot use the session memory of the previous process");
             }
         }
-        self.store(StoredFd::Sessions, table.memory());
+        self.store(StoredFd::Sessions, table.restart().memory());
         usable
     }
 }

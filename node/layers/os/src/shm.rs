@@ -55,7 +55,7 @@ pub struct SharedPage {
     pub releases: AtomicU64,
     farewell: [AtomicU64; FAREWELL_BYTES / 8],
     /// Until this monotonic time, the guard keeps the routes even if a heartbeat stops. The daemon extends the time
-    /// while it knows of no other serving director. Before version 0.5.0, this field was padding.
+    /// while it knows of no other serving director.
     pub last_until_ns: AtomicU64,
     slots: [Slot; SLOTS],
 }
@@ -70,16 +70,12 @@ pub enum Command {
     Hold = 0,
     /// Release the routes and exit.
     Release = 1,
-    /// Release the routes and exit, because the daemon was stalled. Only daemons older than version 0.5.0 send this
-    /// command.
-    Stalled = 2,
 }
 
 impl Command {
     fn from_word(word: u64) -> Command {
         match word {
             1 => Command::Release,
-            2 => Command::Stalled,
             _ => Command::Hold,
         }
     }

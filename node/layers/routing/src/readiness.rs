@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use holdfast_admin::{Finding, FindingKind};
 use holdfast_node_backends::health::service::Health;
 use holdfast_node_cluster::{Node, format};
 use holdfast_node_os::clock::{TICK, next_tick};
@@ -36,27 +37,64 @@ pub struct Readiness {
     pub rule_problems: Mutex<Option<Vec<String>>>,
 }
 
+/// The local conditions that prevent this director from announcing its routes.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Blockers {
+    /// Descriptions of all conditions, including those that end by themselves.
+    pub reasons: Vec<String>,
+    /// The conditions that are faults. They have no subject yet.
+    pub faults: Vec<Finding>,
+    /// Whether the only condition is that no route leads through a gateway.
+    pub lacks_only_route: bool,
+}
+
+impl Blockers {
+    /// Adds faults of one kind, which have the same remedy.
+    pub fn add(
+        &mut self,
+        kind: FindingKind,
+        faults: impl IntoIterator<Item = String>,
+        remedy: &str,
+    ) {
+        for fault in faults {
+            if !self.reasons.contains(&fault) {
+                self.faults.push(kind.problem("", &fault, remedy));
+                self.reasons.push(fault);
+            }
+        }
+    }
+}
+
+const LINK_REMEDY: &str = "bring the interface up, and check its cable";
+
 impl Readiness {
-    /// Returns the local problems that prevent this director from announcing its routes.
-    pub fn local_problems(&self) -> Vec<String> {
-        let (mut problems, required) = (Vec::new(), self.node.spec.required_interfaces());
+    /// Returns the local conditions that prevent this director from announcing its routes.
+    pub fn blockers(&self) -> Blockers {
+        let (mut found, required) = (Blockers::default(), self.node.spec.required_interfaces());
         let network = self.node.network.borrow().clone();
         let Some(cluster) = self.node.cluster() else {
-            return vec!["no configuration yet".to_owned()];
+            found.reasons.push("no configuration yet".to_owned());
+            return found;
         };
         match self.forwarder.get() {
-            None => problems.push("the packet forwarder has not started".to_owned()),
+            None => found.reasons.push("the packet forwarder has not started".to_owned()),
             Some(forwarder) => {
-                problems.extend(forwarder.failure());
+                let remedy = "restart holdfastd; `journalctl -u holdfastd` has the details";
+                found.add(FindingKind::NotReady, forwarder.failure(), remedy);
                 for (state, (_, link)) in
                     forwarder.interfaces().iter().zip(&network.links).take(required)
                 {
-                    problems
-                        .extend(state.fault.clone().filter(|_| link.up && state.mode.is_none()));
+                    found.add(
+                        FindingKind::Interface,
+                        state.fault.clone().filter(|_| link.up && state.mode.is_none()),
+                        "run `holdfast doctor` on its machine, which checks the driver, the MTU and other XDP programs",
+                    );
                 }
                 let (tables, revision) = (forwarder.tables(), cluster.revision);
                 if tables.revision != revision {
-                    problems.push(format!("configuration revision {revision} is being applied"));
+                    found
+                        .reasons
+                        .push(format!("configuration revision {revision} is being applied"));
                 }
                 // A lack of local ports makes this director unready only if another active director has ports. Another
                 // director is assumed to have ports if its store has caught up.
@@ -68,7 +106,7 @@ impl Readiness {
                 if ports::is_lacking(&cluster, tables.ports())
                     && cluster.members.values().any(has_ports)
                 {
-                    problems.push(
+                    found.reasons.push(
                         "no local port is known to be free until the store has caught up".into(),
                     );
                 }
@@ -76,16 +114,22 @@ impl Readiness {
                 // differently from the others. Finding the key is slow with many backends, so search only if the tables
                 // report an unknown key.
                 if tables.has_unknown_keys {
-                    problems.extend(format::unsupported_key(&cluster.spec));
+                    let remedy = "upgrade holdfastd, or remove that key";
+                    found.add(
+                        FindingKind::Configuration,
+                        format::unsupported_key(&cluster.spec),
+                        remedy,
+                    );
                 }
             }
         }
+        let mut missing_routes = 0;
         match &self.lan {
             // A LAN needs no router.
             Some(lan) => {
-                problems.extend(network.link_problems(required));
-                problems.extend(lan::report::detachment(lan));
-                problems.dedup();
+                found.add(FindingKind::Interface, network.link_problems(required), LINK_REMEDY);
+                let remedy = "check the cable, the switch port and its VLAN";
+                found.add(FindingKind::Lan, lan::report::detachment(lan), remedy);
             }
             None => {
                 // The interfaces may be redundant uplinks, so ignore a failed link while clients and backends are still
@@ -95,26 +139,42 @@ impl Readiness {
                     (0..2).any(|f| network.has_default_route(f))
                         && !self.health.healthy_vips(&cluster).is_empty()
                 };
-                problems.extend(down.into_iter().filter(|_| !reaches_both()));
-                problems.extend(network.problems(&cluster.vips(), required));
+                let down = down.into_iter().filter(|_| !reaches_both());
+                found.add(FindingKind::Interface, down, LINK_REMEDY);
+                let faults = network.problems(&cluster.vips(), required);
+                let mut gateways = network.hops.gateways.values();
+                let remedy = if gateways.any(|g| g.blocks_route && !g.is_resolved()) {
+                    "check the gateway's address, the VLAN and the cabling"
+                } else {
+                    missing_routes = faults.len();
+                    "with declared peers, see `birdc show protocols`; otherwise add a route to the router on the data interface"
+                };
+                found.add(FindingKind::Routes, faults, remedy);
             }
         }
         if self.persistence.is_copying() {
-            problems.push("the persistence entries of the other directors are being copied".into());
+            found
+                .reasons
+                .push("the persistence entries of the other directors are being copied".into());
         }
         if cluster.is_placed() && self.load.is_copying() {
-            problems.push("the session counts of the other directors are being copied".into());
+            found.reasons.push("the session counts of the other directors are being copied".into());
         }
         match self.health.runner.unchecked() {
             0 => {}
-            n => problems.push(format!("{n} backends have not been checked yet")),
+            n => found.reasons.push(format!("{n} backends have not been checked yet")),
         }
         match &*self.rule_problems.lock() {
-            Some(missing) => problems.extend_from_slice(missing),
+            Some(missing) => found.add(
+                FindingKind::Routes,
+                missing.iter().cloned(),
+                "run `systemctl restart holdfast-rules`, and stop any program that removes rules or routes, such as systemd-networkd",
+            ),
             None if self.node.spec.announce.is_none() => {}
-            None => problems.push("the kernel's rules have not been read yet".to_owned()),
+            None => found.reasons.push("the kernel's rules have not been read yet".to_owned()),
         }
-        problems
+        found.lacks_only_route = missing_routes > 0 && found.reasons.len() == missing_routes;
+        found
     }
 
     /// Updates the blackhole routes to match the configuration, and restores the routing rule. `routing` is

@@ -3,18 +3,24 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use holdfast_node_backends::health::service::Health;
 use holdfast_node_cluster::format::FormatHold;
-use holdfast_node_cluster::summary::{Message, Summary};
+use holdfast_node_cluster::summary::{Diagnosis, Message, Summary};
 use holdfast_node_cluster::{Node, broadcast};
 use holdfast_node_http::site_certificates::keys;
+use holdfast_node_os::clock::{next_tick, unix_ms};
 use holdfast_node_traffic::forward::ForwarderCell;
 use holdfast_node_traffic::syn_cookies::SynCookies;
+use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::keys::KEY_LEVEL;
 use holdfast_schema::format::Format;
 
 use super::announce::state::Announcer;
+
+/// The pause between two attempts to confirm the copies.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Builds this director's status summary from the state of these features.
 pub struct SummaryBuilder {
@@ -46,16 +52,10 @@ impl SummaryBuilder {
             announces: node.spec.announce.is_some(),
             lan: node.spec.is_lan(),
             is_blocked: self.announcer.lan.as_ref().is_some_and(|lan| lan.is_blocked()),
-            connected: match node.spec.is_lan() {
-                true => node
-                    .network
-                    .borrow()
-                    .connected
-                    .iter()
-                    .copied()
-                    .chain(node.spec.markers())
-                    .collect(),
-                false => Vec::new(),
+            connected: if node.spec.is_lan() {
+                node.network.borrow().connected.iter().copied().chain(node.spec.markers()).collect()
+            } else {
+                Vec::new()
             },
             stalled_ms: self.announcer.recent_stall_ms(),
             defending_listeners: tables
@@ -65,8 +65,12 @@ impl SummaryBuilder {
             cookie_clock: Some(self.syn_cookies.clock()),
             lacks_claims: !self.syn_cookies.has_all_claims(),
             owned: forwarder.map_or(0, |f| f.sessions().stats().pass.owned_open),
+            never_replicated: Some(
+                forwarder.map_or(0, |f| f.sessions().stats().pass.never_replicated),
+            ),
             protection: node.store.protection(),
-            unprotected_sessions: forwarder.map_or(0, |f| f.sessions().unprotected()),
+            copies_epoch: Some(node.summaries.copies_epoch.load(Ordering::Relaxed)),
+            unprotected_sessions: forwarder.map_or(0, |f| f.sessions().commits().unprotected()),
             impaired_vips: cluster
                 .iter()
                 .flat_map(|c| self.health.unreached(c))
@@ -84,6 +88,27 @@ impl SummaryBuilder {
             holds_format: self.format_hold.is_held(),
             certificate_ends_s: node.store.certificate_expiry_s(),
             lacks_storage_key: !keys::missing(node).is_empty(),
+            diagnosis: Some(Diagnosis {
+                version: env!("CARGO_PKG_VERSION").to_owned(),
+                unix_ms: unix_ms(),
+                ..Diagnosis::clone(&node.summaries.diagnosis.load())
+            }),
+        }
+    }
+
+    /// Confirms this director's copies after each change of the membership.
+    async fn confirm_copies(&self) {
+        let (node, mut changed) = (&self.node, self.node.store.cluster());
+        let confirmed = &node.summaries.copies_epoch;
+        let is_new = |cluster: &Option<Arc<ClusterState>>| {
+            cluster.as_ref().is_some_and(|c| c.membership_epoch > confirmed.load(Ordering::Relaxed))
+        };
+        while changed.wait_for(is_new).await.is_ok() {
+            if let Some(epoch) = node.store.confirm_copies().await {
+                confirmed.store(epoch, Ordering::Relaxed);
+                node.notify();
+            }
+            next_tick(CONFIRMATION_INTERVAL).await;
         }
     }
 
@@ -100,6 +125,9 @@ impl SummaryBuilder {
             }
             Some(own.load_full())
         };
-        broadcast::publish(&self.node, current, |summary| Message::Summary(summary.clone())).await;
+        tokio::select! {
+            () = broadcast::publish(&self.node, current, |summary| Message::Summary(summary.clone())) => {}
+            () = self.confirm_copies() => {}
+        }
     }
 }

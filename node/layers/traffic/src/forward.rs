@@ -180,11 +180,11 @@ impl Forwarder {
     pub fn hooks(&self, mode: XdpMode) -> Vec<HookStatus> {
         let describe = |InterfaceState { name, mode: attached, fault }: &InterfaceState| {
             let (hook, reason) = match attached {
-                Some(AttachedMode::Native) if mode == XdpMode::Native => {
-                    ("native", "the node file selects this hook")
+                Some(AttachedMode::Tc) if mode == XdpMode::Auto => {
+                    ("tc", "this hook is the default")
                 }
-                Some(AttachedMode::Native) => ("native", "the card supports it"),
-                Some(AttachedMode::Tc { reason }) => ("tc", reason.as_str()),
+                Some(AttachedMode::Tc) => ("tc", "the node file selects this hook"),
+                Some(AttachedMode::Native) => ("native", "the node file selects this hook"),
                 None => ("none", fault.as_deref().unwrap_or_default()),
             };
             HookStatus { interface: name.clone(), hook: hook.to_owned(), reason: reason.to_owned() }

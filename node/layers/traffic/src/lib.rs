@@ -1,6 +1,7 @@
 //! Runs the packet forwarder, and shares its sessions, bindings and counts with the other directors.
 #![forbid(unsafe_code)]
 
+pub mod access_log;
 pub mod forward;
 pub mod inspect;
 pub mod json;

@@ -41,9 +41,10 @@ impl IdleLips {
 pub async fn run(node: Arc<Node>, sessions: Arc<Sessions>) {
     let (mut idle, mut changes) = (IdleLips::default(), node.changes());
     loop {
-        match node.cluster().is_some_and(|cluster| cluster.lips.values().any(|a| a.quarantined)) {
-            true => tokio::time::sleep(TICK).await,
-            false => changes.wait(None).await,
+        if node.cluster().is_some_and(|cluster| cluster.lips.values().any(|a| a.quarantined)) {
+            tokio::time::sleep(TICK).await
+        } else {
+            changes.wait(None).await
         }
         let Some(cluster) = node.cluster() else { continue };
         let quarantined: Vec<IpAddr> =

@@ -92,7 +92,7 @@ impl Client {
         let provider = CryptoProvider {
             cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
             kx_groups: vec![ring::kx_group::X25519],
-            ..ring::default_provider()
+            ..holdfast_common::tls::provider()
         };
         let mut roots = RootCertStore::empty();
         roots.add(certificate)?;

@@ -14,6 +14,7 @@ use holdfast_schema::config::{ListenerProtocol, ListenerSpec, RuleSpec};
 use holdfast_schema::proxy::{
     HeaderKey, ProxyBackend, ProxyCertificate, ProxyConfig, ProxyGroup, Secret,
 };
+use holdfast_test_support::certificates::Certified;
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::Pid;
@@ -129,14 +130,11 @@ impl Bench {
         setrlimit(Resource::RLIMIT_NOFILE, descriptors, descriptors)?;
         let directory = tempfile::tempdir()?;
         fs::set_permissions(&directory, Permissions::from_mode(0o755))?;
-        let own = rcgen::generate_simple_self_signed([HOST.to_owned()])?;
-        let pem = ProxyCertificate {
-            chain: own.cert.pem(),
-            key: Secret(own.signing_key.serialize_pem()),
-        };
+        let own = Certified::self_signed(HOST);
+        let pem = ProxyCertificate { chain: own.pem, key: Secret(own.key) };
         fs::write(directory.path().join("site.pem"), format!("{}{}", pem.chain, pem.key.0))?;
         fs::write(directory.path().join("large"), vec![b'x'; LARGE_BYTES])?;
-        let ([port], certificate) = (free_ports()?, own.cert.der().clone());
+        let ([port], certificate) = (free_ports()?, own.der.clone());
         let proxy_core = divide_cores()?;
         let mut bench = Bench {
             certificate,

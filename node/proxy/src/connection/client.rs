@@ -4,6 +4,7 @@ use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::Waker;
 use std::time::Duration;
 
@@ -47,6 +48,12 @@ pub(crate) struct Client {
     bound_backends: RefCell<Vec<BackendId>>,
     /// Whether the proxy is closing this HTTP/1 connection because its response has stalled.
     pub has_stalled: Cell<bool>,
+    /// Whether a drain is closing this connection.
+    pub is_cut: Cell<bool>,
+    /// The number of `requests` that are endless streams, and the time at which the last of them began.
+    streams: Cell<(u32, Instant)>,
+    /// Whether an HTTP/1 request's target must be [encoded](super::escape) before hyper reads on.
+    pub(super) has_raw_target: Cell<bool>,
 
     /// The HTTP/1 exchange whose response is complete but possibly not flushed. The socket clears it after a flush.
     pub(super) unwritten: Cell<Option<Rc<Exchange>>>,
@@ -105,6 +112,9 @@ impl Client {
             private_pool: OnceCell::new(),
             bound_backends: RefCell::default(),
             has_stalled: Cell::new(false),
+            is_cut: Cell::new(false),
+            streams: Cell::new((0, now)),
+            has_raw_target: Cell::new(false),
             unwritten: Cell::new(None),
             requests: Cell::new(0),
             has_sent_request: Cell::new(false),
@@ -198,6 +208,31 @@ impl Client {
             if scanner.is_http2() {
                 self.waker.wake_by_ref();
             }
+        }
+        self.wake_if_only_streams();
+    }
+
+    pub fn begin_stream(&self) {
+        self.streams.set((self.streams.get().0 + 1, Instant::now()));
+        self.worker.shared.streams.fetch_add(1, Relaxed);
+        self.wake_if_only_streams();
+    }
+
+    pub fn end_stream(&self) {
+        self.streams.update(|(count, since)| (count - 1, since));
+        self.worker.shared.streams.fetch_sub(1, Relaxed);
+    }
+
+    /// If all requests in flight are endless streams, returns the time at which the last of them began.
+    pub(super) fn only_streams_since(&self) -> Option<Instant> {
+        let (count, since) = self.streams.get();
+        (count > 0 && count == self.requests.get()).then_some(since)
+    }
+
+    #[inline]
+    fn wake_if_only_streams(&self) {
+        if self.only_streams_since().is_some() && self.worker.shared.drain().is_some() {
+            self.waker.wake_by_ref();
         }
     }
 

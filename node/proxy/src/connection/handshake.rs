@@ -23,7 +23,8 @@ pub(super) async fn accept(
         client.refused(Refusal::NoCertificate);
         return None;
     };
-    let handshake = Box::pin(tls.accept(stream, &listener.default.report.listener));
+    let of_site = |name: &str| listener.site(name.trim_end_matches('.'))?.tls.as_deref();
+    let handshake = Box::pin(tls.accept(stream, &listener.default.report.listener, of_site));
     let stream = timeout_at(deadline, handshake).await;
     let stream = stream.inspect_err(|_| client.refused(Refusal::HeaderTimeout)).ok()?;
     let stream =
@@ -31,7 +32,7 @@ pub(super) async fn accept(
     let (_, session) = stream.get_ref();
     let certificate = session.peer_certificates().and_then(<[_]>::first);
     client.tls = Some(TlsSession {
-        policy: tls.client_policy(),
+        policy: of_site(session.server_name().unwrap_or_default()).unwrap_or(tls).client_policy(),
         server_name: session.server_name().map(Box::from),
         certificate: certificate.map(|der| Rc::new(ClientCertificate::new(der))),
     });

@@ -21,10 +21,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::time::{Instant, timeout_at};
 
-use super::scan::{Scanner, first_line};
+use super::scan::first_line;
 use super::socket::Socket;
 use super::websocket::{Closing, TO_BACKEND, TO_CLIENT};
-use super::{Client, relay, until_grace_ends};
+use super::{Client, escape, relay, until_grace_ends};
 use crate::inbound::Inbound;
 use crate::limits::{CLIENT_BUFFER, HEADER_BYTES};
 use crate::metrics::Refusal;
@@ -116,7 +116,10 @@ async fn await_request(socket: &mut Socket) -> bool {
 
 async fn serve_requests(socket: &mut Socket) -> End {
     let client = socket.client.clone();
-    client.scanner.replace(Scanner::http1());
+    client.scanner.borrow_mut().restart();
+    if let Some(encoded) = escape::request_line(&socket.stream.unread) {
+        socket.stream.unread = encoded.into();
+    }
     let progress = Rc::new(Progress::default());
     let service = service_fn(|request: Request<Incoming>| {
         let head = client.scanner.borrow_mut().take_head();
@@ -174,6 +177,9 @@ async fn serve_requests(socket: &mut Socket) -> End {
         }
         if client.moved.take() {
             last_moved = Instant::now();
+        }
+        if !in_flight && !client.unflushed.get() && client.has_raw_target.take() {
+            return Poll::Ready(End::Idle);
         }
         let timeouts = client.timeouts.get();
         let (deadline, end) = if in_flight {

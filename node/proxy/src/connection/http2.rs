@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::scan::Scanner;
 use super::socket::Socket;
-use super::{Client, stream};
+use super::{Client, escape, stream};
 use crate::http2::{FRAME_BUDGET, Pace};
 use crate::limits::{CLIENT_BUFFER, HEADER_BYTES, STREAM_WINDOW, STREAMS};
 use crate::metrics::Refusal;
@@ -24,6 +24,7 @@ pub(super) const NOTICE: Duration = Duration::from_secs(1);
 pub(super) async fn serve(mut socket: Socket) {
     let client = socket.client.clone();
     client.scanner.replace(Scanner::http2());
+    socket.frames = Some(escape::Frames::new());
     if let Err(error) = serve_streams(&client, &mut socket).await {
         match error.reason().filter(|_| error.is_library()) {
             Some(h2::Reason::ENHANCE_YOUR_CALM) => client.refused(Refusal::ResetRate),

@@ -1,6 +1,7 @@
 //! Serves a connection from a director: the PROXY header, the TLS handshake, and then the listener's protocol.
 
 mod client;
+mod escape;
 mod handshake;
 mod http1;
 mod http2;
@@ -14,10 +15,12 @@ mod socket;
 mod stream;
 mod websocket;
 
+use std::cell::OnceCell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::task::Poll;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Poll, ready};
 
 use holdfast_schema::config::ListenerProtocol;
 use tokio::net::TcpStream;
@@ -35,23 +38,38 @@ use crate::timer::Timer;
 /// The first bytes of every HTTP/2 connection (RFC 9113 section 3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Serves a connection in a task of its own, until it ends or a drain reaches its deadline.
+/// Serves a connection in a task of its own, until it ends or a drain closes it.
 pub(crate) fn spawn(worker: &Rc<Worker>, stream: TcpStream, slot: Slot) {
     let worker = worker.clone();
     tokio::task::spawn_local(async move {
         let slot = slot;
         let accepted = Instant::now();
         let _subscription = worker.subscribe(poll_fn(|cx| Poll::Ready(cx.waker().clone())).await);
+        let client = OnceCell::new();
         let mut serving = pin!(async {
             // Each stage is boxed, so that an idle connection holds only the memory of its own stage.
-            if let Some(serving) = Box::pin(open(&worker, stream, slot.excess)).await {
+            if let Some(serving) = Box::pin(open(&worker, stream, slot.excess, &client)).await {
                 serving.await;
             }
         });
         let mut timer = Timer::default();
-        poll_fn(|cx| match (serving.as_mut().poll(cx), worker.shared.drain()) {
-            (Poll::Pending, Some(drain)) => timer.poll_until(cx, drain.deadline_for(accepted)),
-            (progress, _) => progress,
+        let mut turn = None;
+        poll_fn(|cx| {
+            let (Poll::Pending, drain) = (serving.as_mut().poll(cx), worker.shared.drain()) else {
+                return Poll::Ready(());
+            };
+            let Some(drain) = drain else { return Poll::Pending };
+            let streams = client.get().and_then(|client| client.only_streams_since());
+            let turn = *turn.get_or_insert_with(rand::random::<f32>);
+            let gradual =
+                streams.and_then(|since| drain.time_for_stream(since, turn, &worker.shared.limits));
+            let deadline = drain.deadline_for(accepted);
+            ready!(timer.poll_until(cx, gradual.map_or(deadline, |time| time.min(deadline))));
+            if let Some(client) = client.get() {
+                client.is_cut.set(true);
+                worker.shared.closed_by_drain.fetch_add(client.requests.get().into(), Relaxed);
+            }
+            Poll::Ready(())
         })
         .await;
     });
@@ -62,6 +80,7 @@ async fn open(
     worker: &Rc<Worker>,
     stream: TcpStream,
     excess: bool,
+    opened: &OnceCell<Rc<Client>>,
 ) -> Option<Pin<Box<dyn Future<Output = ()>>>> {
     let metrics = &worker.shared.metrics;
     stream.set_nodelay(true).ok()?;
@@ -90,6 +109,7 @@ async fn open(
     }
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     let mut client = Client::new(worker.clone(), &listener, address, front, excess, waker);
+    let share = |client: Client| opened.get_or_init(|| Rc::new(client)).clone();
 
     let (stream, is_http2) = match listener.protocol {
         ListenerProtocol::Tls if excess => {
@@ -108,11 +128,11 @@ async fn open(
             let stream = handshake::accept(stream, &listener, &mut client, deadline).await?;
             return Some(Box::pin(passthrough::serve_decrypted(
                 Transport::Tls(stream),
-                Rc::new(client),
+                share(client),
             )));
         }
         ListenerProtocol::Tls => {
-            return Some(Box::pin(passthrough::serve(stream, Rc::new(client), deadline)));
+            return Some(Box::pin(passthrough::serve(stream, share(client), deadline)));
         }
         ListenerProtocol::Https => {
             if stream.unread.is_empty() {
@@ -121,7 +141,7 @@ async fn open(
             }
             // Detect plain HTTP: a method begins with a letter, and a TLS record does not.
             if stream.unread.first().is_some_and(u8::is_ascii_uppercase) {
-                let socket = Socket::new(stream.map(Transport::Plain), Rc::new(client));
+                let socket = Socket::new(stream.map(Transport::Plain), share(client));
                 return Some(Box::pin(http1::refuse(socket, Failure::NotTls)));
             }
             let stream = handshake::accept(stream, &listener, &mut client, deadline).await?;
@@ -133,13 +153,13 @@ async fn open(
             match timeout_at(deadline, until_grace_ends(&client, sniff)).await {
                 Ok(is_http2) => (stream.map(Transport::Plain), is_http2??),
                 Err(_) => {
-                    let socket = Socket::new(stream.map(Transport::Plain), Rc::new(client));
+                    let socket = Socket::new(stream.map(Transport::Plain), share(client));
                     return Some(Box::pin(http1::time_out(socket)));
                 }
             }
         }
     };
-    let socket = Socket::new(stream, Rc::new(client));
+    let socket = Socket::new(stream, share(client));
     Some(if is_http2 { Box::pin(http2::serve(socket)) } else { Box::pin(http1::serve(socket)) })
 }
 

@@ -68,6 +68,7 @@ async fn route(client: &Rc<Client>, name: &str) -> Option<(Watched, Rc<Exchange>
     match connect(&listener, rule, &exchange).await {
         Ok(backend) => {
             exchange.answer(RELAYED);
+            exchange.mark_endless();
             Some((backend, exchange))
         }
         Err(failure) => {

@@ -6,7 +6,7 @@
 
 use tokio::time::Instant;
 
-use super::PREFACE;
+use super::{PREFACE, escape};
 
 /// The number of bytes of a request line that are kept for the access log.
 const START_BYTES: usize = 200;
@@ -35,6 +35,7 @@ impl Scanner {
             start_length: 0,
             line: [0; 15],
             line_length: 0,
+            stage: Stage::Method,
         })
     }
 
@@ -62,6 +63,27 @@ impl Scanner {
             Scanner::Off => {}
             Scanner::Http1(lines) => lines.feed(bytes),
             Scanner::Http2(frames) => frames.feed(bytes),
+        }
+    }
+
+    /// Starts again at the beginning of an HTTP/1 request. An incomplete header keeps the time at which it began.
+    pub fn restart(&mut self) {
+        let since = self.incomplete_since();
+        *self = Scanner::http1();
+        if let Scanner::Http1(lines) = self {
+            lines.since = since;
+        }
+    }
+
+    /// Whether the next bytes continue an HTTP/1 request's target with a character that hyper rejects.
+    #[inline]
+    pub fn has_raw_target(&self, bytes: &[u8]) -> bool {
+        let Scanner::Http1(lines) = self else { return false };
+        let line = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
+        match lines.stage {
+            Stage::Method => line.iter().skip_while(|byte| **byte != b' ').any(escape::is_rejected),
+            Stage::Target => line.iter().any(escape::is_rejected),
+            Stage::Fields => false,
         }
     }
 
@@ -119,7 +141,16 @@ pub(super) fn first_line(request: &[u8]) -> &[u8] {
     &line[..line.len().min(START_BYTES)]
 }
 
+/// The part of an HTTP/1 request's header that the next byte belongs to.
+#[derive(Clone, Copy, PartialEq)]
+enum Stage {
+    Method,
+    Target,
+    Fields,
+}
+
 pub(super) struct Lines {
+    stage: Stage,
     head: Head,
     begun: bool,
     complete: bool,
@@ -155,8 +186,12 @@ impl Lines {
                 _ => self.begun = true,
             }
             self.head.has_content_length |= line.eq_ignore_ascii_case(b"content-length:");
+            if self.stage == Stage::Method && piece.contains(&b' ') {
+                self.stage = Stage::Target;
+            }
             if piece.ends_with(b"\n") {
                 self.line_length = 0;
+                self.stage = if self.begun { Stage::Fields } else { Stage::Method };
             }
         }
         if self.begun {

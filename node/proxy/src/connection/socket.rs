@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
-use super::Client;
+use super::{Client, escape};
 use crate::delegate::delegate_writes;
 
 /// How long a closing connection waits for a silent client to close its side.
@@ -125,11 +125,15 @@ impl AsyncWrite for Transport {
 pub(super) struct Socket {
     pub stream: Rewind<Transport>,
     pub client: Rc<Client>,
+    /// Set for HTTP/2.
+    pub frames: Option<escape::Frames>,
+    /// The output of `frames` that h2 has not read yet.
+    encoded: Bytes,
 }
 
 impl Socket {
     pub fn new(stream: Rewind<Transport>, client: Rc<Client>) -> Socket {
-        Socket { stream, client }
+        Socket { stream, client, frames: None, encoded: Bytes::new() }
     }
 
     /// Sends `last` and closes the connection.
@@ -180,16 +184,37 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        let Socket { stream, client, frames, encoded } = &mut *self;
         let start = buffer.filled().len();
-        self.client.scanner.borrow_mut().begin_read();
-        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        // Hide the half-close, because hyper would abandon the request. Returning `Pending` without registering a waker
-        // is safe, because the response wakes the task later.
-        if buffer.filled().len() == start && self.client.may_half_close.get() {
-            return Poll::Pending;
+        while encoded.is_empty() {
+            client.scanner.borrow_mut().begin_read();
+            ready!(Pin::new(&mut *stream).poll_read(cx, buffer))?;
+            let read = &buffer.filled()[start..];
+            // Hide the half-close, because hyper would abandon the request. Returning `Pending` without registering a
+            // waker is safe, because the response wakes the task later.
+            if read.is_empty() && client.may_half_close.get() {
+                return Poll::Pending;
+            }
+            // Only the connection's task knows for certain where a request begins. It takes the bytes back from hyper.
+            if client.scanner.borrow().has_raw_target(read) {
+                stream.unread = [read, &stream.unread].concat().into();
+                buffer.set_filled(start);
+                client.has_raw_target.set(true);
+                return Poll::Pending;
+            }
+            client.moved.set(true);
+            client.scanner.borrow_mut().feed(read);
+            let frames = frames.as_mut().filter(|_| !read.is_empty());
+            let Some(changed) = frames.and_then(|frames| frames.pass(read)) else {
+                return Poll::Ready(Ok(()));
+            };
+            *encoded = changed.into();
+            buffer.set_filled(start);
         }
-        self.client.moved.set(true);
-        self.client.scanner.borrow_mut().feed(&buffer.filled()[start..]);
+        buffer.put_slice(&encoded.split_to(encoded.len().min(buffer.remaining())));
+        if encoded.is_empty() {
+            *encoded = Bytes::new();
+        }
         Poll::Ready(Ok(()))
     }
 }

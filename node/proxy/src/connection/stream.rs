@@ -129,7 +129,9 @@ async fn respond(
         Some(is_written) => exchange.set_complete(is_written),
         None => return Box::pin(abandon(sender, &exchange)).await,
     }
-    reason.into_iter().for_each(|reason| sender.reset(reason));
+    if let Some(reason) = reason {
+        sender.reset(reason);
+    }
 }
 
 /// Polls `step` until it is ready. Returns `None` if the exchange makes no progress for its `idle-timeout`.

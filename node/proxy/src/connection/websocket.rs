@@ -74,12 +74,11 @@ impl<'e, S: AsyncWrite + Unpin> Closing<'e, S> {
     }
 }
 
-/// Sends the Close frame if the drain's deadline has passed. The write is attempted only once, because the drain cannot
+/// Sends the Close frame if a drain closes the connection. The write is attempted only once, because the drain cannot
 /// wait for a blocked socket.
 impl<S: AsyncWrite + Unpin> Drop for Closing<'_, S> {
     fn drop(&mut self) {
-        let drain = self.exchange.client.worker.shared.drain();
-        if self.written == Position::Boundary && drain.is_some_and(|drain| drain.has_expired()) {
+        if self.written == Position::Boundary && self.exchange.client.is_cut.get() {
             let cx = &mut Context::from_waker(Waker::noop());
             let _ = Pin::new(&mut self.stream).poll_write(cx, self.frame);
             let _ = Pin::new(&mut self.stream).poll_shutdown(cx);

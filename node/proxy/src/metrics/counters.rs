@@ -39,6 +39,10 @@ impl<const N: usize> Counters<N> {
     pub fn get(&self, index: usize) -> u64 {
         self.0.iter().fold(0, |sum, copy| sum.wrapping_add(copy.0[index].load(Relaxed)))
     }
+
+    pub fn is_zero(&self) -> bool {
+        (0..N).all(|index| self.get(index) == 0)
+    }
 }
 
 /// The upper bounds of a histogram's buckets, in microseconds.

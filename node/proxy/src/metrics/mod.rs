@@ -18,13 +18,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
 use counters::{Counters, Histogram, Registry};
-pub use reasons::{BackendFailure, Handshake, LogDrop, Refusal};
+pub use holdfast_access_log::LogDrop;
+pub use reasons::{BackendFailure, Handshake, Refusal};
 
 /// The `rule` label of the requests that match no rule. No rule can have this name.
 pub const NO_RULE: &str = "-";
 
 /// The values of the `class` label, by the first digit of the status.
 const CLASSES: [&str; 6] = ["none", "1xx", "2xx", "3xx", "4xx", "5xx"];
+
+/// The status of a request whose client has disconnected before the response.
+pub(crate) const CLIENT_LEFT: u16 = 499;
 
 /// Clients treat a status above 599 as a server error (RFC 9110 section 15).
 fn class(status: u16) -> usize {
@@ -148,6 +152,8 @@ pub struct ListenerMetrics {
     events: Counters<3>,
     refusals: Counters<{ Refusal::LABELS.len() }>,
     handshakes: Counters<{ Handshake::LABELS.len() }>,
+    /// The handshakes in which the client rejected the certificate.
+    pub(crate) untrusted: AtomicU64,
     log_drops: Counters<{ LogDrop::LABELS.len() }>,
 }
 
@@ -233,20 +239,30 @@ impl Drop for Pending<'_> {
 /// The counters of one rule.
 #[derive(Default)]
 pub struct RuleMetrics {
-    /// The request count of each status class, followed by the bytes received and sent.
-    counts: Counters<{ CLASSES.len() + 2 }>,
+    /// The request count of each status class, followed by the bytes received and sent, and the abandoned and the broken responses.
+    counts: Counters<{ CLASSES.len() + 4 }>,
     time: Histogram,
 }
 
 impl RuleMetrics {
     const RECEIVED: usize = CLASSES.len();
     const SENT: usize = CLASSES.len() + 1;
+    const ABANDONED: usize = CLASSES.len() + 2;
+    const BROKEN: usize = CLASSES.len() + 3;
+
+    /// Counts a response that its backend has broken off.
+    pub fn broken(&self) {
+        self.counts.add(Self::BROKEN, 1);
+    }
 
     /// Counts a finished request. Status 0 stands for a connection that a `tls` listener has relayed.
     pub fn request(&self, status: u16, time: Duration, received_bytes: u64, sent_bytes: u64) {
         self.counts.add(class(status), 1);
         self.counts.add(Self::RECEIVED, received_bytes);
         self.counts.add(Self::SENT, sent_bytes);
+        if status == CLIENT_LEFT && time.as_secs() > 0 {
+            self.counts.add(Self::ABANDONED, 1);
+        }
         // The duration of a WebSocket or of a relayed connection is not a latency.
         if status >= 200 {
             self.time.observe(time);

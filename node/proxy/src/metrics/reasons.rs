@@ -28,7 +28,6 @@ labels! {
         AuthUnavailable "auth_unavailable" "The password file or the authentication server could not be used.";
         QueueFull "queue_full" "The group had `max-queued` waiting requests.";
         QueueTimeout "queue_timeout" "The request waited for `queue-timeout`.";
-        BufferFull "buffer_full" "The request's body could not be buffered, because `--buffer-limit` was reached or the disk was full.";
     }
 }
 
@@ -48,13 +47,5 @@ labels! {
         Tls "tls" "The TLS handshake failed.";
         Timeout "timeout" "The response did not begin within `response-timeout`.";
         Response "response" "The response was malformed, or the connection ended before it was complete.";
-    }
-}
-
-labels! {
-    /// The reasons for which a line of an access log is dropped.
-    pub enum LogDrop {
-        QueueFull "queue_full" "The disk or the journal was too slow.";
-        WriteFailed "write_failed" "The write failed, for example because the disk was full.";
     }
 }

@@ -2,15 +2,15 @@
 //! their status.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use holdfast_schema::proxy::{HttpCounts, HttpTraffic, QueueCounts};
+use holdfast_schema::proxy::{HttpCounts, HttpTraffic, QueueCounts, RequestOutcomes};
 
 use super::counters::{Counters, Histogram};
-use super::{Metrics, NO_RULE};
+use super::{CLASSES, LogDrop, Metrics, NO_RULE, RuleMetrics};
 
 const WINDOW: Duration = Duration::from_secs(HttpTraffic::WINDOW_S);
 
@@ -19,6 +19,9 @@ const INTERVAL: Duration = Duration::from_millis(900);
 
 /// The maximum number of items in a report. Even with the longest names, they fit into one message to a director.
 const MAX_ITEMS: usize = 1_000;
+
+/// The maximum number of those items that are outcomes.
+const MAX_OUTCOMES: usize = 500;
 
 /// The maximum number of further items for the groups that have waiting requests.
 const MAX_QUEUES: usize = 50;
@@ -39,6 +42,8 @@ type Reading = HashMap<(Kind, String, String), HttpCounts>;
 pub(super) struct Window {
     readings: VecDeque<(Instant, Reading)>,
     traffic: Arc<HttpTraffic>,
+    /// The totals at the last reading.
+    outcomes: HashMap<String, RequestOutcomes>,
 }
 
 fn counts<const N: usize>(classes: &Counters<N>, time: &Histogram) -> HttpCounts {
@@ -52,14 +57,16 @@ impl Metrics {
     /// Returns the counts of the requests that ended in the last few seconds before `now`. The caller must call this
     /// method regularly.
     pub fn recent(&self, now: Instant) -> Arc<HttpTraffic> {
-        let Window { readings, traffic } = &mut *self.recent.lock();
+        let Window { readings, traffic, outcomes } = &mut *self.recent.lock();
         if readings.back().is_none_or(|(at, _)| now - *at >= INTERVAL) {
             readings.push_back((now, self.read()));
             while readings.get(1).is_some_and(|(at, _)| now - *at >= WINDOW) {
                 readings.pop_front();
             }
             let ((since, old), (_, new)) = (&readings[0], &readings[readings.len() - 1]);
-            let mut recent = between(old, new, WINDOW.div_duration_f64(WINDOW.max(now - *since)));
+            let before = std::mem::replace(outcomes, self.outcomes());
+            let scale = WINDOW.div_duration_f64(WINDOW.max(now - *since));
+            let mut recent = between(old, new, scale, increase(&before, outcomes));
             let groups = self
                 .groups
                 .live()
@@ -71,6 +78,39 @@ impl Metrics {
             *traffic = Arc::new(recent);
         }
         traffic.clone()
+    }
+
+    /// The number of lines that all access logs have dropped.
+    pub fn dropped_log_lines(&self) -> u64 {
+        let dropped =
+            |drops: &Counters<_>| (0..LogDrop::ALL.len()).map(|n| drops.get(n)).sum::<u64>();
+        self.listeners.live().iter().map(|(_, listener)| dropped(&listener.log_drops)).sum()
+    }
+
+    /// The totals of each site, and of each rule outside the sites.
+    fn outcomes(&self) -> HashMap<String, RequestOutcomes> {
+        let mut totals: HashMap<String, RequestOutcomes> = HashMap::new();
+        for (listener, metrics) in self.listeners.live() {
+            if let errors @ 1.. = metrics.untrusted.load(Relaxed) {
+                totals.insert(
+                    format!("{listener}/"),
+                    RequestOutcomes { errors, ..Default::default() },
+                );
+            }
+            for (name, rule) in metrics.rules.live() {
+                let counted = RequestOutcomes {
+                    all: (0..CLASSES.len()).map(|class| rule.counts.get(class)).sum(),
+                    errors: rule.counts.get(5) + rule.counts.get(RuleMetrics::BROKEN),
+                    abandoned: rule.counts.get(RuleMetrics::ABANDONED),
+                };
+                if counted.all > 0 {
+                    let site = name.split_once('/').map_or(&*name, |(site, _)| site);
+                    let sum = totals.entry(format!("{listener}/{site}")).or_default();
+                    *sum = sum.combine(counted, u64::saturating_add);
+                }
+            }
+        }
+        totals
     }
 
     fn read(&self) -> Reading {
@@ -96,7 +136,27 @@ impl Metrics {
     }
 }
 
-fn between(old: &Reading, new: &Reading, scale: f64) -> HttpTraffic {
+/// The outcomes between two readings. If there are too many, those with the most errors in total are kept.
+fn increase(
+    before: &HashMap<String, RequestOutcomes>,
+    totals: &HashMap<String, RequestOutcomes>,
+) -> BTreeMap<String, RequestOutcomes> {
+    let mut changed =
+        Vec::from_iter(totals.iter().filter(|(name, n)| before.get(*name) != Some(n)));
+    changed.sort_by_key(|(_, total)| Reverse(total.errors));
+    let since = |(name, total): (&String, &RequestOutcomes)| {
+        let earlier = before.get(name).copied().unwrap_or_default();
+        (name.clone(), total.combine(earlier, u64::saturating_sub))
+    };
+    changed.into_iter().take(MAX_OUTCOMES).map(since).collect()
+}
+
+fn between(
+    old: &Reading,
+    new: &Reading,
+    scale: f64,
+    outcomes: BTreeMap<String, RequestOutcomes>,
+) -> HttpTraffic {
     let mut items: HashMap<(Kind, String), HttpCounts> = HashMap::new();
     for (key @ (kind, parent, name), now) in
         new.iter().filter(|(key, now)| old.get(key) != Some(now))
@@ -121,8 +181,9 @@ fn between(old: &Reading, new: &Reading, scale: f64) -> HttpTraffic {
     items.sort_by_key(|((kind, _), counts)| {
         Reverse((*kind == Kind::Listener, counts.classes[4], counts.total()))
     });
-    let mut traffic = HttpTraffic { truncated: items.len() > MAX_ITEMS, ..HttpTraffic::default() };
-    for ((kind, name), counts) in items.into_iter().take(MAX_ITEMS) {
+    let room = MAX_ITEMS - outcomes.len();
+    let mut traffic = HttpTraffic { truncated: items.len() > room, outcomes, ..Default::default() };
+    for ((kind, name), counts) in items.into_iter().take(room) {
         if kind == Kind::Queue {
             let counts =
                 QueueCounts { waiting: 0, waited: counts.total(), time_us: counts.time_us };
@@ -153,6 +214,8 @@ mod tests {
             HttpCounts { classes: [0, 1, 0, 0, 1], time_us: 3_000 }
         );
         assert_eq!(Vec::from_iter(traffic.rules.keys()), ["web/api"]);
+        let failed = RequestOutcomes { all: 1, errors: 1, abandoned: 0 };
+        assert_eq!(traffic.outcomes["web/api"], failed);
         assert_eq!(*metrics.recent(start + INTERVAL + WINDOW), HttpTraffic::default());
     }
 
@@ -161,7 +224,7 @@ mod tests {
         let counts = HttpCounts { classes: [9_999_999; 5], time_us: 1 << 50 };
         let new = (0..2 * MAX_ITEMS)
             .map(|n| ((Kind::Backend, "g".repeat(63), format!("{n:111}")), counts));
-        let traffic = between(&Reading::new(), &new.collect(), 1.0);
+        let traffic = between(&Reading::new(), &new.collect(), 1.0, BTreeMap::new());
         assert!(traffic.truncated);
         assert!(
             serde_json::to_vec(&traffic).unwrap().len() + 100

@@ -1,4 +1,7 @@
 //! Writes the metrics in Prometheus's text format.
+//!
+//! Prometheus misses the first value of a counter that appears late. An unused rule or backend therefore keeps the few
+//! counters that show whether its first requests fail.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -10,6 +13,9 @@ use super::{
     BackendFailure, BackendMetrics, CLASSES, Handshake, ListenerMetrics, LogDrop, Metrics, Refusal,
     RuleMetrics,
 };
+
+/// The status classes that an unused rule or backend exports.
+const UNUSED_CLASSES: [&str; 2] = ["2xx", "5xx"];
 
 pub(super) fn text(metrics: &Metrics) -> String {
     let mut scrape = Scrape::default();
@@ -32,7 +38,9 @@ pub(super) fn text(metrics: &Metrics) -> String {
     scrape.put(names::BUFFERED, &[], metrics.buffered_bytes.load(Relaxed));
     for (name, group) in metrics.groups.live() {
         scrape.put(names::QUEUED, &[&name], group.waiting.load(Relaxed));
-        scrape.histogram(names::QUEUE_TIME, &[&name], &group.time);
+        if group.time.count() > 0 {
+            scrape.histogram(names::QUEUE_TIME, &[&name], &group.time);
+        }
     }
     for ((group, name), backend) in metrics.backends.live() {
         scrape.backend(&group, &name, &backend);
@@ -55,6 +63,10 @@ impl Scrape {
         self.each(names::LOG_DROPS, &[name], LogDrop::LABELS, &listener.log_drops);
         for (rule_name, rule) in listener.rules.live() {
             let labels = [name, &rule_name];
+            if rule.counts.is_zero() {
+                self.zeros(names::REQUESTS, labels, UNUSED_CLASSES);
+                continue;
+            }
             self.classes(names::REQUESTS, labels, &rule.counts);
             self.put(names::RECEIVED, &labels, rule.counts.get(RuleMetrics::RECEIVED));
             self.put(names::SENT, &labels, rule.counts.get(RuleMetrics::SENT));
@@ -64,11 +76,22 @@ impl Scrape {
 
     fn backend(&mut self, group: &str, name: &str, backend: &BackendMetrics) {
         let labels = [group, name];
+        if backend.counts.is_zero() && backend.failures.is_zero() {
+            self.zeros(names::RESPONSES, labels, UNUSED_CLASSES);
+            let reasons = [BackendFailure::Connect, BackendFailure::Timeout];
+            return self.zeros(names::FAILURES, labels, reasons.map(BackendFailure::label));
+        }
         self.classes(names::RESPONSES, labels, &backend.counts);
         let connections = backend.counts.get(BackendMetrics::CONNECTIONS);
         self.put(names::BACKEND_CONNECTIONS, &labels, connections);
         self.each(names::FAILURES, &labels, BackendFailure::LABELS, &backend.failures);
         self.histogram(names::RESPONSE_TIME, &labels, &backend.time);
+    }
+
+    fn zeros(&mut self, metric: Metric<'_>, labels: [&str; 2], values: [&str; 2]) {
+        for value in values {
+            self.put(metric, &[labels[0], labels[1], value], 0);
+        }
     }
 
     fn classes<const N: usize>(&mut self, metric: Metric<'_>, labels: [&str; 2], of: &Counters<N>) {

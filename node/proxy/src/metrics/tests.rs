@@ -99,11 +99,24 @@ fn series_end_with_their_last_handle() {
 }
 
 #[test]
+fn unused_items_have_few_series() {
+    let metrics = Metrics::new();
+    let listener = metrics.listener("web");
+    let _handles = (listener.rule("api"), metrics.backend("app", "one"), metrics.group("idle"));
+    let text = metrics.render();
+    let series = ["\"api\"", "\"one\"", "\"idle\""].map(|name| text.matches(name).count());
+    assert_eq!(series, [2, 4, 1]);
+}
+
+#[test]
 fn every_defined_metric_is_rendered_once() {
     let metrics = Metrics::new();
     let listeners = [metrics.listener("a"), metrics.listener("b")];
-    let _handles =
-        (listeners[0].rule(NO_RULE), metrics.backend("app", "one"), metrics.group("app"));
+    let (rule, backend) = (listeners[0].rule(NO_RULE), metrics.backend("app", "one"));
+    let group = metrics.group("app");
+    rule.request(200, Duration::ZERO, 0, 0);
+    backend.connected();
+    drop(group.waiting());
     let text = metrics.render();
     for metric in names::ALL {
         assert_eq!(text.matches(&format!("# TYPE {} ", metric.name)).count(), 1, "{}", metric.name);

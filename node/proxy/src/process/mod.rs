@@ -9,6 +9,7 @@ mod descriptors;
 mod enrol;
 mod feed;
 mod files;
+mod generation;
 mod identity;
 mod privileges;
 mod run;

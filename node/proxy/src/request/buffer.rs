@@ -1,54 +1,72 @@
-//! Receives a whole request body before a backend is chosen, so that a slow client occupies no backend.
+//! Receives a whole request body before a backend is chosen. A slow client then occupies no backend, and a server that
+//! cannot read chunks receives the body's length.
 
 use std::future::poll_fn;
-use std::io;
 use std::task::Poll;
 
 use bytes::{Bytes, BytesMut};
+use holdfast_schema::config::RequestBody;
+use http::HeaderMap;
+use http::header::TRAILER;
 use tokio::time::timeout_at;
 
-use super::{Exchange, Failure};
-use crate::limits::BUFFER_MEMORY;
-use crate::spool::Spooled;
+use super::validate::Valid;
+use super::{Exchange, Failure, headers};
+use crate::limits::{BUFFER_MEMORY, BUFFERED_LENGTH};
+use crate::routing::{Rule, Target};
 
-/// Reads the body into memory, or into a file if it is long. Returns its length. Trailers are dropped, because a body
-/// with a length cannot have any.
-pub(super) async fn receive(exchange: &Exchange) -> Result<u64, Failure> {
-    let spool = &exchange.client.worker.shared.spool;
-    let _receiving = exchange.client.worker.shared.metrics.buffering();
-    let no_space = |error: io::Error| {
-        exchange.explain(error.to_string());
-        spool.warn(&error);
-        Failure::BufferFull
-    };
-    let limit = spool.limit.max(BUFFER_MEMORY as u64);
-    let is_lowest = exchange.source.borrow().allows(limit.saturating_add(1));
-    let explain = |failure: &Failure| {
-        if is_lowest && *failure == Failure::BodyTooLarge {
-            no_space(io::Error::other("the body alone is longer than --buffer-limit"));
+/// Whether to buffer a request's body.
+#[inline]
+pub(super) fn is_wanted(
+    rule: &Rule,
+    target: &Target,
+    fields: &HeaderMap,
+    valid: &Valid,
+    exchange: &Exchange,
+) -> bool {
+    if exchange.has_whole_request() {
+        return false;
+    }
+    let is_wanted = match (rule.request_body, exchange.source.borrow().length()) {
+        (Some(RequestBody::Streamed), _) | (None, Some(_)) => false,
+        // A client announces trailers only to a server that reads chunks.
+        (None, None) => target.has_http1() && !fields.contains_key(TRAILER),
+        (Some(RequestBody::Buffered), None) => true,
+        // The server may resume a long upload, and may refuse one that the client has not begun.
+        (Some(RequestBody::Buffered), Some(length)) => {
+            length <= BUFFERED_LENGTH && !valid.awaits_continue
         }
     };
-    exchange.source.borrow_mut().limit_to(limit).inspect_err(explain)?;
+    // Calls and upgrades exchange data in both directions before the body ends.
+    is_wanted && valid.upgrade.is_none() && !headers::is_grpc(fields)
+}
+
+/// Reads the body into memory, or into a file if it is long, and returns its length. Trailers are dropped, because a body
+/// with a length cannot have any.
+///
+/// Returns `None` if the space runs out. The backend then receives the rest as it arrives.
+pub(super) async fn receive(exchange: &Exchange) -> Result<Option<u64>, Failure> {
+    let shared = &exchange.client.worker.shared;
+    let _receiving = shared.metrics.buffering();
     // Copy the fragments, because even a small one keeps a whole read buffer alive.
-    let (mut memory, mut file) = (BytesMut::new(), None::<Spooled>);
-    while let Some(data) = next(exchange).await.inspect_err(explain)? {
+    let mut memory = BytesMut::new();
+    let mut file = None;
+    while let Some(data) = next(exchange).await? {
         exchange.count_received(data.len());
-        if memory.len() + data.len() <= BUFFER_MEMORY {
-            memory.extend_from_slice(&data);
+        memory.extend_from_slice(&data);
+        if memory.len() <= BUFFER_MEMORY {
             continue;
         }
-        file = Some(spool.append(file, [memory.split().freeze(), data]).await.map_err(no_space)?);
+        let data = memory.split().freeze();
+        let result;
+        (file, result) = shared.spool.append(file, data.clone()).await;
         exchange.touch();
+        if let Err(error) = result {
+            shared.spool.warn(&error);
+            return Ok(exchange.source.borrow_mut().begin_with(file, data));
+        }
     }
-    if file.is_some() {
-        file = Some(
-            spool
-                .append(file, [std::mem::take(&mut memory).freeze(), Bytes::new()])
-                .await
-                .map_err(no_space)?,
-        );
-    }
-    Ok(exchange.source.borrow_mut().replace_with(memory.freeze(), file))
+    Ok(exchange.source.borrow_mut().begin_with(file, memory.freeze()))
 }
 
 async fn next(exchange: &Exchange) -> Result<Option<Bytes>, Failure> {

@@ -43,6 +43,7 @@ impl CleanRequest {
                 Ok(valid) => (valid, None),
                 Err(failure) => (Valid::empty(), Some(failure)),
             };
+        let listener = listener.map(|listener| listener.for_host(valid.host_name()));
         let fields = &mut head.headers;
         let trust = listener.and_then(|listener| listener.trust.as_ref());
         let is_trusted = trust.is_some_and(|trust| trust.resolve(origin, fields));

@@ -16,11 +16,8 @@ use super::upload::Source;
 use super::{Abort, CleanRequest, Failure, headers};
 use crate::access_log::{self, Entry};
 use crate::connection::Client;
-use crate::metrics::BackendFailure;
+use crate::metrics::{BackendFailure, CLIENT_LEFT};
 use crate::routing::{Backend, Lease, Origin, Report};
-
-/// The status in logs and metrics for a request that its client has abandoned before the response.
-const CLIENT_LEFT: u16 = 499;
 
 type Fields = Vec<(HeaderName, HeaderValue)>;
 
@@ -50,6 +47,8 @@ pub(crate) struct Exchange {
     tunnel: Cell<Option<Upgraded>>,
     /// Whether the tunnel carries WebSocket frames.
     pub is_websocket: Cell<bool>,
+    /// Whether the exchange is a stream that need not end by itself.
+    is_endless: Cell<bool>,
     /// The `idle-timeout` of the request's rule.
     pub idle_timeout: Cell<Duration>,
     /// Whether the response body is waiting for data from the backend.
@@ -128,6 +127,7 @@ impl Exchange {
             lease: RefCell::new(None),
             tunnel: Cell::new(None),
             is_websocket: Cell::new(false),
+            is_endless: Cell::new(false),
             idle_timeout: Cell::new(client.timeouts.get().idle),
             waits_for_backend: Cell::new(false),
             is_complete: Cell::new(false),
@@ -193,6 +193,13 @@ impl Exchange {
         self.lease.replace(Some(lease));
         // Clear the error detail of earlier attempts, because it would not explain a later failure.
         self.detail.take();
+    }
+
+    /// Lets a drain close the exchange, instead of waiting for its end.
+    pub fn mark_endless(&self) {
+        if !self.is_endless.replace(true) {
+            self.client.begin_stream();
+        }
     }
 
     /// Stops counting the request as in flight at its backend. The client may still be receiving the response.
@@ -319,12 +326,15 @@ impl Drop for Exchange {
         let now = Instant::now();
         let (status, time) = (self.status.get().unwrap_or(CLIENT_LEFT), now - self.started);
         self.report.metrics.request(status, time, self.received.get(), self.sent.get());
+        if status < 500 && self.error.get() == Some(&Abort::Backend.label()) {
+            self.report.metrics.broken();
+        }
         if let (Some(log), Some(summary)) = (&self.report.log, &self.summary) {
-            match self.client.worker.shared.drain() {
-                _ if self.is_complete.get() => {}
-                _ if self.client.has_stalled.get() => self.stall(),
-                Some(drain) if drain.has_expired() => self.abort(Abort::Drain),
-                _ => self.abort(Abort::Client),
+            if !self.is_complete.get() {
+                if self.client.has_stalled.get() {
+                    self.stall();
+                }
+                self.abort(if self.client.is_cut.get() { Abort::Drain } else { Abort::Client });
             }
             log.write(&Entry {
                 client: self.origin.client,
@@ -351,6 +361,9 @@ impl Drop for Exchange {
             });
         }
         self.lease.take();
+        if self.is_endless.get() {
+            self.client.end_stream();
+        }
         self.client.end_request(now, self.is_answered());
         self.client.worker.shared.requests.fetch_sub(1, Relaxed);
     }

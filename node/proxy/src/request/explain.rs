@@ -40,8 +40,10 @@ fn build(query: &RequestQuery) -> Option<Parts> {
     let target =
         url.query().map_or_else(|| url.path().to_owned(), |text| format!("{}?{text}", url.path()));
     let request = Request::builder().method(query.method.as_deref().unwrap_or("GET")).uri(target);
-    let request =
-        query.headers.iter().fold(request, |request, (name, value)| request.header(name, value));
+    let request = query
+        .headers
+        .iter()
+        .fold(request, |request, (name, value)| request.header(name, value.as_bytes()));
     let (mut parts, ()) = request.body(()).ok()?.into_parts();
     parts
         .headers
@@ -65,12 +67,15 @@ fn trace(
     let mut clean =
         CleanRequest::new(raw, Head::default(), true, front, Some(listener), &mut origin);
     clean.check()?;
+    let site = listener.site(clean.valid().host_name());
+    let listener = site.map_or(listener, |site| site);
     let (request, valid) = (clean.head(), clean.valid());
     let client = origin.client.ip();
     out.client = Some(client);
     let index = listener.find_rule(&clean.subject(client));
     let rule = listener.rule(index.ok_or(Failure::AmbiguousPath)?);
-    out.rule = (!std::ptr::eq(rule, &listener.default)).then(|| rule.report.rule.clone());
+    out.rule = (site.is_some() || !std::ptr::eq(rule, &listener.default))
+        .then(|| rule.report.rule.clone());
     if let Some(restrictions) = &rule.restrictions {
         out.restrictions = describe(restrictions);
         if !restrictions.admits(client) {

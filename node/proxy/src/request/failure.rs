@@ -85,7 +85,6 @@ failures! {
     BackendsBusy = "backends_busy": SERVICE_UNAVAILABLE, Some(BackendsBusy), false, "All backends have reached their limit of requests.";
     QueueFull = "queue_full": SERVICE_UNAVAILABLE, Some(QueueFull), false, "Too many requests are waiting for a backend.";
     QueueTimeout = "queue_timeout": SERVICE_UNAVAILABLE, Some(QueueTimeout), false, "No backend became free in time.";
-    BufferFull = "buffer_full": SERVICE_UNAVAILABLE, Some(BufferFull), false, "The proxy has no space for the request body.";
     TooManyConnections = "too_many_connections": SERVICE_UNAVAILABLE, Some(ConnectionLimit), true, "The proxy has too many connections.";
     TooManyRequests = "too_many_requests": SERVICE_UNAVAILABLE, Some(RequestLimit), false, "The proxy has too many requests in flight.";
     TooManyResets = "too_many_resets": SERVICE_UNAVAILABLE, None, true, "The client has cancelled too many requests.";
@@ -115,7 +114,7 @@ holdfast_schema::labels! {
         ClientStalled "client_stalled" "The client made no progress for `idle-timeout`.";
         BackendStalled "backend_stalled" "The backend made no progress for `idle-timeout`.";
         Idle "idle_timeout" "Neither side of a relay has sent anything for `idle-timeout`.";
-        Drain "drain_timeout" "The proxy's drain timed out.";
+        Drain "drain_timeout" "A drain of the proxy closed the connection.";
     }
 }
 

@@ -35,17 +35,15 @@ pub(super) async fn forward(
     let variables = valid.variables(&exchange.origin);
     let cookie = edit(listener, rule, request, variables)?;
     let approved = exchange.request_fields.take();
-    approved.iter().for_each(|(name, _)| drop(request.headers.remove(name)));
+    for (name, _) in approved.iter() {
+        drop(request.headers.remove(name));
+    }
     for (name, value) in approved {
         request.headers.append(name, value);
     }
-    // Calls and upgrades exchange data in both directions before the body ends.
-    if rule.buffers_body
-        && !exchange.has_whole_request()
-        && valid.upgrade.is_none()
-        && !headers::is_grpc(&request.headers)
+    if buffer::is_wanted(rule, target, &request.headers, valid, exchange)
+        && let Some(length) = Box::pin(buffer::receive(exchange)).await?
     {
-        let length = Box::pin(buffer::receive(exchange)).await?;
         request.headers.remove(TRAILER);
         request.headers.insert(CONTENT_LENGTH, length.into());
     }
@@ -85,12 +83,19 @@ pub(super) async fn forward(
         let authority = request.uri.authority().map(|authority| authority.as_str());
         let sent = authority.or_else(|| request.headers.get(HOST)?.to_str().ok()).unwrap_or(host);
         rewrite.restore(&mut head.headers, variables, &[&socket, ip, host, &with_port, sent]);
+    } else if head.status.is_redirection() || head.status == StatusCode::CREATED {
+        let port = listener.address_of(&lease, client.front).port();
+        let routing = client.worker.shared.routing.load();
+        routing.correct_location(&mut head.headers, variables, client.front, port);
     }
     rule.response_edits.apply(&mut head.headers, variables);
     if let Some(settings) = &listener.cookie {
         settings.set(&mut head.headers, &cookie, selection.group, &lease);
     }
     exchange.hold(lease);
+    if protocol.is_some() || !body.is_end_stream() && headers::is_endless(&head.headers) {
+        exchange.mark_endless();
+    }
 
     if let Some(protocol) = protocol {
         let upgraded = head.extensions.remove::<OnUpgrade>().ok_or(Failure::BackendFailed)?;

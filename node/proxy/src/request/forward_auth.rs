@@ -105,7 +105,10 @@ async fn send(
         ("x-original-url", &variables.get(Variable::Url)),
         ("x-real-ip", &variables.get(Variable::Client)),
     ] {
-        fields.insert(name, HeaderValue::from_str(value).map_err(|_| Failure::BadTarget)?);
+        fields.insert(
+            name,
+            HeaderValue::from_bytes(value.as_bytes()).map_err(|_| Failure::BadTarget)?,
+        );
     }
     if headers::authenticates_connection(fields) {
         client.make_private();

@@ -43,9 +43,10 @@ pub(super) fn describe_client(
     origin: &Origin,
     client: HeaderValue,
 ) {
-    let scheme = match origin.is_secure {
-        true => const { HeaderValue::from_static("https") },
-        false => const { HeaderValue::from_static("http") },
+    let scheme = if origin.is_secure {
+        const { HeaderValue::from_static("https") }
+    } else {
+        const { HeaderValue::from_static("http") }
     };
     headers.insert(HOST, valid.host.clone());
     headers.insert(FORWARDED_FOR, client);
@@ -64,6 +65,17 @@ pub(super) fn prepare_response(headers: &mut HeaderMap) {
     remove_connection_options(headers);
     headers.remove(CONNECTION);
     remove_where(headers, is_hop_by_hop);
+}
+
+/// Whether a response has a media type whose body need not end.
+#[inline]
+pub(super) fn is_endless(headers: &HeaderMap) -> bool {
+    const TYPES: [&[u8]; 3] =
+        [b"text/event-stream", b"application/grpc", b"multipart/x-mixed-replace"];
+    let value = headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
+    TYPES
+        .iter()
+        .any(|name| value.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name)))
 }
 
 /// Whether a message belongs to a gRPC call. gRPC-Web does not count, because it sends its status in the body.

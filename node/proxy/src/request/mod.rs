@@ -43,13 +43,15 @@ pub(crate) fn handle(
     head: Head,
 ) -> (Rc<Exchange>, impl Future<Output = Response<Download>> + use<>) {
     let (raw, body) = request.into_parts();
-    let listener = client.listener();
+    let front = client.listener();
     let mut origin = client.origin();
     let is_empty = body.is_end_stream();
     let mut request =
-        CleanRequest::new(raw, head, is_empty, client.front, listener.as_deref(), &mut origin);
-    let routed = (listener.as_deref().ok_or(Failure::ListenerRemoved))
-        .and_then(|listener| route(client, &origin, listener, &request));
+        CleanRequest::new(raw, head, is_empty, client.front, front.as_deref(), &mut origin);
+    let site = front.as_ref().and_then(|front| front.site(request.valid().host_name()));
+    let routed = (front.as_deref().ok_or(Failure::ListenerRemoved))
+        .and_then(|front| route(client, &origin, front, site.map_or(front, Arc::as_ref), &request));
+    let listener = site.cloned().or(front);
     let index = routed.unwrap_or(RuleIndex::DEFAULT);
     let report = listener.as_ref().map_or(&client.report, |listener| &listener.rule(index).report);
     let summary = report.log.as_ref().map(|_| Summary::of_request(&request));
@@ -79,10 +81,11 @@ pub(crate) fn handle(
     (record, response)
 }
 
-/// Checks that the connection may carry the request, and finds the rule.
+/// Checks that the connection may carry the request, and finds the rule. `listener` is `front`, or one of its sites.
 fn route(
     client: &Client,
     origin: &Origin,
+    front: &Listener,
     listener: &Listener,
     request: &CleanRequest,
 ) -> Result<RuleIndex, Failure> {
@@ -95,6 +98,11 @@ fn route(
     }
     if let Some(session) = &client.tls {
         let tls = listener.tls.as_ref().ok_or(Failure::HandshakeOutdated)?;
+        // Browsers use one connection for all the names of its certificate, which may belong to different sites.
+        let named = front.for_host(session.server_name.as_deref().unwrap_or_default());
+        if named.tls.as_ref().is_some_and(|named| !tls.admits_clients_of(named)) {
+            return Err(Failure::Misdirected);
+        }
         if tls.client_policy() != session.policy {
             return Err(Failure::HandshakeOutdated);
         }

@@ -27,7 +27,7 @@ pub(super) struct Source {
     replay: Vec<Bytes>,
     replay_room: usize,
     is_replayable: bool,
-    /// The whole body, if it was buffered in a file.
+    /// The beginning of the body, if it was buffered in a file. `replay` follows it.
     file: Option<Arc<Spooled>>,
     /// The number of the current attempt, which is the only attempt that may read.
     attempt: u32,
@@ -55,8 +55,9 @@ impl Source {
         if self.length > self.limit { Err(Failure::BodyTooLarge) } else { Ok(()) }
     }
 
-    pub fn allows(&self, bytes: u64) -> bool {
-        self.limit.is_none_or(|limit| bytes <= limit)
+    /// The length that the client has announced.
+    pub fn length(&self) -> Option<u64> {
+        self.length
     }
 
     pub fn exceeds_limit(&self) -> bool {
@@ -78,12 +79,13 @@ impl Source {
         }
     }
 
-    /// Makes every attempt send a buffered body, which is in `file` or else in `memory`. Returns its length.
-    pub fn replace_with(&mut self, memory: Bytes, file: Option<Spooled>) -> u64 {
+    /// Makes every attempt begin with the data that has been buffered. Returns the body's length if that is all of it.
+    pub fn begin_with(&mut self, file: Option<Spooled>, memory: Bytes) -> Option<u64> {
         self.replay = Vec::from_iter(Some(memory).filter(|memory| !memory.is_empty()));
-        (self.file, self.length, self.is_replayable) =
-            (file.map(Arc::new), Some(self.received), true);
-        self.received
+        self.file = file.filter(|file| file.length > 0).map(Arc::new);
+        self.is_replayable = true;
+        self.length = self.is_complete().then_some(self.received).or(self.length);
+        self.length.filter(|_| self.is_complete())
     }
 
     /// Frees a buffered body once the attempt that is sending it has ended. No further attempt may follow.
@@ -103,7 +105,7 @@ impl Source {
 
     /// Whether the whole body is known to fit into the replay buffer.
     pub fn fits_replay(&self) -> bool {
-        self.length.is_some_and(|length| length <= REPLAY_BYTES as u64) || self.file.is_some()
+        self.length.is_some_and(|length| length <= REPLAY_BYTES as u64) || self.is_complete()
     }
 
     pub fn is_complete(&self) -> bool {
@@ -235,6 +237,7 @@ impl Body for Upload {
             let data = ready!(file.poll_next(cx))?;
             exchange.touch();
             self.remaining = self.remaining.map(|remaining| remaining - data.len() as u64);
+            self.file.take_if(|file| file.has_ended());
             self.done = self.remaining == Some(0);
             return Poll::Ready(Some(Ok(Frame::data(data))));
         }

@@ -110,10 +110,10 @@ pub(super) fn request(
 }
 
 /// Whether the framing of a backend's response is unambiguous. Removes a `Content-Length` header that lists the same
-/// value several times.
+/// value several times. Beside `Transfer-Encoding`, hyper has removed it already (RFC 9112, 6.3).
 pub(super) fn response(headers: &mut HeaderMap) -> bool {
     if headers.contains_key(TRANSFER_ENCODING) {
-        return is_only_chunked(headers) && !headers.contains_key(CONTENT_LENGTH);
+        return is_only_chunked(headers);
     }
     // Removing a repeated `Content-Length` is safe, because hyper has already rejected conflicting values and will
     // regenerate the header.

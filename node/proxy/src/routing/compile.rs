@@ -1,14 +1,16 @@
 //! Turns a [`ProxyConfig`] into a [`Routing`], and carries state from one configuration to the next.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::config::{ErrorPage, ListenerProtocol, ListenerSpec, RequestBody, RuleSpec};
+use holdfast_schema::config::{
+    ErrorPage, Keys, ListenerProtocol, ListenerSpec, RuleSpec, SiteListener,
+};
 use holdfast_schema::proxy::{MAX_UNUSABLE_BACKENDS, ProxyConfig, ProxyGroup};
 use http::{HeaderValue, StatusCode};
 use ring::hmac;
@@ -16,6 +18,7 @@ use ring::hmac;
 use super::cookie::Cookie;
 use super::edits::Edits;
 use super::group::{Backend, BackendState, Group};
+use super::hosts::Hosts;
 use super::matcher::Matcher;
 use super::prefixes::AccessList;
 use super::queue::Queue;
@@ -25,10 +28,10 @@ use super::rewrite::Rewrite;
 use super::trust::Trust;
 use super::usability::Usability;
 use super::{Action, Listener, Report, Routing, Rule, Target, Timeouts, derive, leading};
-use crate::access_log::AccessLogs;
+use crate::access_log::{AccessLogs, ListenerLog};
 use crate::files::Files;
 use crate::limits::QUEUED;
-use crate::metrics::{Metrics, NO_RULE};
+use crate::metrics::{ListenerMetrics, Metrics, NO_RULE};
 use crate::tls::TlsConfigs;
 
 pub(crate) struct Compiler {
@@ -36,8 +39,9 @@ pub(crate) struct Compiler {
     logs: AccessLogs,
     pub files: Files,
     tls: TlsConfigs,
-    /// The last usable version of each listener. Its matcher is kept, because regular expressions are slow to compile.
-    specs: BTreeMap<String, (ListenerSpec, Arc<Matcher>)>,
+    /// The last usable version of each listener and site. Its matcher is kept, because regular expressions are slow to
+    /// compile.
+    specs: Specs,
     groups: BTreeMap<String, Arc<Group>>,
     /// The state of each backend. A removed backend keeps its entry until its last request has ended.
     backends: BTreeMap<BackendId, Weak<BackendState>>,
@@ -46,8 +50,22 @@ pub(crate) struct Compiler {
     logged_problems: Vec<String>,
 }
 
+type Specs = BTreeMap<String, (ListenerSpec, Arc<Matcher>)>;
+
+/// The context in which a site's listener is compiled.
+#[derive(Clone, Copy)]
+struct Site<'a> {
+    name: &'a str,
+    /// The declared listener at the site's address.
+    front: &'a Listener,
+    front_spec: &'a ListenerSpec,
+    front_list: &'a Option<Arc<AccessList>>,
+}
+
 /// The values that all listeners of one configuration share.
 struct Common<'a> {
+    old_specs: Specs,
+    old_groups: BTreeMap<String, Arc<Group>>,
     config: &'a ProxyConfig,
     secret: hmac::Key,
     challenges: Arc<BTreeMap<String, String>>,
@@ -77,7 +95,9 @@ impl Compiler {
     /// Returns the routing, and a message for each unusable part of the configuration.
     pub fn compile(&mut self, config: &ProxyConfig) -> (Routing, Vec<String>) {
         let mut problems = self.tls.update(config);
-        let common = Common {
+        let mut common = Common {
+            old_specs: std::mem::take(&mut self.specs),
+            old_groups: BTreeMap::new(),
             config,
             secret: hmac::Key::new(hmac::HMAC_SHA256, config.secret.0.as_bytes()),
             challenges: Arc::new(config.challenges.clone()),
@@ -86,9 +106,12 @@ impl Compiler {
         let groups = config.groups.iter();
         let groups = groups.map(|(name, group)| (name.clone(), self.group(name, group, &common)));
         let groups = groups.collect();
-        let old_groups = std::mem::replace(&mut self.groups, groups);
-        self.retire_usability(&old_groups);
-        let old_specs = std::mem::take(&mut self.specs);
+        common.old_groups = std::mem::replace(&mut self.groups, groups);
+        self.retire_usability(&common.old_groups);
+        let mut sites: BTreeMap<&str, Vec<&SiteListener>> = BTreeMap::new();
+        for site in &config.sites {
+            sites.entry(&site.spec.name).or_default().push(site);
+        }
 
         let mut routing = Routing {
             lips: config.lips.clone(),
@@ -96,29 +119,13 @@ impl Compiler {
             fronts: BTreeMap::new(),
         };
         for spec in config.listeners.iter().filter(|spec| spec.protocol.is_proxied()) {
-            let matcher = match old_specs.get(&spec.name) {
-                Some((old, matcher)) if old == spec => Ok(matcher.clone()),
-                _ => Matcher::new(&spec.options.http.rules).map(Arc::new),
+            let Some(mut listener) = self.usable(spec, None, &common, &mut problems) else {
+                continue;
             };
-            let (spec, listener) = match matcher
-                .and_then(|matcher| self.listener(spec, matcher, &common))
-            {
-                Ok(listener) => (spec, listener),
-                Err(error) => {
-                    problems.push(format!("listener `{}` was not applied: {error:#}", spec.name));
-                    let Some((old, matcher)) = old_specs.get(&spec.name) else { continue };
-                    for (name, group) in
-                        old.groups().iter().filter_map(|name| old_groups.get_key_value(*name))
-                    {
-                        self.groups.entry(name.clone()).or_insert_with(|| group.clone());
-                    }
-                    let Ok(listener) = self.listener(old, matcher.clone(), &common) else {
-                        continue;
-                    };
-                    (old, listener)
-                }
-            };
-            self.specs.insert(spec.name.clone(), (spec.clone(), listener.matcher.clone()));
+            if let Some(sites) = sites.get(spec.name.as_str()) {
+                listener.sites = self.sites(sites, (&listener, spec), &common, &mut problems);
+            }
+            let spec = &self.specs[&spec.name].0;
             let fronts = routing.fronts.entry(spec.vip).or_default();
             let position = if spec.options.ports.is_none() { 0 } else { fronts.len() };
             fronts.insert(position, (spec.ports(), Arc::new(listener)));
@@ -129,6 +136,93 @@ impl Compiler {
         }
         self.logged_problems.clone_from(&problems);
         (routing, problems)
+    }
+
+    /// Compiles a listener or site. If that fails, reports the cause and compiles its last usable version.
+    fn usable(
+        &mut self,
+        spec: &ListenerSpec,
+        site: Option<Site>,
+        common: &Common,
+        problems: &mut Vec<String>,
+    ) -> Option<Listener> {
+        let label = site.map_or(spec.name.clone(), |site| format!("{}/{}", spec.name, site.name));
+        let old = common.old_specs.get(&label);
+        let matcher = match old {
+            Some((old, matcher)) if old == spec => Ok(matcher.clone()),
+            _ => Matcher::new(&spec.options.http.rules).map(Arc::new),
+        };
+        let (spec, listener) =
+            match matcher.and_then(|m| self.listener(spec, &label, site, m, common)) {
+                Ok(listener) => (spec, listener),
+                Err(error) => {
+                    problems.push(format!("listener `{label}` was not applied: {error:#}"));
+                    let (old, matcher) = old?;
+                    for name in old.groups() {
+                        if let Some(group) = common.old_groups.get(name) {
+                            self.groups.entry(name.to_owned()).or_insert_with(|| group.clone());
+                        }
+                    }
+                    (old, self.listener(old, &label, site, matcher.clone(), common).ok()?)
+                }
+            };
+        self.specs.insert(label, (spec.clone(), listener.matcher.clone()));
+        Some(listener)
+    }
+
+    /// Compiles the sites of one listener. The hosts of its own rules compete with theirs.
+    fn sites(
+        &mut self,
+        sites: &[&SiteListener],
+        (front, front_spec): (&Listener, &ListenerSpec),
+        common: &Common,
+        problems: &mut Vec<String>,
+    ) -> Hosts<Option<Arc<Listener>>> {
+        let mut hosts = Hosts::default();
+        for host in front_spec.options.http.rules.iter().flat_map(|rule| &rule.hosts) {
+            hosts.insert(host, None);
+        }
+        let front_list = &access_list(front_spec);
+        for lowered in sites {
+            let site = Site { name: &lowered.site, front, front_spec, front_list };
+            let listener = self.usable(&lowered.spec, Some(site), common, problems).map(Arc::new);
+            for host in &lowered.hosts {
+                hosts.insert(host, listener.clone());
+            }
+        }
+        hosts
+    }
+
+    /// The access log of a listener. A site shares that of its listener, unless it has settings of its own.
+    fn log(
+        &self,
+        spec: &ListenerSpec,
+        site: Option<Site>,
+        metrics: &Arc<ListenerMetrics>,
+    ) -> Option<Arc<ListenerLog>> {
+        let metrics = metrics.clone();
+        let count = move |reason, lines| metrics.dropped_lines(reason, lines);
+        let Some(site) = site else {
+            return self.logs.listener(&spec.name, &spec.options.http, count);
+        };
+        let keys = ["access-log", "access-log-format", "access-log-days"];
+        if keys.iter().all(|key| spec.same(site.front_spec, key)) {
+            return site.front.default.report.log.clone();
+        }
+        self.logs.listener(site.name, &spec.options.http, count)
+    }
+
+    /// Counts the requests of the proxy's other processes against the backends' limits.
+    pub fn set_sibling_requests(&self, requests: &BTreeMap<BackendId, u64>) {
+        for group in self.groups.values() {
+            for backend in &group.backends {
+                let count = requests.get(&backend.spec.id).copied().unwrap_or(0);
+                backend.state.sibling_requests.store(count.try_into().unwrap_or(u32::MAX), SeqCst);
+            }
+            if !group.queue.is_empty() {
+                group.queue.dispatch();
+            }
+        }
     }
 
     /// Reloads the files that have changed. Returns the problems found in the files and in the last configuration.
@@ -228,13 +322,15 @@ impl Compiler {
     fn listener(
         &self,
         spec: &ListenerSpec,
+        label: &str,
+        site: Option<Site>,
         matcher: Arc<Matcher>,
         common: &Common,
     ) -> anyhow::Result<Listener> {
         let http = &spec.options.http;
         let metrics = self.metrics.listener(&spec.name);
-        let log = self.logs.listener(spec, &metrics);
-        let (trust, variables) = (Trust::new(http)?, http.header_variables);
+        let log = self.log(spec, site, &metrics);
+        let trust = Trust::new(http)?;
         let owned_headers = spec.owned_headers();
         let address = trust
             .as_ref()
@@ -243,15 +339,16 @@ impl Compiler {
         // Some headers may be set only by the proxy, so add edits that remove the client's copies. `CleanRequest`
         // already removes them from the request's header, but only these edits apply to the trailers, which arrive
         // later.
-        let identity = Edits::default().then(
-            &Vec::from_iter(owned_headers.clone()),
-            address.as_slice(),
-            true,
-        )?;
+        let identity =
+            Edits::default().then(&Vec::from_iter(owned_headers.clone()), address.as_slice())?;
         let inherited = Inherited {
-            name: &spec.name,
+            name: label,
             options: &http.request,
-            list: AccessList::new(&spec.options.allow, &spec.options.deny).map(Arc::new),
+            lists: site
+                .and_then(|site| site.front_list.clone())
+                .into_iter()
+                .chain(access_list(spec))
+                .collect(),
             secret: &common.secret,
             files: &self.files,
             target: &|name| {
@@ -263,15 +360,15 @@ impl Compiler {
         let rule = |rule: &RuleSpec, label: String| -> anyhow::Result<Rule> {
             let login = inherited.logins(rule).find(|options| options.forward_auth.is_some());
             let request = (identity.clone())
-                .then(login.map_or(&[], |options| &options.forward_auth_headers), &[], false)?
-                .then(&http.remove_request_headers, &http.set_request_headers, variables)?
-                .then(&rule.remove_request_headers, &rule.set_request_headers, variables)?;
+                .then(login.map_or(&[], |options| &options.forward_auth_headers), &[])?
+                .then(&http.remove_request_headers, &http.set_request_headers)?
+                .then(&rule.remove_request_headers, &rule.set_request_headers)?;
             let restrictions =
                 Restrictions::new(&inherited, rule, &label, &request.of_owned_headers())?
                     .map(Box::new);
             let response = Edits::default()
-                .then(&http.remove_response_headers, &http.set_response_headers, variables)?
-                .then(&rule.remove_response_headers, &rule.set_response_headers, variables)?;
+                .then(&http.remove_response_headers, &http.set_response_headers)?
+                .then(&rule.remove_response_headers, &rule.set_response_headers)?;
             let pages =
                 rule.request.error_pages.iter().chain(&http.request.error_pages).map(|text| {
                     let page = ErrorPage::parse(text)
@@ -287,8 +384,7 @@ impl Compiler {
                     rule.connect_timeout_ms.unwrap_or(http.connect_timeout_ms()),
                 ),
                 restrictions,
-                buffers_body: rule.request.request_body.or(http.request.request_body)
-                    == Some(RequestBody::Buffered),
+                request_body: rule.request.request_body.or(http.request.request_body),
                 rewrite: rule
                     .rewrite
                     .as_ref()
@@ -313,12 +409,15 @@ impl Compiler {
             })
         };
         let default = RuleSpec { redirect: http.redirect.clone(), ..RuleSpec::default() };
-        let default = rule(&default, NO_RULE.to_owned())?;
+        let default = rule(&default, site.map_or(NO_RULE, |site| site.name).to_owned())?;
         let rules = http.rules.iter().enumerate().map(|(index, spec)| {
-            rule(spec, spec.label(index)).with_context(|| format!("rule {}", spec.label(index)))
+            let own = spec.label(index);
+            let label = site.map_or(own.clone(), |site| format!("{}/{own}", site.name));
+            rule(spec, label).with_context(|| format!("rule {own}"))
         });
         Ok(Listener {
             protocol: spec.protocol,
+            sites: Hosts::default(),
             rules: rules.collect::<anyhow::Result<_>>()?,
             default,
             matcher,
@@ -338,7 +437,7 @@ impl Compiler {
             gzip: http.gzip,
             keeps_header_case: http.keep_header_case,
             has_strict_header_names: http.strict_header_names,
-            tls: self.tls.listener(&spec.name),
+            tls: self.tls.listener(label),
             challenges: common.challenges.clone(),
         })
     }
@@ -358,7 +457,8 @@ impl Compiler {
             let content_type = rule.content_type.as_deref().unwrap_or("text/plain; charset=utf-8");
             return Ok(Action::Respond {
                 status,
-                content_type: HeaderValue::from_str(content_type).context("`content-type`")?,
+                content_type: HeaderValue::from_bytes(content_type.as_bytes())
+                    .context("`content-type`")?,
                 body: Bytes::from(rule.body.clone().unwrap_or_default()),
             });
         }
@@ -375,6 +475,10 @@ impl Compiler {
         };
         Ok(Action::Forward(Target::new(shares)))
     }
+}
+
+fn access_list(spec: &ListenerSpec) -> Option<Arc<AccessList>> {
+    AccessList::new(&spec.options.allow, &spec.options.deny).map(Arc::new)
 }
 
 fn millis(millis: u32) -> Duration {

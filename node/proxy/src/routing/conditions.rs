@@ -5,7 +5,7 @@ use std::cell::OnceCell;
 use std::net::IpAddr;
 
 use holdfast_schema::config::{FieldCondition, FieldTest, RuleSpec};
-use http::header::COOKIE;
+use http::header::{COOKIE, HOST};
 use http::request::Parts;
 use percent_encoding::percent_decode;
 use regex::bytes::Regex;
@@ -43,7 +43,9 @@ impl<'a> Subject<'a> {
         self.fields[place as usize].get_or_init(|| {
             let mut fields: Vec<Pair<'a>> = match place {
                 Place::Header => (request.headers.iter())
+                    .filter(|(name, _)| *name != HOST)
                     .map(|(name, value)| (name.as_str().as_bytes().into(), value.as_bytes().into()))
+                    .chain([(b"host".into(), self.host.as_bytes().to_ascii_lowercase().into())])
                     .collect(),
                 Place::Cookie => (request.headers.get_all(COOKIE).into_iter())
                     .flat_map(|field| pairs(field.as_bytes(), b';'))

@@ -113,7 +113,7 @@ impl Cookie {
                 kept.extend([&pair[..start], session, b";"].into_iter().flatten());
             }
             if !std::mem::replace(&mut found, true) {
-                let entries = entries.chunks_exact(ENTRY_TEXT).take(MAX_ENTRIES);
+                let entries = entries.as_chunks::<ENTRY_TEXT>().0.iter().take(MAX_ENTRIES);
                 presented.entries = entries.filter_map(|text| self.verify(text)).collect();
                 presented.session = session.to_vec();
             }
@@ -143,7 +143,7 @@ impl Cookie {
                 }
                 let entries = self.entries(presented, group, backend);
                 let field = format!("{}={entries}{}", self.name, self.attributes);
-                if let Ok(field) = HeaderValue::try_from(field) {
+                if let Ok(field) = HeaderValue::try_from(field.into_bytes()) {
                     headers.append(SET_COOKIE, field);
                 }
             }

@@ -69,7 +69,8 @@ impl Destinations {
         let scheme = if is_tls { "https" } else { "http" };
         for (name, fragments) in self.0 {
             let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-            if let Ok(value) = HeaderValue::try_from(fragments.join(&format!("{scheme}://{host}")))
+            if let Ok(value) =
+                HeaderValue::try_from(fragments.join(&format!("{scheme}://{host}")).into_bytes())
             {
                 headers.append(name, value);
             }

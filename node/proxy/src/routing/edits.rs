@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use holdfast_schema::config::{HttpOptions, Template, split_header};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use super::variables::{Variables, template};
+use super::variables::Variables;
 
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct Edits(Arc<Vec<Edit>>);
@@ -29,9 +29,10 @@ enum Value {
 #[inline]
 pub(crate) fn canonical(name: &HeaderName) -> Cow<'_, str> {
     let name = name.as_str();
-    match name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'-' | b'0'..=b'9')) {
-        true => name.into(),
-        false => HttpOptions::canonical_header(name).into(),
+    if name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'-' | b'0'..=b'9')) {
+        name.into()
+    } else {
+        HttpOptions::canonical_header(name).into()
     }
 }
 
@@ -49,7 +50,7 @@ impl Value {
             // Trim the spaces that an empty variable can leave at either end, because HTTP/2 forbids them. The
             // conversion cannot fail, because no variable contains a control character.
             Value::Variable(template) => {
-                HeaderValue::from_str(variables.in_header(template).trim_matches(' '))
+                HeaderValue::from_bytes(variables.in_header(template).trim_matches(' ').as_bytes())
                     .unwrap_or(const { HeaderValue::from_static("") })
             }
         }
@@ -59,12 +60,7 @@ impl Value {
 impl Edits {
     /// Appends the header removals, then the header assignments. If `set` names a header several times, the header
     /// receives all of those values.
-    pub(super) fn then(
-        mut self,
-        remove: &[String],
-        set: &[String],
-        has_variables: bool,
-    ) -> anyhow::Result<Edits> {
+    pub(super) fn then(mut self, remove: &[String], set: &[String]) -> anyhow::Result<Edits> {
         for name in remove {
             let parsed = name.parse().with_context(|| format!("{name:?} is not a header name"))?;
             Arc::make_mut(&mut self.0).push(Edit::Remove(parsed));
@@ -72,15 +68,17 @@ impl Edits {
         let mut names = Vec::new();
         for line in set {
             let parsed = split_header(line).and_then(|(name, text)| {
-                Some((name.parse::<HeaderName>().ok()?, text, HeaderValue::from_str(text).ok()?))
+                Some((
+                    name.parse::<HeaderName>().ok()?,
+                    text,
+                    HeaderValue::from_bytes(text.as_bytes()).ok()?,
+                ))
             });
             let (name, text, value) =
                 parsed.with_context(|| format!("{line:?} is not a header"))?;
-            let value = if has_variables && text.contains('{') {
-                Value::Variable(template(text)?)
-            } else {
-                Value::Fixed(value)
-            };
+            // Release 0.6.0 could store unknown variables, which it sent as they are.
+            let template = Template::parse(text).ok().filter(|_| text.contains('{'));
+            let value = template.map_or(Value::Fixed(value), Value::Variable);
             if names.contains(&name) {
                 Arc::make_mut(&mut self.0).push(Edit::Append(name, value));
             } else {

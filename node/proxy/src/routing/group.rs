@@ -52,6 +52,8 @@ pub(crate) struct Backend {
 #[derive(Default)]
 pub(super) struct BackendState {
     pub requests: AtomicU32,
+    /// The requests of the proxy's other processes.
+    pub sibling_requests: AtomicU32,
     /// How far the backend is behind its share in the round robin.
     credit: AtomicI64,
     last_warning: Mutex<Option<Instant>>,
@@ -80,9 +82,9 @@ impl Lease {
 
     /// Returns `None` if the backend has reached its limit.
     fn acquire(backend: &Arc<Backend>) -> Option<Lease> {
-        let limit = backend.spec.max_requests.unwrap_or(u32::MAX);
+        let limit = backend.limit();
         let add = |count| (count < limit).then(|| count + 1);
-        backend.state.requests.fetch_update(SeqCst, SeqCst, add).ok()?;
+        backend.state.requests.try_update(SeqCst, SeqCst, add).ok()?;
         Some(Lease(backend.clone()))
     }
 }
@@ -136,7 +138,13 @@ impl Backend {
     }
 
     fn has_room(&self) -> bool {
-        self.spec.max_requests.is_none_or(|limit| self.requests() < limit)
+        self.spec.max_requests.is_none() || self.requests() < self.limit()
+    }
+
+    /// The number of requests that this process may have in flight.
+    fn limit(&self) -> u32 {
+        let left = |limit: u32| limit.saturating_sub(self.state.sibling_requests.load(SeqCst));
+        self.spec.max_requests.map_or(u32::MAX, left)
     }
 }
 

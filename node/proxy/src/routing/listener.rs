@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_schema::config::{ClientAddress, ListenerProtocol, NumberSet, Scheduler};
+use holdfast_schema::config::{ClientAddress, ListenerProtocol, NumberSet, RequestBody, Scheduler};
 use http::{HeaderValue, StatusCode};
 
 use super::cookie::Cookie;
 use super::edits::Edits;
+use super::hosts::Hosts;
 use super::matcher::Matcher;
 use super::redirect::Redirect;
 use super::rewrite::Rewrite;
@@ -23,6 +24,8 @@ use crate::tls::ListenerTls;
 
 pub(crate) struct Listener {
     pub protocol: ListenerProtocol,
+    /// The listeners of the sites at this address. `None` marks the hosts of this listener's own rules.
+    pub(super) sites: Hosts<Option<Arc<Listener>>>,
     pub(super) rules: Vec<Rule>,
     pub(super) matcher: Arc<Matcher>,
     pub trust: Option<Trust>,
@@ -55,7 +58,7 @@ pub(crate) struct Timeouts {
 pub(crate) struct Rule {
     pub restrictions: Option<Box<Restrictions>>,
     pub rewrite: Option<Rewrite>,
-    pub buffers_body: bool,
+    pub request_body: Option<RequestBody>,
     /// The statuses, the media type and the file of each page.
     pub(super) error_pages: Vec<(NumberSet, &'static str, Arc<File>)>,
     pub retry_status: Option<NumberSet>,
@@ -93,6 +96,18 @@ impl RuleIndex {
 }
 
 impl Listener {
+    /// The listener of the site that has this host name.
+    #[inline]
+    pub fn site(&self, host: &str) -> Option<&Arc<Listener>> {
+        self.sites.get(host)?.as_ref()
+    }
+
+    /// The listener that serves a host name: a site's, or else this one.
+    #[inline]
+    pub fn for_host(&self, host: &str) -> &Listener {
+        self.site(host).map_or(self, Arc::as_ref)
+    }
+
     pub fn rule(&self, index: RuleIndex) -> &Rule {
         index.0.map_or(&self.default, |index| &self.rules[index])
     }

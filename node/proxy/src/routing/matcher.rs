@@ -180,7 +180,9 @@ impl Matcher {
                     for fields in subject.fields(place).chunk_by(|one, other| one.0 == other.0) {
                         let name = Hash::EMPTY.with(&fields[0].0);
                         look_up(name);
-                        fields.iter().for_each(|(_, value)| look_up(name.with(value)));
+                        for (_, value) in fields.iter() {
+                            look_up(name.with(value));
+                        }
                     }
                 }
             }
@@ -212,7 +214,7 @@ mod tests {
             let random = &mut SmallRng::seed_from_u64(seed);
             let rule = |_| {
                 let count = random.random_range(1..=4);
-                let kinds: Vec<_> = CONDITIONS.choose_multiple(random, count).collect();
+                let kinds: Vec<_> = CONDITIONS.sample(random, count).collect();
                 let keys: Vec<_> = kinds.iter().map(|kind| *kind.choose(random).unwrap()).collect();
                 parse_rule(&keys.join(", ")).unwrap()
             };

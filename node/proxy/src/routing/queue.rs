@@ -139,7 +139,9 @@ impl Queue {
         }
         // A lease that finds no receiver is dropped, which takes the lock again.
         drop(lines);
-        replies.into_iter().for_each(|(reply, result)| drop(reply.send(result)));
+        for (reply, result) in replies {
+            drop(reply.send(result));
+        }
     }
 
     fn remove(&self, lines: &mut Lines, class: &Class, ticket: Ticket) -> Option<Waiter> {

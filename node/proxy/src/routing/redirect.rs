@@ -17,7 +17,8 @@ impl Redirect {
         status: Option<StatusCode>,
         https_port: u16,
     ) -> anyhow::Result<Redirect> {
-        HeaderValue::from_str(target).with_context(|| format!("{target:?} is not a URL"))?;
+        HeaderValue::from_bytes(target.as_bytes())
+            .with_context(|| format!("{target:?} is not a URL"))?;
         let template = match (target, https_port) {
             ("https", 443) => "https://{host}{path}{query}".to_owned(),
             ("https", port) => format!("https://{{host}}:{port}{{path}}{{query}}"),
@@ -41,6 +42,6 @@ impl Redirect {
         if location.starts_with('/') {
             location = format!("/{}", location.trim_start_matches(['/', '\\']));
         }
-        HeaderValue::try_from(location).ok()
+        HeaderValue::try_from(location.into_bytes()).ok()
     }
 }

@@ -55,7 +55,7 @@ pub(crate) struct ForwardAuth {
 pub(super) struct Inherited<'a> {
     pub name: &'a str,
     pub options: &'a RequestOptions,
-    pub list: Option<Arc<AccessList>>,
+    pub lists: Vec<Arc<AccessList>>,
     pub secret: &'a ring::hmac::Key,
     pub files: &'a Files,
     pub target: &'a dyn Fn(&str) -> Target,
@@ -82,18 +82,16 @@ impl Restrictions {
         let basic = logins().find_map(|options| Some((options.basic_auth.as_ref()?, options)));
         let basic = basic.map(|(name, options)| {
             let realm = options.basic_auth_realm.as_deref().unwrap_or("Restricted");
-            let challenge = format!("Basic realm=\"{realm}\", charset=\"UTF-8\"").try_into()?;
+            let challenge =
+                format!("Basic realm=\"{realm}\", charset=\"UTF-8\"").into_bytes().try_into()?;
             anyhow::Ok(BasicAuth { file: listener.files.passwords(name)?, challenge })
         });
         let forward = logins().find_map(|options| Some((options.forward_auth.as_ref()?, options)));
         let forward = forward.map(|(group, options)| {
             let login = options.forward_auth_login.as_deref();
             // The rule's edits apply after the approval.
-            let edits = Edits::default().then(
-                &rule.remove_request_headers,
-                &rule.set_request_headers,
-                false,
-            )?;
+            let edits =
+                Edits::default().then(&rule.remove_request_headers, &rule.set_request_headers)?;
             let mut copied = options
                 .forward_auth_headers
                 .iter()
@@ -131,7 +129,7 @@ impl Restrictions {
         let size = size
             .map(|text| parse_size(text).ok_or_else(|| anyhow::anyhow!("{text:?} is not a size")));
         let own_list = AccessList::new(&rule.allow, &rule.deny).map(Arc::new);
-        let lists: Vec<_> = listener.list.iter().cloned().chain(own_list).collect();
+        let lists: Vec<_> = listener.lists.iter().cloned().chain(own_list).collect();
         let max_body = size.transpose()?.filter(|bytes| *bytes < u64::MAX);
         if lists.is_empty()
             && !rule.require_certificate

@@ -101,7 +101,9 @@ impl Rewrite {
                 SET_COOKIE if self.corrects_cookies => self.public_cookie(text, &internal),
                 _ => None,
             };
-            if let Some(Ok(restored)) = restored.map(HeaderValue::try_from) {
+            if let Some(Ok(restored)) =
+                restored.map(|text| HeaderValue::try_from(text.into_bytes()))
+            {
                 *value = restored;
             }
         }
@@ -137,18 +139,20 @@ impl Rewrite {
             return (public != url::resolve(&variables.get(Variable::Path), text)?)
                 .then_some(public);
         };
-        let is_corrected = match url.is_at(variables.authority) || url.is_at(variables.host) {
-            true => self.corrects_redirects,
-            false => backend.iter().any(|name| url.is_at(name.as_bytes())),
+        let is_corrected = if url.is_at(variables.authority) || url.is_at(variables.host) {
+            self.corrects_redirects
+        } else {
+            backend.iter().any(|name| url.is_at(name.as_bytes()))
         };
         if !is_corrected {
             return None;
         }
         // Keep `https` in a redirect from HTTP to HTTPS on the public host. Using the client's scheme would cause a
         // redirect loop.
-        let site = match url.is_secure && !variables.origin.is_secure && url.is_at(variables.host) {
-            true => format!("https://{}", variables.get(Variable::Host)),
-            false => variables.site(),
+        let site = if url.is_secure && !variables.origin.is_secure && url.is_at(variables.host) {
+            format!("https://{}", variables.get(Variable::Host))
+        } else {
+            variables.site()
         };
         Some(site + self.public_path(url.rest, internal).as_deref().unwrap_or(url.rest))
     }

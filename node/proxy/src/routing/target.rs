@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::config::Scheduler;
+use holdfast_schema::config::{BackendProtocol, Scheduler};
 use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
 
@@ -44,6 +44,11 @@ impl Target {
     pub(super) fn has_groups_of(&self, other: &Target) -> bool {
         let share = |(group, weight): &(Arc<Group>, u16)| (Arc::as_ptr(group), *weight);
         self.shares.iter().map(share).eq(other.shares.iter().map(share))
+    }
+
+    /// Whether a group's backends speak HTTP/1.
+    pub fn has_http1(&self) -> bool {
+        self.shares.iter().any(|(group, _)| group.protocol == BackendProtocol::Http1)
     }
 
     /// Whether all groups have `backend-tls`.

@@ -26,6 +26,11 @@ impl Url<'_> {
         Some(Url { is_secure, host, port, rest })
     }
 
+    /// Whether the URL has a port, instead of its scheme's default.
+    pub fn has_port(&self) -> bool {
+        self.port.is_some()
+    }
+
     /// Whether the URL names `HOST[:PORT]`. A missing port is the default of the URL's scheme.
     pub fn is_at(&self, authority: &[u8]) -> bool {
         let default = if self.is_secure { 443 } else { 80 };

@@ -77,6 +77,7 @@ impl<'a> Variables<'a> {
             ),
             Variable::User => Cow::Borrowed(origin.user.get().map_or("", |user| user)),
             Variable::CertificateSubject => Cow::Borrowed(certificate.map_or("", |c| &c.subject)),
+            Variable::Certificate => Cow::Borrowed(certificate.map_or("", |c| &c.encoded)),
             Variable::CertificateFingerprint => {
                 Cow::Borrowed(certificate.map_or("", |c| &c.fingerprint))
             }
@@ -100,7 +101,10 @@ impl<'a> Variables<'a> {
     /// they cannot add a path segment or a query parameter.
     pub(super) fn in_url(self, template: &Template) -> String {
         template.expand(|out, variable| match variable {
-            Variable::Url | Variable::User | Variable::CertificateSubject => {
+            Variable::Url
+            | Variable::User
+            | Variable::CertificateSubject
+            | Variable::Certificate => {
                 out.extend(utf8_percent_encode(&self.get(variable), RESERVED));
             }
             _ => out.push_str(&self.get(variable)),

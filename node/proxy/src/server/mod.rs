@@ -15,7 +15,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::proxy::ProxyConfig;
+use holdfast_schema::proxy::{ProxyConfig, Siblings};
 use parking_lot::Mutex;
 
 pub use self::handle::Handle;
@@ -71,6 +71,10 @@ pub struct Load {
     pub accepted: u64,
     /// The number of requests in flight.
     pub requests: usize,
+    /// The number of those requests that are endless streams.
+    pub streams: usize,
+    /// The number of requests that the current drain has closed.
+    pub closed_by_drain: u64,
     /// The number of requests in flight for each backend that has any.
     pub backends: BTreeMap<BackendId, u32>,
 }
@@ -154,6 +158,18 @@ impl Server {
         self.broadcast(|| Command::WakeConnections);
     }
 
+    /// Makes the current drain close the endless streams, spread over [`Limits::stream_time`].
+    pub fn close_streams(&self) {
+        self.shared.close_streams();
+        self.broadcast(|| Command::WakeConnections);
+    }
+
+    /// Counts the load of the proxy's other processes against this server's limits.
+    pub fn set_siblings(&self, siblings: &Siblings) {
+        self.shared.sibling_connections.store(siblings.connections as usize, Relaxed);
+        self.compiler.lock().set_sibling_requests(&siblings.requests);
+    }
+
     /// Ends a drain.
     pub fn cancel_drain(&self) {
         self.shared.cancel_drain();
@@ -181,6 +197,8 @@ impl Server {
             connections: self.shared.connections(),
             accepted: self.shared.accepted.load(Relaxed),
             requests: self.shared.requests.load(Relaxed),
+            streams: self.shared.streams.load(Relaxed),
+            closed_by_drain: self.shared.closed_by_drain.load(Relaxed),
             backends: self.compiler.lock().requests_by_backend(),
         }
     }

@@ -25,6 +25,12 @@ pub(crate) struct Shared {
     pub metrics: Arc<Metrics>,
     pub accepted: AtomicU64,
     pub requests: AtomicUsize,
+    /// The number of `requests` that are endless streams.
+    pub streams: AtomicUsize,
+    /// The number of requests that the current drain has closed.
+    pub closed_by_drain: AtomicU64,
+    /// The number of open connections of the proxy's other processes.
+    pub sibling_connections: AtomicUsize,
     pub rates: Rates,
     pub spool: Arc<Spool>,
     /// The times in `rates` are measured from this instant.
@@ -42,11 +48,16 @@ pub(crate) struct Shared {
 pub(crate) struct Drain {
     pub since: Instant,
     deadline: Instant,
+    /// The time since which the drain closes endless streams.
+    closes_streams_since: Option<Instant>,
 }
 
 impl Drain {
-    pub fn has_expired(&self) -> bool {
-        self.deadline <= Instant::now()
+    /// When to close a connection that has only endless streams, the last of which began at `since`. `turn` lies between
+    /// 0 and 1, and spreads the closes so that the clients do not all reconnect at once.
+    pub fn time_for_stream(&self, since: Instant, turn: f32, limits: &Limits) -> Option<Instant> {
+        let spread = limits.stream_time.saturating_sub(limits.drain_grace).mul_f32(turn);
+        Some(self.closes_streams_since?.max(since) + limits.drain_grace + spread)
     }
 
     /// When to close a connection. A connection accepted after the deadline gets the drain's full duration.
@@ -67,6 +78,9 @@ impl Shared {
             metrics,
             accepted: AtomicU64::new(0),
             requests: AtomicUsize::new(0),
+            streams: AtomicUsize::new(0),
+            closed_by_drain: AtomicU64::new(0),
+            sibling_connections: AtomicUsize::new(0),
             rates: Rates::default(),
             spool: Arc::new(spool),
             started: Instant::now(),
@@ -88,7 +102,7 @@ impl Shared {
     /// Assigns a new connection to the least loaded worker. Returns `None` if `max_connections` is already exceeded by
     /// `EXCESS_CONNECTIONS`.
     pub fn admit(self: &Arc<Shared>) -> Option<Slot> {
-        let open = self.connections();
+        let open = self.connections() + self.sibling_connections.load(Relaxed);
         if open >= self.limits.max_connections.saturating_add(EXCESS_CONNECTIONS) {
             return None;
         }
@@ -106,12 +120,19 @@ impl Shared {
         let now = Instant::now();
         let deadline = now + time.min(LONGEST_DRAIN);
         let mut drain = self.drain.lock();
-        let drain = drain.get_or_insert(Drain { since: now, deadline });
+        let drain = drain.get_or_insert(Drain { since: now, deadline, closes_streams_since: None });
         drain.deadline = drain.deadline.min(deadline);
         self.draining.store(true, Release);
     }
 
+    pub fn close_streams(&self) {
+        if let Some(drain) = &mut *self.drain.lock() {
+            drain.closes_streams_since.get_or_insert_with(Instant::now);
+        }
+    }
+
     pub fn cancel_drain(&self) {
+        self.closed_by_drain.store(0, Relaxed);
         let mut drain = self.drain.lock();
         *drain = None;
         self.draining.store(false, Release);

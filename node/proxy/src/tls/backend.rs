@@ -3,16 +3,16 @@
 use std::collections::{HashMap, HashSet};
 use std::io;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
-use holdfast_common::tls::{any_server, backend_failure};
+use holdfast_common::tls::{any_server, backend_failure, backend_verifier};
 use holdfast_schema::config::{BackendProtocol, TlsVersion};
 use holdfast_schema::proxy::ProxyGroup;
 use parking_lot::Mutex;
-use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::sign::SingleCertAndKey;
-use rustls::{CertificateError, ClientConfig};
+use rustls::{CertificateError, ClientConfig, RootCertStore};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -24,11 +24,19 @@ use super::{PROVIDER, versions};
 /// The size of a backend's session cache. rustls divides it by 8 to get a number of servers, which must exceed 1.
 const SESSIONS: usize = 32;
 
+/// The CAs that this machine trusts. They are read at their first use.
+static SYSTEM_CAS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    Arc::new(roots)
+});
+
 #[derive(PartialEq)]
 struct Settings {
     protocol: BackendProtocol,
     ca: Option<String>,
     fingerprint: Option<[u8; 32]>,
+    trusts_system_cas: bool,
     server_name: Option<String>,
     /// The name of `backend-certificate`, and its chain if it is available.
     certificate: Option<(String, Option<Vec<CertificateDer<'static>>>)>,
@@ -56,6 +64,7 @@ impl BackendTls {
             protocol: group.protocol,
             ca: group.ca.clone(),
             fingerprint: authority.as_ref().map(|authority| authority.fingerprint),
+            trusts_system_cas: group.trusts_system_cas,
             server_name: group.server_name.clone(),
             certificate: group
                 .certificate
@@ -114,6 +123,13 @@ fn shorten(error: io::Error) -> io::Error {
         )) => io::Error::other(
             "no CA in `backend-ca` has signed the certificate, or the backend omits an intermediate",
         ),
+        Some(rustls::Error::InvalidCertificate(CertificateError::Other(cause)))
+            if cause.to_string().contains("CaUsedAsEndEntity") =>
+        {
+            io::Error::other(
+                "the certificate is a CA's; issue one for the server, or set `backend-unverified`",
+            )
+        }
         Some(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => {
             io::Error::other("the certificate has expired")
         }
@@ -141,17 +157,18 @@ fn template(
         .map_err(|error| error.to_string())?;
     let builder = match (&settings.ca, authority) {
         (_, Some(ca)) => {
-            let verifier =
-                WebPkiServerVerifier::builder_with_provider(ca.roots.clone(), PROVIDER.clone())
-                    .with_crls(ca.revocation_lists.clone());
-            builder.with_webpki_verifier(
-                verifier
-                    .enforce_revocation_expiration()
-                    .build()
-                    .map_err(|error| error.to_string())?,
-            )
+            let verifier = backend_verifier(ca.roots.clone(), &ca.revocation_lists);
+            builder.with_webpki_verifier(verifier.map_err(|error| error.to_string())?)
         }
         (Some(ca), None) => return Err(format!("its CA {ca} is not available")),
+        (None, None) if settings.trusts_system_cas && SYSTEM_CAS.is_empty() => {
+            return Err(
+                "this machine has no CA certificates; install them, or set `backend-ca`".into()
+            );
+        }
+        (None, None) if settings.trusts_system_cas => {
+            builder.with_root_certificates(SYSTEM_CAS.clone())
+        }
         (None, None) => builder.dangerous().with_custom_certificate_verifier(any_server()),
     };
     let mut config = match (&settings.certificate, certificate) {

@@ -50,7 +50,7 @@ impl Certificate {
             .filter_map(|issuer| period(issuer))
             .fold(own.clone(), |all, next| all.start.max(next.start)..all.end.min(next.end));
         // The parser's error can quote the key, so it is not passed on.
-        let key = PrivateKeyDer::from_pem_slice(without_bom(&source.key.0))
+        let key = PrivateKeyDer::from_pem_slice(source.key.0.as_bytes())
             .map_err(|_| "its key is not an unencrypted private key in PEM form")?;
         let key = CertifiedKey::from_der(chain, key, &PROVIDER).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => "its key belongs to another certificate".into(),
@@ -134,10 +134,12 @@ impl Authority {
             hash.update(&certificate);
             roots.add(certificate).map_err(|_| "it is not a valid X.509 certificate")?;
         }
-        let lists = CertificateRevocationListDer::pem_slice_iter(without_bom(pem))
+        let lists = CertificateRevocationListDer::pem_slice_iter(pem.as_bytes())
             .collect::<Result<Vec<_>, _>>();
         let revocation_lists = lists.map_err(|_| "a revocation list is damaged")?;
-        revocation_lists.iter().for_each(|list| hash.update(list));
+        for list in revocation_lists.iter() {
+            hash.update(list);
+        }
         let mut fingerprint = [0; 32];
         fingerprint.copy_from_slice(hash.finish().as_ref());
         Ok(Authority { roots: Arc::new(roots), revocation_lists, fingerprint })
@@ -146,14 +148,10 @@ impl Authority {
 
 /// Returns at least one certificate.
 fn parse_pem(pem: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    match CertificateDer::pem_slice_iter(without_bom(pem)).collect::<Result<Vec<_>, _>>() {
+    match CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>() {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ => Err("it is not a certificate in PEM form".into()),
     }
-}
-
-fn without_bom(text: &str) -> &[u8] {
-    text.trim_start_matches('\u{feff}').as_bytes()
 }
 
 /// Caches parsed values by name. Each value (`T`) is stored with its unparsed input (`S`).

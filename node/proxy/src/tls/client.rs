@@ -1,5 +1,7 @@
 //! Extracts the values of header variables from a client's verified certificate.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use x509_parser::objects::{oid_registry, oid2abbrev};
 use x509_parser::x509::AttributeTypeAndValue;
 
@@ -7,6 +9,8 @@ pub(crate) struct ClientCertificate {
     /// The subject in the form of RFC 4514, in printable ASCII.
     pub subject: String,
     pub fingerprint: String,
+    /// The whole certificate, as DER in base64.
+    pub encoded: String,
 }
 
 impl ClientCertificate {
@@ -19,7 +23,7 @@ impl ClientCertificate {
         names.reverse();
         let digest = ring::digest::digest(&ring::digest::SHA256, der);
         let fingerprint = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        ClientCertificate { subject: names.join(","), fingerprint }
+        ClientCertificate { subject: names.join(","), fingerprint, encoded: STANDARD.encode(der) }
     }
 }
 

@@ -9,7 +9,7 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::time_provider::DefaultTimeProvider;
 use rustls::{HandshakeKind, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::certificates::{Authority, Certificate};
@@ -34,6 +34,19 @@ pub struct ListenerTls {
     refusals: RefusalLog,
 }
 
+/// Whether a handshake has failed because the client rejected the certificate.
+fn is_distrust(error: &io::Error) -> bool {
+    use rustls::AlertDescription::{
+        BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA,
+    };
+    matches!(
+        error.get_ref().and_then(|cause| cause.downcast_ref()),
+        Some(rustls::Error::AlertReceived(
+            BadCertificate | CertificateExpired | CertificateUnknown | UnknownCA
+        ))
+    )
+}
+
 impl ListenerTls {
     /// Returns `previous` if it has these settings, and otherwise a new configuration.
     pub(super) fn update(
@@ -50,11 +63,15 @@ impl ListenerTls {
         let policy = ClientPolicy(
             authority.as_ref().map(|authority| authority.fingerprint.map(|byte| byte ^ mask)),
         );
+        let alpn = &spec.options.http.alpn;
+        let offers = |name: &str| alpn.is_empty() || alpn.iter().any(|listed| listed == name);
         let protocols: Vec<Vec<u8>> = match spec.protocol {
-            ListenerProtocol::Tls => {
-                spec.options.http.alpn.iter().map(|name| name.as_str().into()).collect()
-            }
-            _ => ["h2", "http/1.1", "http/1.0"].map(Vec::from).into(),
+            ListenerProtocol::Tls => alpn.iter().map(|name| name.as_str().into()).collect(),
+            _ => [("h2", "h2"), ("http/1.1", "http/1.1"), ("http/1.0", "http/1.1")]
+                .into_iter()
+                .filter(|(_, listed)| offers(listed))
+                .map(|(name, _)| name.into())
+                .collect(),
         };
         if let Some(previous) = previous
             && previous.config.alpn_protocols == protocols
@@ -103,13 +120,27 @@ impl ListenerTls {
         }))
     }
 
-    /// Performs the handshake with a client, and counts its result. The caller applies the timeout.
-    pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
-        &self,
+    /// Performs the handshake with a client, and counts its result. `of_site` returns the configuration that replaces this
+    /// one for a server name. The caller applies the timeout.
+    pub async fn accept<'s, IO: AsyncRead + AsyncWrite + Unpin>(
+        &'s self,
         io: IO,
         metrics: &ListenerMetrics,
+        of_site: impl FnOnce(&str) -> Option<&'s ListenerTls>,
     ) -> io::Result<TlsStream<IO>> {
-        let result = TlsAcceptor::from(self.config.clone()).accept(io).await;
+        let handshake = async {
+            let start = LazyConfigAcceptor::new(Default::default(), io).await?;
+            let tls =
+                of_site(start.client_hello().server_name().unwrap_or_default()).unwrap_or(self);
+            // A client that names no host cannot trust any certificate.
+            let has_name = start.client_hello().server_name().is_some();
+            let result = start.into_stream(tls.config.clone()).await;
+            if has_name && result.as_ref().is_err_and(is_distrust) {
+                metrics.untrusted.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            }
+            result
+        };
+        let result = handshake.await;
         metrics.handshake(
             match result.as_ref().map(|stream| stream.get_ref().1.handshake_kind()) {
                 Ok(Some(HandshakeKind::Resumed)) => Handshake::Resumed,
@@ -128,6 +159,11 @@ impl ListenerTls {
     /// The policy that the clients of this configuration have met.
     pub fn client_policy(&self) -> ClientPolicy {
         self.policy
+    }
+
+    /// Whether a connection that was made with `other` also meets this configuration's demands.
+    pub fn admits_clients_of(&self, other: &ListenerTls) -> bool {
+        self.policy == other.policy && (self.version.is_none() || self.version == other.version)
     }
 
     /// Whether a request for `host` needs a new connection, and must therefore receive status 421. `policy` and

@@ -28,7 +28,7 @@ pub use listener::{ClientPolicy, ListenerTls};
 
 /// The algorithms, in order of preference. AES-128 comes first because it costs the least CPU time.
 static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = holdfast_common::tls::provider();
     provider.cipher_suites.sort_by_key(|suite| {
         !matches!(
             suite.suite(),
@@ -75,11 +75,13 @@ impl TlsConfigs {
         problems.extend(self.authorities.problems("CA"));
 
         let mut listeners = BTreeMap::new();
-        for spec in config.listeners.iter().filter(|listener| terminates(listener)) {
-            match self.build_listener(spec, &config.secret.0) {
-                Ok(tls) => drop(listeners.insert(spec.name.clone(), tls)),
+        let declared = config.listeners.iter().map(|spec| (spec.name.clone(), spec));
+        let sites = config.sites.iter().map(|site| (site.label(), &site.spec));
+        for (label, spec) in declared.chain(sites).filter(|(_, spec)| terminates(spec)) {
+            match self.build_listener(&label, spec, config) {
+                Ok(tls) => drop(listeners.insert(label, tls)),
                 Err(cause) => {
-                    problems.push(format!("listener {} refuses all clients: {cause}", spec.name));
+                    problems.push(format!("listener {label} refuses all clients: {cause}"))
                 }
             }
         }
@@ -102,12 +104,19 @@ impl TlsConfigs {
 
     fn build_listener(
         &self,
+        label: &str,
         spec: &ListenerSpec,
-        secret: &str,
+        config: &ProxyConfig,
     ) -> Result<Arc<ListenerTls>, String> {
         let options = &spec.options.http;
-        let certificates: Vec<_> =
+        let mut certificates: Vec<_> =
             options.certificates.iter().filter_map(|name| self.certificates.get(name)).collect();
+        // A listener that has only sites borrows a certificate, in order to answer other names with status 404.
+        if options.certificates.is_empty() {
+            let sites = config.sites.iter().filter(|site| site.spec.name == spec.name);
+            let mut names = sites.flat_map(|site| &site.spec.options.http.certificates);
+            certificates.extend(names.find_map(|name| self.certificates.get(name)));
+        }
         if certificates.is_empty() {
             return Err(
                 "none of its certificates is available; see `holdfast certificate list`".into()
@@ -116,8 +125,8 @@ impl TlsConfigs {
         let authority = options.client_ca.as_deref().map(|name| {
             self.authorities.get(name).ok_or_else(|| format!("its CA {name} is not available"))
         });
-        let previous = self.listeners.get(&spec.name);
-        ListenerTls::update(previous, spec, certificates, authority.transpose()?, secret)
+        let previous = self.listeners.get(label);
+        ListenerTls::update(previous, spec, certificates, authority.transpose()?, &config.secret.0)
     }
 
     /// Returns the configuration of a listener that terminates TLS, unless it lacks a usable certificate or its CA.

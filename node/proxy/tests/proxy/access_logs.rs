@@ -161,8 +161,8 @@ async fn unwritable_log_fails_no_request() {
 #[tokio::test]
 async fn unparsable_request_is_logged_with_its_first_line() {
     let proxy = Proxy::start(logged([]));
-    proxy.ask("GET /?q=a\"b HTTP/1.1\r\nHost: a\r\nCookie: secret\r\n\r\n").await;
-    let detail = "invalid URI: GET /?q=a\"b HTTP/1.1";
+    proxy.ask("GET /a`b HTTP/1.1\r\nHost: a\r\nCookie: secret\r\n\r\n").await;
+    let detail = "invalid URI: GET /a`b HTTP/1.1";
     assert_logged(&proxy, 0, json!({"status": 400, "error": "unparsable", "error_detail": detail}))
         .await;
 

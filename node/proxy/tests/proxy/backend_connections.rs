@@ -43,7 +43,7 @@ async fn idle_connection_is_closed_at_the_shorter_limit() {
 /// Returns whether the second request has used the same connection.
 async fn is_reused(request: &str, fields: &[&str], idle_ms: u64) -> bool {
     let echo = Echo::start("a").await;
-    let mut config = config([echo.spec()]);
+    let mut config = site([echo.spec()], STREAMED);
     config.app().keep_alive_ms = None;
     let proxy = Proxy::start(config);
     proxy.get("/", fields).await.backend();

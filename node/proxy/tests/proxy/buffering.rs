@@ -52,18 +52,50 @@ async fn chunked_body_arrives_whole_with_its_length() {
 }
 
 #[tokio::test]
-async fn proxy_answers_an_expectation_itself() {
-    let proxy = buffered([Echo::start("a").await.spec()], "");
+async fn by_default_only_a_body_of_unknown_length_is_buffered() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
     let mut client = proxy.connect().await;
-    assert_eq!(
-        client
-            .ask("PUT / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n")
-            .await
-            .status(),
-        100
-    );
-    let request = client.ask("hi").await.echoed();
-    assert_eq!((request.field("expect"), request.text()), (None, "hi"));
+    let expecting = CHUNKED.replace("Host", "Expect: 100-continue\r\nHost");
+    assert_eq!(client.ask(&expecting).await.status(), 100);
+    client.send(chunk("hi") + "0\r\n\r\n").await;
+    let mut server = backend.accept().await;
+    let request = server.message().await;
+    assert_eq!((request.field("content-length"), request.field("expect")), (Some("2"), None));
+
+    let mut client = proxy.connect().await;
+    client.send("PUT / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\npart").await;
+    let mut server = backend.accept().await;
+    server.head().await;
+    assert_eq!(server.bytes(4).await, b"part");
+}
+
+#[tokio::test]
+async fn server_sees_a_large_upload_and_an_expectation_at_once() {
+    let backend = Scripted::start().await;
+    let proxy = buffered([backend.spec()], "");
+    for fields in ["Content-Length: 99000000", "Expect: 100-continue\r\nContent-Length: 2"] {
+        let mut client = proxy.connect().await;
+        client.send(format!("PUT / HTTP/1.1\r\nHost: a\r\n{fields}\r\n\r\n")).await;
+        let mut server = backend.accept().await;
+        server.head().await;
+        server.send("HTTP/1.1 401 No\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").await;
+        assert_eq!(client.head().await.status(), 401);
+    }
+}
+
+#[tokio::test]
+async fn body_without_space_in_the_buffer_is_streamed() {
+    let proxy = buffered([Echo::start("a").await.spec()], "");
+    let passes = async |length: usize| {
+        let body: String = (0..length / 8).map(|number| format!("{number:07} ")).collect();
+        let request = proxy.ask(&format!("{CHUNKED}{}0\r\n\r\n", chunk(&body))).await.echoed();
+        assert!(request.text() == body, "{length}");
+    };
+    passes(2 * BUFFER_LIMIT).await;
+    std::fs::remove_dir(proxy.files.path()).unwrap();
+    passes(200_000).await;
+    eventually(|| gauge(&proxy, "buffered_bytes") == 0).await;
 }
 
 #[tokio::test]
@@ -79,22 +111,16 @@ async fn long_body_is_sent_again_after_a_lost_connection() {
 }
 
 #[tokio::test]
-async fn stalled_uploads_occupy_no_backend_and_stay_within_the_limit() {
+async fn stalled_uploads_occupy_no_backend() {
     let backend = Echo::start("a").await;
     let proxy = buffered([ProxyBackend { max_requests: Some(1), ..backend.spec() }], "");
     let mut stalled = Vec::new();
-    for _ in 0..1_000 {
+    for _ in 0..BUFFER_LIMIT / 70_000 {
         let mut client = proxy.connect().await;
         client.send(format!("{CHUNKED}{}", chunk(&"x".repeat(70_000)))).await;
-        assert!(gauge(&proxy, "buffered_bytes") <= BUFFER_LIMIT);
         stalled.push(client);
     }
-    eventually(|| proxy.refusals("buffer_full") >= 1_000 - BUFFER_LIMIT as u64 / 65_536).await;
-    let refusal = stalled.pop().unwrap().message().await;
-    assert_eq!(
-        (refusal.status(), refusal.text()),
-        (503, "The proxy has no space for the request body.\n")
-    );
+    eventually(|| gauge(&proxy, "buffered_bytes") > stalled.len() * 65_536).await;
     assert_eq!(backend.connections(), 0);
     assert_eq!(
         proxy.ask(&format!("{CHUNKED}{}0\r\n\r\n", chunk("short"))).await.echoed().text(),
@@ -116,19 +142,10 @@ async fn incomplete_or_oversized_body_reaches_no_backend() {
         (format!("{CHUNKED}{}", chunk("12345")), 413),
         (format!("{CHUNKED}{}", chunk("12")), 408),
         (format!("{CHUNKED}zz\r\n"), 400),
-        (
-            format!(
-                "PUT /other HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n",
-                BUFFER_LIMIT + 1
-            ),
-            413,
-        ),
     ] {
         assert_eq!(proxy.ask(&request).await.status(), status, "{request}");
     }
-    std::fs::remove_dir(proxy.files.path()).unwrap();
-    let unwritable = CHUNKED.replace("/ ", "/other ") + &chunk(&"x".repeat(70_000));
-    assert_eq!((proxy.ask(&unwritable).await.status(), backend.connections()), (503, 0));
+    assert_eq!(backend.connections(), 0);
 }
 
 #[tokio::test]

@@ -165,3 +165,33 @@ async fn http10_client_receives_close_without_keep_alive() {
     proxy.server.begin_drain(LONG);
     assert_eq!(client.ask(request).await.field("connection"), Some("close"));
 }
+
+#[tokio::test]
+async fn drain_closes_and_counts_streams_but_waits_for_transfers() {
+    let backend = Scripted::start().await;
+    let limits =
+        Limits { stream_time: Duration::from_millis(200), ..grace(Duration::from_millis(50)) };
+    let proxy = Proxy::start_with(config([backend.spec()]), 1, limits);
+    let begin = async |fields: &str| {
+        let mut client = proxy.connect().await;
+        client.send_get("/", &[]).await;
+        let mut server = backend.accept().await;
+        server.head().await;
+        server.send(format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\na")).await;
+        client.head().await;
+        (client, server)
+    };
+    let (mut download, mut origin) = begin("Content-Length: 2").await;
+    let (mut events, _source) = begin("Content-Type: text/event-stream").await;
+    let (mut socket, _server) = websocket(&proxy, &backend).await;
+    assert_eq!((proxy.server.load().requests, proxy.server.load().streams), (3, 2));
+
+    proxy.server.begin_drain(Duration::MAX);
+    proxy.server.close_streams();
+    assert_eq!(socket.bytes(4).await, b"\x88\x02\x03\xe9");
+    events.rest().await;
+    assert_eq!(proxy.server.load().closed_by_drain, 2);
+    origin.send("b").await;
+    assert_eq!(download.bytes(2).await, b"ab");
+    eventually(|| proxy.server.load().connections == 0).await;
+}

@@ -65,7 +65,7 @@ async fn content_length_with_chunked_is_rejected_on_reused_connection() {
 #[tokio::test]
 async fn pipelined_content_length_with_chunked_smuggles_nothing() {
     let echo = Echo::start("a").await;
-    let proxy = Proxy::start(config([echo.spec()]));
+    let proxy = Proxy::start(site([echo.spec()], STREAMED));
     let mut client = proxy.connect().await;
     let get = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
     let both = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 32\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n";
@@ -78,7 +78,7 @@ async fn pipelined_content_length_with_chunked_smuggles_nothing() {
 #[tokio::test]
 async fn malformed_chunk_gets_400_and_stays_incomplete() {
     let backend = Scripted::start().await;
-    let proxy = Proxy::start(config([backend.spec()]));
+    let proxy = Proxy::start(site([backend.spec()], STREAMED));
     for bad in ["x\r\n", "1\nz\r\n0\r\n\r\n", "1\r\nzz\r\n0\r\n\r\n", "fffffffffffffffff\r\n"] {
         let mut client = proxy.connect().await;
         client.send("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n").await;
@@ -132,7 +132,6 @@ async fn ambiguous_responses_become_502() {
     let proxy = Proxy::start(config([backend.spec()]));
     for head in [
         "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nContent-Length: 6",
-        "HTTP/1.1 200 OK\r\nContent-Length: 5\r\nTransfer-Encoding: chunked",
         "HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked",
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: upgrade",
         "SSH-2.0-OpenSSH",
@@ -145,7 +144,21 @@ async fn ambiguous_responses_become_502() {
         assert_eq!(client.message().await.status(), 502, "{head}");
         assert_eq!(server.rest().await, "");
     }
-    assert_eq!(proxy.metric("backend_failures_total", "response"), 5);
+    assert_eq!(proxy.metric("backend_failures_total", "response"), 4);
+}
+
+#[tokio::test]
+async fn chunked_response_loses_its_content_length() {
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    let mut client = proxy.connect().await;
+    client.send_get("/", &[]).await;
+    let mut server = backend.accept().await;
+    server.head().await;
+    let head = "HTTP/1.1 200 OK\r\nContent-Length: 1\r\nTransfer-Encoding: chunked";
+    server.send(format!("{head}\r\n\r\n2\r\nab\r\n0\r\n\r\n")).await;
+    let response = client.message().await;
+    assert_eq!((response.text(), response.field("content-length")), ("ab", None));
 }
 
 #[tokio::test]
@@ -224,9 +237,7 @@ async fn client_may_half_close_after_its_last_request() {
 #[tokio::test]
 async fn some_characters_of_a_target_must_be_encoded() {
     let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
-    for target in ["/<", "/>", "/`", "/?<", "/?>", "/?\""] {
-        assert_eq!(proxy.get(target, &[]).await.status(), 400, "{target}");
-    }
-    let target = "/{\"é\"}|^[]?{é}|^[]`";
+    assert_eq!(proxy.get("/`", &[]).await.status(), 400);
+    let target = "/{é}|^[]?{é}|^[]`";
     assert_eq!(proxy.get(target, &[]).await.echoed().line, format!("GET {target} HTTP/1.1"));
 }

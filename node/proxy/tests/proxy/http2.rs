@@ -103,7 +103,7 @@ async fn cancellation_reaches_the_backend() {
 #[tokio::test]
 async fn reset_without_error_does_not_complete_a_request() {
     let backend = Scripted::start().await;
-    let proxy = Proxy::start(config([backend.spec()]));
+    let proxy = Proxy::start(site([backend.spec()], STREAMED));
     let client = proxy.http2().await;
     let (_response, mut up) = client.open("POST", "http://a/", &[], false).await;
     up.send_data("half".into(), false).unwrap();

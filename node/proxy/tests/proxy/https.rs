@@ -200,3 +200,15 @@ async fn rule_can_require_an_optional_certificate() {
         }
     }
 }
+
+#[tokio::test]
+async fn backend_with_an_unknown_ca_gets_no_request() {
+    let echo = Echo::start_with("a", false, Some(Ca::generate("ca").acceptor("app.test"))).await;
+    let mut proxy = Proxy::start(config([echo.spec()]));
+    proxy.config.app().tls = true;
+    proxy.config.app().trusts_system_cas = true;
+    // A machine without any CA reports a problem, and forwards nothing either.
+    proxy.server.apply(proxy.config.clone());
+    assert!(proxy.get("/", &["Host: app.test"]).await.status() >= 502);
+    assert_eq!(echo.requests(), 0);
+}

@@ -41,6 +41,18 @@ async fn every_hash_accepts_only_its_user_and_password() {
 }
 
 #[tokio::test]
+async fn headers_keep_text_that_is_not_ascii() {
+    let keys = "basic-auth = 'staff'\nbasic-auth-realm = 'Büro'
+        set-request-headers = ['User: {user}', 'City: Köln']";
+    let proxy = Proxy::start(site([Echo::start("a").await.spec()], keys));
+    proxy.write("staff", format!("jörg:{}", HASHES[0]));
+    let request = log_in(&proxy, "jörg:pä:ss word 0123456789").await.echoed();
+    assert_eq!((request.field("user"), request.field("city")), (Some("jörg"), Some("Köln")));
+    let refusal = proxy.get("/", &[]).await;
+    assert!(refusal.field("www-authenticate").unwrap().contains("Büro"));
+}
+
+#[tokio::test]
 async fn missing_file_and_removed_user_fail_closed() {
     let keys = "basic-auth = 'staff'\nrule = [{ path-prefix = '/open', public = true }, { path = '/a', status = 200 }]";
     let proxy = Proxy::start(site([Echo::start("a").await.spec()], keys));

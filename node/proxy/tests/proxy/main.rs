@@ -25,6 +25,7 @@ mod retries;
 mod rewrites;
 mod rules;
 mod scheduling;
+mod sites;
 mod streaming;
 mod support;
 mod termination;

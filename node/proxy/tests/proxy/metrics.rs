@@ -49,10 +49,12 @@ async fn client_text_creates_no_series() {
     let echo = Echo::start("echo").await;
     let proxy = Proxy::start(config([echo.spec()]));
     let series = || proxy.server.metrics().render().lines().count();
+    proxy.get("/", &[]).await;
+    eventually(|| proxy.metric("requests_total", "web") == 1).await;
     let before = series();
     proxy.ask("ODD /odd HTTP/1.1\r\nHost: odd.example\r\n\r\n").await;
     proxy.ask("odd\r\n\r\n").await;
-    eventually(|| proxy.metric("requests_total", "web") == 2).await;
+    eventually(|| proxy.metric("requests_total", "web") == 3).await;
     assert_eq!(series(), before);
 }
 

@@ -56,8 +56,8 @@ fn spelling(name: &str, random: &mut SmallRng) -> String {
 /// Returns a random listener configuration, and the names of the headers that the proxy controls under it.
 fn generate(random: &mut SmallRng) -> (String, Vec<&'static str>) {
     let count = random.random_range(1..=3);
-    let owners: Vec<_> = OWNERS.choose_multiple(random, count).collect();
-    let mut keys = vec!["header-variables = true"];
+    let owners: Vec<_> = OWNERS.sample(random, count).collect();
+    let mut keys = Vec::new();
     keys.extend(random.random_bool(0.5).then_some("forward-auth = 'other'"));
     let mut rules = Vec::new();
     for (name, of_listener, of_rule) in &owners {
@@ -75,8 +75,14 @@ fn generate(random: &mut SmallRng) -> (String, Vec<&'static str>) {
         }
     }
     rules.shuffle(random);
+    // Validation refuses a login that is hidden by a rule with nothing but a path.
     let rules: Vec<_> = (rules.iter())
-        .map(|rule| format!("{{ path-prefix = '/{}', {rule} }}", random.random_range(0..3)))
+        .map(|rule| {
+            format!(
+                "{{ path-prefix = '/{}', method = ['GET', 'POST'], {rule} }}",
+                random.random_range(0..3)
+            )
+        })
         .collect();
     let keys = format!("{}\nrule = [{}]", keys.join("\n"), rules.join(",\n"));
     (keys, owners.iter().map(|(name, ..)| *name).collect())
@@ -110,7 +116,9 @@ async fn forged_values_change_no_response_and_reach_no_server() {
         config.groups.insert("other".into(), group([recorder(received.clone()).await]));
         // Rename the listener for each seed, so that its rate limits start from zero.
         config.web().name = format!("web{seed}");
-        proxies.iter_mut().for_each(|proxy| proxy.change(|old| *old = config.clone()));
+        for proxy in proxies.iter_mut() {
+            proxy.change(|old| *old = config.clone());
+        }
         for number in 0..10 {
             let (path, is_http2) =
                 (format!("/{}", random.random_range(0..4)), random.random_bool(0.3));

@@ -1,6 +1,6 @@
 //! Tests the queue in which requests wait for a backend that is at its limit.
 
-use holdfast_schema::proxy::{ProxyBackend, ProxyConfig};
+use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, Siblings};
 
 use crate::support::*;
 
@@ -133,4 +133,16 @@ async fn no_request_is_left_waiting_among_several_threads() {
         }
     };
     futures_util::future::join_all((0..16).map(client)).await;
+}
+
+#[tokio::test]
+async fn requests_of_an_old_process_count_against_the_limit() {
+    let backend = Echo::start("a").await;
+    let proxy = Proxy::start(queued([backend.spec()], ""));
+    proxy
+        .server
+        .set_siblings(&Siblings { connections: 1, requests: [(backend.spec().id, 1)].into() });
+    let mut client = enqueue(&proxy, "/", &[], 1).await;
+    proxy.server.set_siblings(&Siblings::default());
+    assert_eq!(client.message().await.status(), 200);
 }

@@ -69,7 +69,7 @@ async fn announced_length_is_refused_before_the_body() {
 #[tokio::test]
 async fn streamed_body_is_cut_off_and_never_looks_complete() {
     let backend = Scripted::start().await;
-    let proxy = Proxy::start(site([backend.spec()], "max-body = '4B'"));
+    let proxy = Proxy::start(site([backend.spec()], &format!("max-body = '4B'\n{STREAMED}")));
     let mut client = proxy.connect().await;
     client
         .send("PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n4\r\n1234\r\n")

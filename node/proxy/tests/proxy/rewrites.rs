@@ -64,14 +64,12 @@ async fn locations_and_cookie_paths_get_the_public_prefix() {
 }
 
 #[tokio::test]
-async fn header_variables_are_replaced_only_on_request() {
+async fn header_variables_are_replaced() {
     let line = "{client} {client-port} {scheme} {host} {port} {path}{query} {{id}}";
     let keys = format!(
         "set-request-headers = ['X-Real-IP: {line}', 'ID: {{request-id}}']\nset-response-headers = ['ID: {{request-id}}']"
     );
-    let mut proxy = Proxy::start(site([Echo::start("a").await.spec()], &keys));
-    assert_eq!(proxy.get("/", &[]).await.echoed().field("x-real-ip"), Some(line));
-    proxy.change(|config| config.http().header_variables = true);
+    let proxy = Proxy::start(site([Echo::start("a").await.spec()], &keys));
     let mut client = proxy.connect_from("10.0.0.1").await;
     let response = client.get("/{port}?%0d%0a", &["Host: a.test:81", "ID: forged"]).await;
     assert_eq!(
@@ -208,4 +206,42 @@ async fn backend_urls_can_be_corrected_alone() {
         let response = proxy.get("/a", &[&format!("Reply-Location: {sent}")]).await;
         assert_eq!(response.field("location"), Some(received));
     }
+}
+
+#[tokio::test]
+async fn redirect_to_the_port_of_the_backend_is_corrected() {
+    let backend = Scripted::start().await;
+    let port = backend.spec().address.port();
+    let proxy = Proxy::start(config([backend.spec()]));
+    let mut client = proxy.connect().await;
+    let own = format!("http://a.test:{port}/docs/");
+    let foreign = format!("http://b.test:{port}/docs/");
+    for (sent, received) in [(&*own, "http://a.test/docs/"), (&foreign, &foreign)] {
+        client.send_get("/docs", &["Host: a.test"]).await;
+        let mut server = backend.accept().await;
+        server.head().await;
+        let fields = format!("Location: {sent}\r\nConnection: close\r\nContent-Length: 0");
+        server.send(format!("HTTP/1.1 301 Moved\r\n{fields}\r\n\r\n")).await;
+        assert_eq!(client.message().await.field("location"), Some(received));
+    }
+}
+
+#[tokio::test]
+async fn quotes_in_a_target_pass_in_encoded_form() {
+    let proxy = Proxy::start(config([Echo::start("a").await.spec()]));
+    let mut client = proxy.connect().await;
+    let encoded = "GET /?q=%22a%22%3Cb%3E HTTP/1.1";
+    for _ in 0..2 {
+        assert_eq!(client.get("/?q=\"a\"<b>", &["X: \"a\""]).await.echoed().line, encoded);
+        let post = "POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\nGET /\"a\" ";
+        assert_eq!(client.ask(post).await.echoed().text(), "GET /\"a\" ");
+    }
+
+    // The `h2` client cannot send such a target, so this test writes the frames itself.
+    let backend = Scripted::start().await;
+    let proxy = Proxy::start(config([backend.spec()]));
+    let mut client = proxy.connect().await;
+    client.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
+    client.send(b"\0\0\x11\x01\x05\0\0\0\x01\x82\x86\x04\x0a/?q=\"a\"<b>\x01\x01a").await;
+    assert_eq!(backend.accept().await.head().await.line, encoded);
 }

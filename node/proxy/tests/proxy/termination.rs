@@ -1,7 +1,8 @@
 //! Tests `tls` listeners that terminate TLS, and the variables that describe a client's certificate.
 
 use holdfast_schema::proxy::ProxyBackend;
-use rcgen::{CertificateParams, DnType, KeyPair};
+use holdfast_test_support::certificates::{CertificateParams, Certified};
+use rcgen::DnType;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::support::*;
@@ -44,14 +45,12 @@ async fn subject_of_a_client_certificate_is_escaped() {
     let keys = "protocol = 'https'\nclient-ca = 'staff'\nheader-variables = true
         set-request-headers = ['Subject: {certificate-subject}', 'Hash: {certificate-fingerprint}']";
     let proxy = serving(&ca, Echo::start("a").await.spec(), keys);
-    let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+    let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "é\r\n,CN=admin");
     params.distinguished_name.push(DnType::OrganizationName, "Staff");
-    let certificate = params.signed_by(&key, &ca.0).unwrap().der().clone();
-    let digest = ring::digest::digest(&ring::digest::SHA256, &certificate);
-    let config = ca
-        .trusted()
-        .with_client_auth_cert(vec![certificate], key.serialize_der().try_into().unwrap());
+    let client = Certified::new(params, Some(&ca.0));
+    let digest = ring::digest::digest(&ring::digest::SHA256, &client.der);
+    let config = ca.trusted().with_client_auth_cert(vec![client.der.clone()], client.key_der());
     let connector = tokio_rustls::TlsConnector::from(std::sync::Arc::new(config.unwrap()));
     for _ in ["full", "resumed"] {
         let stream =

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use holdfast_schema::config::ListenerProtocol;
 use holdfast_schema::proxy::{ProxyCertificate, Secret};
+use holdfast_test_support::certificates::Certified;
 use rcgen::{
-    BasicConstraints, CertificateParams, CertifiedIssuer, CrlDistributionPoint, DnType,
-    ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
+    BasicConstraints, CertificateParams, CrlDistributionPoint, DnType, ExtendedKeyUsagePurpose,
+    IsCa, KeyPair, KeyUsagePurpose,
 };
 use serde_json::Value;
 use time::OffsetDateTime;
@@ -42,7 +43,7 @@ fn ca_params(name: &str) -> CertificateParams {
 }
 
 /// Issues a certificate as a public CA would, because testssl.sh also rates the certificate.
-async fn issue(issuer: &CertifiedIssuer<'_, KeyPair>, algorithm: &str) -> ProxyCertificate {
+async fn issue(issuer: &Certified, algorithm: &str) -> ProxyCertificate {
     let output = Command::new("openssl").arg("genpkey").args(algorithm.split(' ')).output().await;
     let key = String::from_utf8(output.unwrap().stdout).unwrap();
     let mut params = params(HOST, 90);
@@ -51,17 +52,15 @@ async fn issue(issuer: &CertifiedIssuer<'_, KeyPair>, algorithm: &str) -> ProxyC
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
     params.crl_distribution_points =
         vec![CrlDistributionPoint { uris: vec!["http://ca.example.test/crl".into()] }];
-    let leaf = params.signed_by(&KeyPair::from_pem(&key).unwrap(), issuer).unwrap();
-    ProxyCertificate { chain: leaf.pem() + &issuer.pem(), key: Secret(key) }
+    let leaf = Certified::with_key(params, KeyPair::from_pem(&key).unwrap(), Some(issuer));
+    ProxyCertificate { chain: leaf.pem + &issuer.pem, key: Secret(key) }
 }
 
 #[tokio::test]
 #[ignore = "takes about three minutes"]
 async fn testssl_finds_nothing_of_medium_severity() {
-    let key = || KeyPair::generate().unwrap();
-    let root = CertifiedIssuer::self_signed(ca_params("Test root"), key()).unwrap();
-    let intermediate =
-        CertifiedIssuer::signed_by(ca_params("Test intermediate"), key(), &root).unwrap();
+    let root = Certified::new(ca_params("Test root"), None);
+    let intermediate = Certified::new(ca_params("Test intermediate"), Some(&root));
     let echo = Echo::start("a").await;
     let mut config = config([echo.spec()]);
     config.web().protocol = ListenerProtocol::Https;
@@ -93,7 +92,7 @@ async fn testssl_finds_nothing_of_medium_severity() {
     };
 
     let directory = tempfile::tempdir().unwrap();
-    std::fs::write(directory.path().join("root.pem"), root.pem()).unwrap();
+    std::fs::write(directory.path().join("root.pem"), &root.pem).unwrap();
     let openssl = directory.path().join("openssl");
     std::fs::write(&openssl, OPENSSL).unwrap();
     std::fs::set_permissions(&openssl, PermissionsExt::from_mode(0o755)).unwrap();

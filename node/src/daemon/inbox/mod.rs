@@ -65,8 +65,11 @@ async fn answer(to: Option<Arc<Receivers>>, from: DirectorId, request: Vec<u8>) 
             tokio::task::spawn_blocking(move || respond(&to, &request)).await?
         }
     };
-    answer.map_err(|error| match error.is::<serde_json::Error>() {
-        true => error.context(format!("cannot parse the request `{name}`")),
-        false => error,
+    answer.map_err(|error| {
+        if error.is::<serde_json::Error>() {
+            error.context(format!("cannot parse the request `{name}`"))
+        } else {
+            error
+        }
     })
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use anyhow::Error;
 use futures_util::future::BoxFuture;
 use holdfast_node_api::admin::{directors, machines, peers, status};
+use holdfast_node_api::events::failovers;
 use holdfast_node_api::features::Api;
 use holdfast_node_backends::discovery::{self, Discovery};
 use holdfast_node_backends::health::reach;
@@ -58,19 +59,19 @@ pub const MESSAGES: &Table<Receive> = &[
 /// The requests. The most frequent come first.
 pub const REQUESTS: &Table<Responder> = &[
     (&["claim-cookies", "withdraw-cookie"], Immediate(cookie_claims)),
-    (&["claim-cookie"], Immediate(cookie_claim)),
     (&["claim"], Immediate(|to, _, request| persistence(to, request))),
     (&["active-backends"], Immediate(leases)),
     (&["check-reply"], Immediate(check_reply)),
     (&["standing"], Async(|to, request| Box::pin(standing(to, request)))),
     (&["archive"], Async(|to, request| Box::pin(archive(to, request)))),
-    (&["flush", "sessions", "count", "live"], Blocking(sessions)),
+    (&["sessions", "count", "live"], Blocking(sessions)),
     (&["bindings", "clear-bindings"], Blocking(persistence)),
     (&["cookie-ledger"], Blocking(cookie_ledger)),
     (&["inspect"], Blocking(inspection)),
     (&["idle-backends"], Blocking(idle_backends)),
     (&["storage-keys", "store-storage-key"], Blocking(storage_keys)),
     (&["status", "traffic", "machine", "drain", "events"], Blocking(admin)),
+    (&["record-event", "count-held"], Blocking(events)),
 ];
 
 fn receive_summary(to: &Receivers, from: DirectorId, bytes: Vec<u8>) -> serde_json::Result<()> {
@@ -85,10 +86,6 @@ fn receive_summary(to: &Receivers, from: DirectorId, bytes: Vec<u8>) -> serde_js
 
 fn cookie_claims(to: &Receivers, from: DirectorId, request: &[u8]) -> Answer {
     Ok(json::encode_votes(&to.api.syn_cookies.arbitrate(from, &json::parse_claims(request)?))?)
-}
-
-fn cookie_claim(to: &Receivers, _: DirectorId, request: &[u8]) -> Answer {
-    encode(to.api.syn_cookies.respond(&from_slice(request)?))
 }
 
 fn persistence(to: &Receivers, request: &[u8]) -> Answer {
@@ -133,6 +130,10 @@ fn idle_backends(to: &Receivers, request: &[u8]) -> Answer {
 
 fn storage_keys(to: &Receivers, request: &[u8]) -> Answer {
     encode(keys::respond(&to.api.node, from_slice(request)?).map_err(Error::msg)?)
+}
+
+fn events(to: &Receivers, request: &[u8]) -> Answer {
+    encode(failovers::respond(&to.api, from_slice(request)?))
 }
 
 fn admin(Receivers { api, .. }: &Receivers, request: &[u8]) -> Answer {

@@ -36,9 +36,9 @@ mod tests {
 
     #[test]
     fn only_the_whole_first_name_selects_a_handler() {
-        let table: &Table<u8> = &[(&["claim"], 1), (&["status", "claim-cookie"], 2)];
+        let table: &Table<u8> = &[(&["claim"], 1), (&["status", "claim-cookies"], 2)];
         assert_eq!(find(table, br#""status""#), Some(("status", 2)));
-        assert_eq!(find(table, br#"{"claim-cookie":1}"#), Some(("claim-cookie", 2)));
+        assert_eq!(find(table, br#"{"claim-cookies":1}"#), Some(("claim-cookies", 2)));
         assert_eq!(find(table, br#"{"claim":malformed"#), Some(("claim", 1)));
         for unknown in ["", "{}", r#"{"claim"#, r#"["claim"]"#, r#"{"later":{"claim":1}}"#] {
             assert_eq!(find(table, unknown.as_bytes()), None, "{unknown}");

@@ -1,6 +1,7 @@
 //! Tests holdfastd as a real process. Each test runs a single director in a network namespace and controls it through
 //! the admin socket. The tests need root.
 
+mod gate;
 mod requests;
 mod rights;
 mod sizes;

@@ -112,10 +112,16 @@ fn sample(route: Route, config: &Value) -> (&'static str, Value) {
             ("/v1/groups/web/backends/b1", json!({ "spec": group["backends"][0] }))
         }
         Route::RemoveBackend => ("/v1/groups/web/backends/b1", none),
+        Route::PutSite => ("/v1/sites/shop", json!({ "spec": site(410) })),
+        Route::RemoveSite => ("/v1/sites/shop", none),
         Route::PutService => ("/v1/owners/team/services/new", service("0.0.0.0", "10.78.0.1:80")),
         Route::RemoveService => ("/v1/owners/team/services/app", none),
         _ => panic!("{route:?} honours `dry_run`, and needs a sample"),
     }
+}
+
+fn site(status: u16) -> Value {
+    json!({ "name": "shop", "addresses": ["203.0.113.99"], "rules": [{ "status": status }] })
 }
 
 fn with_service(machine: &Machine) -> Daemon<'_> {
@@ -123,6 +129,8 @@ fn with_service(machine: &Machine) -> Daemon<'_> {
     spec["groups"] = json!([spec["groups"][0], GroupSpec::new("spare")]);
     spec["owners"] = owners("203.0.113.16/28");
     daemon.configure(&spec);
+    let (status, response) = daemon.request("PUT", "/v1/sites/shop", &json!({ "spec": site(404) }));
+    assert_eq!(status, 200, "{response}");
     let app = service("0.0.0.0", "10.78.0.1:80");
     assert_eq!(daemon.request("PUT", "/v1/owners/team/services/app", &app).0, 200);
     daemon
@@ -148,9 +156,10 @@ fn every_change_honours_or_refuses_dry_run() {
             }
             let (status, response) =
                 daemon.request(route.method(), &format!("{path}{query}"), &body);
-            let is_reported = match is_honoured {
-                true => response["dry_run"] == true && response["unchanged"] != true,
-                false => status == 400 && response.to_string().contains("support `dry_run`"),
+            let is_reported = if is_honoured {
+                response["dry_run"] == true && response["unchanged"] != true
+            } else {
+                status == 400 && response.to_string().contains("support `dry_run`")
             };
             let log = std::fs::read_to_string(machine.path("log")).unwrap();
             let line = log.lines().rfind(|line| line.contains(" audit: ")).unwrap();

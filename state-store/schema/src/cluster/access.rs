@@ -25,7 +25,7 @@ pub struct Grant {
     pub groups: BTreeSet<String>,
     /// The expiry time in seconds since the Unix epoch. Each director compares it with its own clock.
     pub expires_at_s: Option<u64>,
-    /// The owner on whose behalf the holder acts. It is encoded only for the role `owner`, which format 8 added.
+    /// The owner on whose behalf the holder acts. It is encoded only for the role `owner`.
     pub owner: Option<String>,
 }
 

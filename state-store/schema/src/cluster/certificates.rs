@@ -114,13 +114,13 @@ pub struct AcmeSettings {
     pub directory_ca: Option<String>,
     /// The email address of the account.
     pub contact: Option<String>,
-    /// The settings of the DNS-01 challenge. They need format 7. Without them, HTTP-01 is used.
+    /// The settings of the DNS-01 challenge. Without them, HTTP-01 is used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dns: Option<DnsSettings<Sealed>>,
-    /// The external account binding, which needs format 10.
+    /// The external account binding.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub binding: Option<AccountBinding<Sealed>>,
-    /// The CA's profile for the certificate, which needs format 11.
+    /// The CA's profile for the certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub profile: Option<String>,
 }
@@ -411,12 +411,14 @@ pub fn certificate_uses(spec: &ClusterSpec) -> Vec<CertificateUse<'_>> {
         let authority = !key.contains("certificate");
         uses.push(CertificateUse { certificate, section, user, key, authority });
     };
-    for listener in &spec.listeners {
-        for name in &listener.options.http.certificates {
-            add(name.as_str(), "listener", listener.name.as_str(), "certificates");
+    let listeners = spec.listeners.iter().map(|l| ("listener", &l.name, &l.options.http));
+    let sites = spec.sites.iter().map(|site| ("site", &site.name, &site.http));
+    for (section, user, http) in listeners.chain(sites) {
+        for name in &http.certificates {
+            add(name.as_str(), section, user.as_str(), "certificates");
         }
-        if let Some(name) = &listener.options.http.client_ca {
-            add(name, "listener", &listener.name, "client-ca");
+        if let Some(name) = &http.client_ca {
+            add(name, section, user, "client-ca");
         }
     }
     for group in &spec.groups {

@@ -120,8 +120,7 @@ pub enum ControlCommand {
         /// The new state.
         to: MemberState,
     },
-    /// Make the members write a newer format from now on, because all of them can read it. This command was added in
-    /// format 2.
+    /// Make the members write a newer format from now on, because all of them can read it.
     RaiseFormat {
         /// The new format.
         to: Format,
@@ -129,24 +128,21 @@ pub enum ControlCommand {
         /// has changed, a director has joined since then, and the new director may not support the format.
         next_director: u32,
     },
-    /// A member's replica in the control group has lost its data and is re-created with a new ID. This command was
-    /// added in format 2.
+    /// A member's replica in the control group has lost its data and is re-created with a new ID.
     TakeSeat {
         /// The member.
         director: DirectorId,
         /// The member's boot count when the replica was re-created.
         seat: u32,
     },
-    /// Replace the cluster's CA. Outstanding join tokens refer to the old CA and become invalid. This command was added
-    /// in format 2.
+    /// Replace the cluster's CA. Outstanding join tokens refer to the old CA and become invalid.
     ReplaceAuthority {
         /// The new CA's certificate in PEM form.
         certificate: String,
         /// The new CA's private key in PEM form.
         key: String,
     },
-    /// Replace the results of some discovery sources. The configuration's revision does not change. This command was
-    /// added in format 4.
+    /// Replace the results of some discovery sources. The configuration's revision does not change.
     Discover {
         /// The configuration revision against which the results were validated.
         revision: u64,
@@ -155,19 +151,19 @@ pub enum ControlCommand {
         /// The sources whose results have changed.
         updates: Vec<SourceUpdate>,
     },
-    /// Change the proxies. The configuration's revision does not change. This command was added in format 5.
+    /// Change the proxies. The configuration's revision does not change.
     Proxy(ProxyCommand),
-    /// Change the certificates. The configuration's revision does not change. This command was added in format 5.
+    /// Change the certificates. The configuration's revision does not change.
     Certificates(Box<CertificateChange>),
-    /// Create or confirm a revision of the configuration. From format 6, this command replaces `Configure`.
+    /// Create or confirm a revision of the configuration. `Configure` occurs only in stored logs.
     Revision(RevisionCommand),
-    /// Change the admin API's tokens. This command was added in format 7.
+    /// Change the admin API's tokens.
     Access(AccessCommand),
-    /// Change the owners' services. The configuration's revision does not change. This command was added in format 8.
+    /// Change the owners' services. The configuration's revision does not change.
     Service(ServiceCommand),
     /// Changes the placement of the shards.
     Placement(PlacementCommand),
-    /// A command that is encoded by name, from format 10. All new commands belong here.
+    /// A command that is encoded by name. All new commands belong here.
     Extension(ExtensionCommand),
 }
 

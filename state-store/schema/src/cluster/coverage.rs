@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::config::ListenerSpec;
+use crate::config::{ListenerSpec, SiteListener};
 
 /// The maximum number of names that a message lists.
 const LISTED_NAMES: usize = 20;
@@ -47,13 +47,23 @@ impl Coverage {
         if listener.options.http.certificates.is_empty() {
             return BTreeSet::new();
         }
-        let hosts = listener.options.http.rules.iter().flat_map(|rule| &rule.hosts);
+        self.uncovered(listener.options.http.rules.iter().flat_map(|rule| &rule.hosts))
+    }
+
+    fn uncovered<'h>(&self, hosts: impl Iterator<Item = &'h String>) -> BTreeSet<&'h str> {
         let mut hosts: BTreeSet<&str> = hosts.map(String::as_str).collect();
         hosts.retain(|host| match host.strip_prefix('*') {
             Some(suffix) => !self.names().any(|name| name.ends_with(suffix)),
             None => !self.covers(host.trim_end_matches('.')),
         });
         hosts
+    }
+
+    /// The warning about an HTTPS site whose certificates do not cover all its names.
+    pub fn site_warning(&self, site: &SiteListener) -> Option<String> {
+        let hosts = self.uncovered(site.hosts.iter().filter(|host| !host.is_empty()));
+        (!hosts.is_empty() && !site.spec.options.http.certificates.is_empty())
+            .then(|| format!("site {} has no certificate for {}", site.site, name_list(hosts)))
     }
 
     /// The warning about a listener that has [uncovered hosts](Coverage::uncovered_hosts).

@@ -46,7 +46,7 @@ pub struct SourceState {
 }
 
 impl SourceState {
-    /// Whether the state has a backend that only format 11 can encode.
+    /// Whether the state has a backend that needs the layout with `unlisted`.
     pub fn has_unlisted(&self) -> bool {
         self.backends.values().any(|backend| backend.unlisted)
     }
@@ -62,7 +62,7 @@ pub struct DiscoveredBackend {
     /// Whether the source no longer lists the address. The backend drains until it has no sessions.
     pub vanished: bool,
     /// Whether the source lists nothing, and the backend therefore serves only if no other backend can. It excludes
-    /// `vanished`. (Since format 11.)
+    /// `vanished`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unlisted: bool,
 }

@@ -1,4 +1,4 @@
-//! Defines the state and the commands of format 10. They are encoded as JSON inside their frames, so a new field or
+//! Defines the extensions of the state and of the commands. They are encoded as JSON inside their frames, so a new field or
 //! variant leaves the encoding of existing values unchanged.
 //!
 //! A new field must be omitted while it has its default. Use no hash maps or floating-point numbers, because all
@@ -34,31 +34,31 @@ pub struct Extensions {
     /// The third voter of a pair's control group. It is not a director, so it has no sessions and no addresses.
     #[serde(skip_serializing_if = "is_default")]
     pub tie_breaker: Option<Member>,
-    /// The directors of a pair that have stopped cleanly, or whose partner has run `take-over`. From format 11, also
-    /// any member that has stopped cleanly while a majority needed its vote.
+    /// The directors of a pair that have stopped cleanly, or whose partner has run `take-over`. Also any
+    /// member that has stopped cleanly while a majority needed its vote.
     #[serde(skip_serializing_if = "is_default")]
     pub stopped: BTreeSet<DirectorId>,
     /// The data that the two directors of a pair need to merge their cluster states after a take-over.
     #[serde(skip_serializing_if = "is_default")]
     pub merging: Merging,
-    /// Set from the switch to format 11 until proxies may require a MAC in PROXY headers. A director adds the MAC once
+    /// Set from a change of the key until proxies may require a MAC in PROXY headers. A director adds the MAC once
     /// its forwarding tables have this discovery version.
     #[serde(skip_serializing_if = "is_default")]
     pub header_mac_pending: Option<u64>,
-    /// The first director ID that a take-over has skipped, until the next join. (Since format 11.)
+    /// The first director ID that a take-over has skipped, until the next join.
     #[serde(skip_serializing_if = "is_default")]
     pub skipped_from: Option<DirectorId>,
     /// The last members that were removed by force or while they were down, and may therefore not know of their
-    /// removal. (Since format 11.)
+    /// removal.
     #[serde(skip_serializing_if = "is_default")]
     pub former: Vec<FormerMember>,
-    /// The secret that has replaced those of a stolen machine. (Since format 11.)
+    /// The secret that has replaced those of a stolen machine.
     #[serde(skip_serializing_if = "is_default")]
     pub secret: Option<ClusterSecret>,
-    /// The directors that have lost quarantined LIPs through a change of the configuration. (Since format 12.)
+    /// The directors that have lost quarantined LIPs through a change of the configuration.
     #[serde(skip_serializing_if = "is_default")]
     pub former_lip_owners: BTreeMap<IpAddr, DirectorId>,
-    /// The drains that a whole configuration began, and that another one may therefore end. (Since format 12.)
+    /// The drains that a whole configuration began, and that another one may therefore end.
     #[serde(skip_serializing_if = "is_default")]
     pub declared_drains: DrainNames,
 }
@@ -108,7 +108,7 @@ pub struct Merging {
 }
 
 impl Extensions {
-    /// Whether all fields have their defaults, so that a layout before format 10 can represent the state.
+    /// Whether all fields have their defaults, so that a layout without extensions can represent the state.
     pub fn is_empty(&self) -> bool {
         is_default(self)
     }
@@ -143,7 +143,7 @@ pub struct Choices {
     pub on_priority: BTreeMap<GroupId, u16>,
     /// The amounts that SRV records add to the priorities of discovered backends.
     pub srv_ranks: BTreeMap<BackendId, u16>,
-    /// The former writers. (Since format 12.)
+    /// The former writers.
     #[serde(skip_serializing_if = "is_default")]
     pub fenced: BTreeSet<BackendId>,
 }
@@ -180,14 +180,14 @@ pub enum ExtensionCommand {
     CountDown(BTreeMap<u64, u32>),
     /// Records that a director is stopping. The number is the boot count of the stopping process.
     Stop(DirectorId, u64),
-    /// Makes proxies refuse PROXY headers without a valid MAC. (Since format 11.)
+    /// Makes proxies refuse PROXY headers without a valid MAC.
     RequireHeaderMac,
-    /// Makes proxies accept PROXY headers without a valid MAC, because its key is about to change. (Since format 11.)
+    /// Makes proxies accept PROXY headers without a valid MAC, because its key is about to change.
     SuspendHeaderMac,
-    /// Replaces the shared keys, and forgets the ACME accounts. (Since format 11.)
+    /// Replaces the shared keys, and forgets the ACME accounts.
     ReplaceSecret(ClusterSecret),
     /// Replaces a certificate's content with one that is sealed with another key, unless the certificate has changed
-    /// since the given version. (Since format 11.)
+    /// since the given version.
     Reseal(String, u64, Box<CertificateContent>),
 }
 

@@ -60,24 +60,29 @@ macro_rules! id {
 
 id!(
     /// A director's ID. The ID is assigned at `node add` and never reused. Operators refer to directors by name.
-    DirectorId, u32
+    DirectorId,
+    u32
 );
 id!(
     /// The ID of a director's replica in all session groups. A director that has lost its session data gets a new ID.
     /// The control group identifies replicas by [`ControlFormation::replica`] instead.
-    ReplicaId, u64
+    ReplicaId,
+    u64
 );
 id!(
     /// A listener's ID.
-    ListenerId, u32
+    ListenerId,
+    u32
 );
 id!(
     /// A server group's ID.
-    GroupId, u32
+    GroupId,
+    u32
 );
 id!(
     /// A backend's ID. A backend that is removed and added again gets a new ID.
-    BackendId, u32
+    BackendId,
+    u32
 );
 
 /// The replicated state of the control group. Its encoding is in `cluster/layout.rs`.
@@ -417,9 +422,8 @@ impl ClusterState {
     /// Whether `member` is known to have stopped forwarding, and has left the other director of a pair as the only
     /// voter.
     pub fn has_stopped(&self, member: &Member) -> bool {
-        let is_absent = |third: &Member| third.down && self.format >= Format::ELEVENTH;
         self.members.len() == 2
-            && self.extensions.tie_breaker.as_ref().is_none_or(is_absent)
+            && self.extensions.tie_breaker.as_ref().is_none_or(|third| third.down)
             && member.down
             && self.extensions.stopped.contains(&member.id)
     }

@@ -15,7 +15,6 @@ use crate::config::{
     BackendSpec, CheckType, ClientAddress, GroupSpec, HealthCheck, HealthSpec, ListenerOptions,
     ListenerProtocol, ListenerSpec, Value,
 };
-use crate::format::Format;
 use crate::prefix::Prefix;
 use crate::proxy::{DirectorContact, HeaderKey, Position};
 use crate::session::ForwardingMode;
@@ -25,8 +24,8 @@ pub const PROXY_GROUP: &str = "@proxies";
 
 /// The time by which a session's idle timeout exceeds the proxy's, so that the proxy closes idle connections.
 const IDLE_MARGIN_MS: u32 = 60_000;
-/// The default `reset-dead-after` of releases up to 0.5.0. Lowered listeners keep it, because all releases must derive
-/// the same state. [`ClusterState::reset_dead_after_ms`] returns the value in force.
+/// The `reset-dead-after` that is stored in lowered listeners. It is frozen, because all releases must derive the same
+/// state. [`ClusterState::reset_dead_after_ms`] returns the value in force.
 const RESET_DEAD_AFTER_MS: u32 = 5_000;
 
 /// The proxies of a cluster.
@@ -54,7 +53,7 @@ pub struct Proxy {
 /// The drain of a proxy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Encode, Decode, Serialize, Deserialize)]
 pub struct ProxyDrain {
-    /// The time after which the proxy closes its remaining connections.
+    /// The time after which the proxy closes its remaining connections, or [`crate::proxy::DrainOrder::NO_DEADLINE`].
     pub timeout_ms: u32,
     /// Whether the drain is part of the drain of the director on the same machine, and ends with it.
     pub with_director: bool,
@@ -203,7 +202,9 @@ impl ClusterState {
 
     /// The key with which proxies verify PROXY headers, or `None` while a director may send a header without a MAC.
     pub fn required_header_key(&self) -> Option<HeaderKey> {
-        (self.format >= Format::ELEVENTH && self.extensions.header_mac_pending.is_none())
+        self.extensions
+            .header_mac_pending
+            .is_none()
             .then(|| HeaderKey::derive(self.authentication_secret()))
     }
 

@@ -24,9 +24,10 @@ pub fn check_message(message: &str) -> Result<(), String> {
     if message.chars().nth(MAX_MESSAGE_CHARS).is_some() {
         return Err(format!("the message is longer than {MAX_MESSAGE_CHARS} characters"));
     }
-    match message.contains(char::is_control) {
-        true => Err("the message must be one line without control characters".to_owned()),
-        false => Ok(()),
+    if message.contains(char::is_control) {
+        Err("the message must be one line without control characters".to_owned())
+    } else {
+        Ok(())
     }
 }
 
@@ -160,7 +161,7 @@ pub enum RevisionCommand {
         /// The reason why the automatic rollback was refused.
         failure: Option<String>,
     },
-    /// Change one item of the configuration. This command was added in format 7.
+    /// Change one item of the configuration.
     Edit(Box<NewEdit>),
 }
 

@@ -154,7 +154,9 @@ impl ServiceSpec {
             let shared = options.persistence_table.iter_mut().chain(&mut options.address_group);
             shared.chain([name, group]).for_each(qualify);
         }
-        groups.iter_mut().for_each(|group| qualify(&mut group.name));
+        for group in groups.iter_mut() {
+            qualify(&mut group.name);
+        }
         (listeners, groups)
     }
 }

@@ -12,6 +12,7 @@ use super::{
 use crate::flow::Protocol;
 
 const RETRIES: u8 = 2;
+const QUEUE_TIMEOUT_MS: u32 = 30_000;
 const REMOVE_AFTER_MS: u32 = 30_000;
 pub(super) const MYSQL_PORT: u16 = 3306;
 const DNS_PORT: u16 = 53;
@@ -35,6 +36,16 @@ impl DiscoverySpec {
 }
 
 impl GroupSpec {
+    /// The `queue-timeout` in force.
+    pub fn queue_timeout_ms(&self) -> u32 {
+        self.queue_timeout_ms.unwrap_or(QUEUE_TIMEOUT_MS)
+    }
+
+    /// Whether proxies verify the backends' certificates against the CAs of their machines.
+    pub fn trusts_system_cas(&self) -> bool {
+        self.backend_tls && self.backend_ca.is_none() && !self.backend_unverified
+    }
+
     /// The check that suits the group and the listeners that use it.
     pub fn default_check(&self, listeners: &[&ListenerSpec]) -> HealthCheck {
         let is_udp = |listener: &&ListenerSpec| listener.transport() == Protocol::Udp;
@@ -80,16 +91,17 @@ impl ClusterSpec {
     /// Gives the default check to each group that `selects` accepts. Returns the groups whose check has changed.
     pub fn derive_checks(&mut self, selects: impl Fn(&GroupSpec) -> bool) -> Vec<&GroupSpec> {
         let mut users: HashMap<&str, Vec<&ListenerSpec>> = HashMap::new();
-        for listener in self.listeners.iter() {
-            for group in listener.groups() {
-                users.entry(group).or_default().push(listener);
-            }
+        for (group, listener) in self.group_uses() {
+            users.entry(group).or_default().push(listener);
         }
-        let mut changed = Vec::new();
-        for group in self.groups.iter_mut().filter(|group| selects(group)) {
+        let check_of = |group: &GroupSpec| {
             let listeners = users.get(group.name.as_str()).map_or(&[][..], Vec::as_slice);
-            let check = group.default_check(listeners);
-            if group.health.check != check {
+            selects(group).then(|| group.default_check(listeners))
+        };
+        let checks: Vec<_> = self.groups.iter().map(check_of).collect();
+        let mut changed = Vec::new();
+        for (group, check) in self.groups.iter_mut().zip(checks) {
+            if let Some(check) = check.filter(|check| *check != group.health.check) {
                 group.health.check = check;
                 changed.push(&*group);
             }

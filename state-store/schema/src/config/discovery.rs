@@ -77,7 +77,7 @@ settings! {
         "drained" drained: Vec<String> => Kind::Texts, absent("`drain` applies");
     }
     since 8 {
-        /// How long the backends of a source that lists nothing stay in reserve. It needs format 11.
+        /// How long the backends of a source that lists nothing stay in reserve.
         "remove-after" remove_after_ms: Option<u32> => Kind::Millis(limits::REMOVE_AFTER_MS),
             absent("`\"30s\"`");
     }

@@ -11,7 +11,7 @@ use bincode::{Decode, Encode};
 
 use super::{
     BackendSpec, CheckType, ClusterSpec, Fields, GroupSpec, HealthCheck, HealthSpec,
-    ListenerOptions, ListenerSpec, NumberSet, OwnerSpec, Settings, Value,
+    ListenerOptions, ListenerSpec, NumberSet, OwnerSpec, Settings, SiteSpec, Value,
 };
 use crate::format::Format;
 use crate::layout;
@@ -188,9 +188,16 @@ impl<Context> Decode<Context> for BackendSpec {
     }
 }
 
+impl Encode for SiteSpec {
+    fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
+        self.to_fields("").encode(to)
+    }
+}
+
 impl Encode for ClusterSpec {
     fn encode<E: Encoder>(&self, to: &mut E) -> Result<(), EncodeError> {
         let layout = match self.owners.is_empty() {
+            _ if !self.sites.is_empty() => Format::TWELFTH,
             _ if !self.session_copies.is_default() => Format::NINTH,
             true => Format::FIRST,
             false => Format::EIGHTH,
@@ -203,20 +210,33 @@ impl Encode for ClusterSpec {
         if layout >= Format::NINTH {
             self.session_copies.encode(to)?;
         }
+        if layout >= Format::TWELFTH {
+            self.sites.encode(to)?;
+        }
         Ok(())
     }
 }
 
 impl<Context> Decode<Context> for ClusterSpec {
     fn decode<D: Decoder<Context = Context>>(from: &mut D) -> Result<Self, DecodeError> {
-        let (layout, prefixes) = layout::read_marker(Format::NINTH, "the configuration", from)?;
+        let (layout, prefixes) = layout::read_marker(Format::TWELFTH, "the configuration", from)?;
         let lip_pool = (0..prefixes).map(|_| Decode::decode(from)).collect::<Result<_, _>>()?;
         let (lips_per_director, listeners, groups) = Decode::decode(from)?;
         let owners = if layout >= Format::EIGHTH { Vec::decode(from)? } else { Vec::new() };
         let owners = owners.into_iter().map(OwnerSpec::from_fields).collect();
         let session_copies =
             if layout >= Format::NINTH { Decode::decode(from)? } else { Default::default() };
-        Ok(ClusterSpec { lip_pool, lips_per_director, session_copies, listeners, groups, owners })
+        let sites = if layout >= Format::TWELFTH { Vec::decode(from)? } else { Vec::new() };
+        let sites = sites.into_iter().map(SiteSpec::from_fields).collect();
+        Ok(ClusterSpec {
+            lip_pool,
+            lips_per_director,
+            session_copies,
+            listeners,
+            groups,
+            owners,
+            sites,
+        })
     }
 }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::keys::{BACKEND, DISCOVERY, HEALTH, Kind, Only, Section};
+use super::keys::{BACKEND, DISCOVERY, HEALTH, Kind, Section};
 use super::settings::{section, settings};
 use super::value::keywords;
 use super::values::{ValueError, problem};
@@ -53,7 +53,7 @@ settings! {
         /// Whether proxies use TLS with the backends.
         "backend-tls" backend_tls: bool => Kind::Bool;
         /// The name of the stored CA that must have signed the backends' certificates. Only with `backend-tls`.
-        "backend-ca" backend_ca: Option<String> => Kind::Name, absent("the certificates are not verified");
+        "backend-ca" backend_ca: Option<String> => Kind::Name, absent("the CAs of the proxy's machine");
         /// The server name that proxies send to the backends, and for which `backend-ca` must have signed. Only with
         /// `backend-tls`.
         "backend-server-name" backend_server_name: Option<String> => Kind::Text, absent("see `backend-sni`");
@@ -74,12 +74,11 @@ settings! {
     }
     since 8 {
         /// How long a request waits in a proxy while its backends are at their `max-connections`. That limit then also
-        /// holds for clients with a cookie. See docs/reference/http.md.
+        /// holds for clients with a cookie. With 0, requests do not wait. See docs/reference/http.md.
         "queue-timeout" queue_timeout_ms: Option<u32> => Kind::Millis(limits::QUEUE_TIMEOUT_MS),
-            absent("requests do not wait");
+            absent("`\"30s\"`");
         /// The number of requests that may wait in each proxy.
-        "max-queued" max_queued: Option<u32> => Kind::Integer(limits::QUEUED), only(&[Only::With("queue-timeout")]),
-            absent("10000");
+        "max-queued" max_queued: Option<u32> => Kind::Integer(limits::QUEUED), absent("10000");
         /// The name of the stored certificate that proxies and health checks present to the backends. Only with
         /// `backend-tls`.
         "backend-certificate" backend_certificate: Option<String> => Kind::Name, absent("no certificate is presented");
@@ -90,6 +89,9 @@ settings! {
         /// Whether the servers are built to accept writes at the same time, as those of a Galera cluster are. Otherwise
         /// a group with a `writable` check uses one writer, and fences a former writer.
         "multi-writer" multi_writer: bool => Kind::Bool;
+        /// Whether proxies accept any certificate of a backend. Whoever takes the backend's address can then read the
+        /// requests. Only with `backend-tls`, and without `backend-ca`.
+        "backend-unverified" backend_unverified: bool => Kind::Bool;
     }
     other {
         /// See [`Settings::unknown`].
@@ -138,7 +140,11 @@ impl Settings for GroupSpec {
             "backend-sni",
             "backend-certificate",
             "backend-tls-version",
+            "backend-unverified",
         ];
+        if key == "backend-unverified" && self.backend_ca.is_some() {
+            return Some(problem("cannot be combined with `backend-ca`", "unset one of the two"));
+        }
         if tls_keys.contains(&key) && !self.backend_tls {
             let hint = "omit it, or set backend-tls = true";
             return Some(problem("has no effect without `backend-tls`", hint));

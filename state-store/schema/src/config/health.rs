@@ -39,7 +39,7 @@ settings! {
     pub struct HealthSpec {
         /// The time from the end of a backend's check to the start of its next check.
         "interval" interval_ms: u32 = 2_000 => Kind::Millis(limits::HEALTH_INTERVAL_MS);
-        /// The time after which a check counts as failed. A value above `interval` needs format 11.
+        /// The time after which a check counts as failed. It may exceed `interval`.
         "timeout" timeout_ms: u32 = 1_000
             => Kind::Millis(limits::HEALTH_TIMEOUT_MS), absent("`\"1s\"`, or `interval` if that is shorter");
         /// Successes in a row that make a backend healthy.

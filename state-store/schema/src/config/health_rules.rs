@@ -133,10 +133,8 @@ impl Validator<'_> {
         let spec = self.spec;
         let vips: HashSet<IpAddr> = spec.listeners.iter().map(|listener| listener.vip).collect();
         let mut listeners: HashMap<&str, Vec<&ListenerSpec>> = HashMap::new();
-        for listener in &spec.listeners {
-            for group in listener.groups() {
-                listeners.entry(group).or_default().push(listener);
-            }
+        for (group, listener) in spec.group_uses() {
+            listeners.entry(group).or_default().push(listener);
         }
         for (index, group) in spec.groups.iter().enumerate() {
             let listeners = listeners.get(group.name.as_str()).map_or(&[][..], Vec::as_slice);

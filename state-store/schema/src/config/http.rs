@@ -21,7 +21,7 @@ const FORWARDS: &[Only] = &[Only::Without("redirect"), Only::Without("status")];
 /// The keys of a `[[listener.rule]]` in a cluster file.
 pub static RULE: Section = Section {
     title: "[[listener.rule]]",
-    intro: "A rule of the preceding `http`, `https` or `tls` listener. The first rule that matches a request decides. A \
+    intro: "A rule of the preceding `http`, `https` or `tls` listener, or as `[[site.rule]]` of a site. The first rule that matches a request decides. A \
             rule has one action: `group`, `split`, `redirect` or `status`.",
     parts: &[RuleSpec::KEYS, RequestOptions::KEYS],
     unsupported: &[],
@@ -37,7 +37,7 @@ pub static SPLIT: Section = Section {
 };
 
 settings! {
-    /// The keys of a listener that proxies apply.
+    /// The keys of a listener that proxies apply. Directors apply those of the access log to the other listeners.
     #[serde(default)]
     pub struct HttpOptions {}
     since 5 {
@@ -78,9 +78,9 @@ settings! {
         /// The time in which a backend must begin its response, after it has received the whole request.
         "response-timeout" response_timeout_ms: Option<u32> => Kind::Millis(limits::HTTP_TIMEOUT_MS), only(&[HTTP]),
             absent("the value of `idle-timeout`");
-        /// Where the proxies write a line for each request. `journal`: to standard output. `files`: to a file for each
-        /// hour.
-        "access-log" access_log: AccessLog => Kind::OneOf(AccessLog::WORDS), only(&[PROXIED]);
+        /// Where a line is written for each request, connection or UDP flow. `journal`: to standard output. `files`: to a
+        /// file for each hour. Directors log `tcp` and `udp` listeners, and proxies the others. See docs/how-to/access-logs.md.
+        "access-log" access_log: AccessLog => Kind::OneOf(AccessLog::WORDS);
         /// The format of the access log's lines.
         "access-log-format" access_log_format: LogFormat => Kind::OneOf(LogFormat::WORDS),
             only(&[Only::Is("access-log", &["journal", "files"])]);
@@ -100,21 +100,21 @@ settings! {
             absent("`\"X-Forwarded-For\"`");
         /// Whether directors drop all packets that do not come from a trusted proxy.
         "trusted-only" trusted_only: bool => Kind::Bool, only(&[Only::With("trusted-proxies")]);
-        /// Whether variables such as `{client}` are replaced in the headers that the listener and its rules set.
+        /// Has no effect, because variables are always replaced.
         "header-variables" header_variables: bool => Kind::Bool, only(&[HTTP]);
         /// The `SameSite` attribute of an inserted cookie. `none` also adds `Secure`, which browsers require.
         "cookie-same-site" cookie_same_site: Option<SameSite> => Kind::OneOf(SameSite::WORDS),
             only(&[Only::With("cookie"), Only::Is("cookie", &["insert"])]), absent("no attribute");
-        /// The application protocols that clients can negotiate in the handshake, such as `"mqtt"`.
-        "alpn" alpn: Vec<String> => Kind::Texts, or_single(),
-            only(&[Only::Is("protocol", &["tls"]), Only::With("certificates")]), absent("none is negotiated");
+        /// The application protocols that clients can negotiate in the handshake. With `https` these are `"h2"` and
+        /// `"http/1.1"`, and with `tls` any, such as `"mqtt"`.
+        "alpn" alpn: Vec<String> => Kind::Texts, or_single(), only(&[TLS]),
+            absent("both with `https`, and none with `tls`");
     }
     since 8 {
         /// Whether clients may omit their certificate. A certificate that a client presents must still be valid.
         "client-certificate-optional" client_certificate_optional: bool => Kind::Bool, only(&[Only::With("client-ca")]);
         /// The only version of TLS that clients may use.
-        "tls-version" tls_version: Option<TlsVersion> => Kind::OneOf(TlsVersion::WORDS), only(&[Only::With("certificates")]),
-            absent("both");
+        "tls-version" tls_version: Option<TlsVersion> => Kind::OneOf(TlsVersion::WORDS), only(&[TLS]), absent("both");
         /// Whether HTTP/1 header names keep their case. Names without a known case are then written as `Content-Type`.
         "keep-header-case" keep_header_case: bool => Kind::Bool, only(&[HTTP]);
         /// Whether request headers are dropped if their names have characters other than letters, digits and `-`. CGI and
@@ -150,6 +150,19 @@ impl HttpOptions {
         let targets = self.redirect.iter().chain(self.rules.iter().flat_map(|rule| &rule.redirect));
         let parts = targets.flat_map(|target| Template::parse(target).unwrap_or_default().parts);
         parts.map(|(_, variable)| variable.since()).max().unwrap_or(1)
+    }
+
+    /// Whether a header has the variable `{certificate}`, which needs key level 9.
+    pub(super) fn sends_certificate(&self) -> bool {
+        let of_rules = self.rules.iter().flat_map(|rule| &rule.set_request_headers);
+        self.set_request_headers.iter().chain(of_rules).any(|line| line.contains("{certificate}"))
+    }
+
+    /// Whether a rule has a condition on the header `Host`, which needs key level 9.
+    pub(super) fn tests_host_header(&self) -> bool {
+        let mut conditions = self.rules.iter().flat_map(|rule| &rule.headers);
+        conditions
+            .any(|text| super::FieldCondition::parse(text, ':').name.eq_ignore_ascii_case("host"))
     }
 
     /// The effective `header-timeout`.
@@ -232,7 +245,7 @@ settings! {
         /// The methods that the rule matches.
         "method" methods: Vec<String> => Kind::Texts, or_single(), absent("every method");
         /// Conditions on headers, which must all hold: `"Name"`, `"Name: value"` or `"Name ~ regex"`. A leading `!`
-        /// negates a condition.
+        /// negates a condition. `"Host ~ regex"` tests the host name, in lower case and without a port.
         "header" headers: Vec<String> => Kind::Texts, or_single(), absent("none");
         /// Conditions on cookies, as for `header`, but with `"name=value"`.
         "cookie" cookies: Vec<String> => Kind::Texts, or_single(), absent("none");

@@ -6,9 +6,9 @@ use std::collections::HashSet;
 use super::RuleSpec;
 use super::http_warnings::Paths;
 
-fn is_restricted(rule: &RuleSpec) -> bool {
+pub(super) fn is_restricted(rule: &RuleSpec) -> bool {
     let has_login = rule.request.basic_auth.is_some() || rule.request.forward_auth.is_some();
-    has_login || !rule.allow.is_empty() || !rule.deny.is_empty()
+    has_login || rule.require_certificate || !rule.allow.is_empty() || !rule.deny.is_empty()
 }
 
 /// Whether a rule forwards without a restriction. Returns false for a rule that is `public`, or is limited to one path

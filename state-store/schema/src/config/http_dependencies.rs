@@ -4,28 +4,18 @@ use super::http_rules::rule_text;
 use super::http_syntax::texts;
 use super::validate::{Location, Validator};
 use super::values::{ValueError, problem};
-use super::{
-    HttpOptions, Keys, ListenerProtocol, ListenerSpec, RuleSpec, Template, Variable, split_header,
-};
+use super::{HttpOptions, Keys, ListenerProtocol, ListenerSpec, RuleSpec, Template, Variable};
 
 const TEMPLATE_KEYS: [&str; 5] =
     ["set-request-headers", "set-response-headers", "redirect", "rewrite", "forward-auth-login"];
 
 /// Checks that every variable in one value of a key exists, and can have a value on this listener.
-fn check_variables(http: &HttpOptions, key: &str, text: &str) -> Result<(), ValueError> {
-    if key.starts_with("set-") && !http.header_variables {
-        let is_host = split_header(text).is_some_and(|(name, _)| name.eq_ignore_ascii_case("host"));
-        return match is_host && text.contains('{') {
-            true => Err(problem(
-                "has a variable in `Host`",
-                "set header-variables = true on the listener",
-            )),
-            false => Ok(()),
-        };
-    }
+fn check_variables(http: &HttpOptions, text: &str) -> Result<(), ValueError> {
     for variable in Template::parse(text)?.variables() {
         let needed = match variable {
-            Variable::CertificateSubject | Variable::CertificateFingerprint
+            Variable::CertificateSubject
+            | Variable::CertificateFingerprint
+            | Variable::Certificate
                 if http.client_ca.is_none() =>
             {
                 "client-ca"
@@ -112,7 +102,7 @@ impl Validator<'_> {
     ) {
         for key in TEMPLATE_KEYS {
             if let Err(error) =
-                texts(settings, key).iter().try_for_each(|t| check_variables(http, key, t))
+                texts(settings, key).iter().try_for_each(|t| check_variables(http, t))
             {
                 self.add(
                     location(key),

@@ -110,7 +110,7 @@ impl ListenerSpec {
             let shares_group = !rule.has_action() || rule.groups().any(|group| uses[group] > 1);
             for (name, value) in assignments(&rule.set_request_headers) {
                 let vouches = is_restricted || demands_value && !tested.contains(&name);
-                if vouches && shares_group || http.header_variables && describes_client(value) {
+                if vouches && shares_group || describes_client(value) {
                     owned.insert(name);
                 }
             }

@@ -57,10 +57,10 @@ settings! {
             absent("none; for a rule, the listener's value");
     }
     since 8 {
-        /// How an HTTP request's body reaches the backend. `buffered`: the proxy first receives all of it, and then sends
-        /// it with its length. `streamed`: the proxy passes it on as it arrives.
+        /// How an HTTP request's body reaches the backend. `buffered`: the proxy first receives all of it, unless the client
+        /// announces more than 1 MiB or waits for the server's consent. `streamed`: the proxy passes it on as it arrives.
         "request-body" request_body: Option<RequestBody> => Kind::OneOf(RequestBody::WORDS),
-            absent("`\"streamed\"`; for a rule, the listener's value");
+            absent("a body of unknown length is buffered for HTTP/1 backends, and others are streamed; for a rule, the listener's value");
     }
 }
 

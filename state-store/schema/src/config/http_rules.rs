@@ -61,7 +61,10 @@ pub(super) fn listener_conflict(listener: &ListenerSpec, key: &str) -> Option<Va
         "client-address" if listener.options.client_address == ClientAddress::Toa => {
             problem("cannot be \"toa\" with protocol = \"tls\"", "use \"proxy-v2\" or \"proxy-v1\"")
         }
-        "client-ca" if is_tls && http.certificates.is_empty() => problem(
+        "alpn" if !is_tls && http.alpn.iter().any(|name| name != "h2" && name != "http/1.1") => {
+            problem("has a protocol other than HTTP", "list \"h2\", \"http/1.1\" or both")
+        }
+        "client-ca" | "alpn" | "tls-version" if is_tls && http.certificates.is_empty() => problem(
             "has no effect without `certificates`",
             "omit it, or set `certificates` to terminate TLS",
         ),
@@ -172,13 +175,15 @@ impl Validator<'_> {
             return self.add(Location::Cluster("listener"), message, hint);
         }
         let groups: HashSet<&str> = spec.groups.iter().map(|g| g.name.as_str()).collect();
+        let with_sites = spec.listeners_with_sites();
         let mut suggestions = 0..MAX_SUGGESTIONS;
         for (index, listener) in spec.listeners.iter().enumerate() {
             if !listener.protocol.is_proxied() {
                 self.check_rules_absent(index, listener);
                 continue;
             }
-            self.check_proxied_keys(index, listener);
+            self.check_proxied_keys(index, listener, with_sites.contains(listener.name.as_str()));
+            self.check_protective_rules(index, listener);
             self.check_dependencies(index, listener);
             let mut labels = HashSet::new();
             for (position, rule) in listener.options.http.rules.iter().enumerate() {
@@ -222,7 +227,7 @@ impl Validator<'_> {
         }
     }
 
-    fn check_proxied_keys(&mut self, index: usize, listener: &ListenerSpec) {
+    fn check_proxied_keys(&mut self, index: usize, listener: &ListenerSpec, has_sites: bool) {
         let (name, http) = (&listener.name, &listener.options.http);
         let mut add = |key, cause: &str, hint: &str| {
             self.add(Location::Listener(index, key), format!("listener \"{name}\" {cause}"), hint);
@@ -240,7 +245,10 @@ impl Validator<'_> {
                 add(key.name, &format!("has `{}`, which {}", key.name, error.message), &error.hint);
             }
         }
-        if listener.protocol == ListenerProtocol::Https && http.certificates.is_empty() {
+        if listener.protocol == ListenerProtocol::Https
+            && http.certificates.is_empty()
+            && !has_sites
+        {
             let hint =
                 "store one with `holdfast certificate add NAME`, and set certificates = [\"NAME\"]";
             add("protocol", "has protocol \"https\", but no `certificates`", hint);

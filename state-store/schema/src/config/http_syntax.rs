@@ -254,9 +254,9 @@ fn method(text: &str) -> Option<Fault> {
 }
 
 fn header_condition(text: &str) -> Option<Fault> {
-    let name = FieldCondition::parse(text, ':').name;
-    if name.eq_ignore_ascii_case("host") {
-        return Some(("HTTP/2 requests do not have", "use the key `host`"));
+    let FieldCondition { name, test, .. } = FieldCondition::parse(text, ':');
+    if name.eq_ignore_ascii_case("host") && !matches!(test, FieldTest::Matches(_)) {
+        return Some(("compares the host", "use the key `host`, or write \"Host ~ regex\""));
     }
     let hint = "write \"Name\", \"Name: value\" or \"Name ~ regex\"; a leading `!` negates";
     (!is_token(name) || name.contains('!'))

@@ -34,6 +34,8 @@ pub enum Variable {
     CertificateSubject,
     /// The SHA-256 of the client's certificate.
     CertificateFingerprint,
+    /// The client's certificate, as DER in base64.
+    Certificate,
 }
 
 keywords!(Variable {
@@ -49,6 +51,7 @@ keywords!(Variable {
     User = "user" since 6,
     CertificateSubject = "certificate-subject" since 6,
     CertificateFingerprint = "certificate-fingerprint" since 6,
+    Certificate = "certificate" since 9,
 });
 
 /// A text with variables.
@@ -111,7 +114,10 @@ fn unknown(name: &str) -> ValueError {
     let names = || Variable::WORDS.iter().copied();
     let hint = match closest(name, names()) {
         Some(suggestion) => format!("did you mean {{{suggestion}}}?"),
-        None => format!("the variables are {}", list(names())),
+        None => format!(
+            "the variables are {}; {{{{{name}}}}} stands for the text itself",
+            list(names())
+        ),
     };
     problem(format!("has the unknown variable {{{name}}}"), hint)
 }

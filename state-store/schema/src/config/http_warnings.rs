@@ -7,7 +7,7 @@ use super::http_rules::rule_text;
 use super::validate::{Location, Validator};
 use super::{
     ClusterSpec, DiscoveryType, FieldCondition, GroupSpec, HttpOptions, Keys, ListenerProtocol,
-    ListenerSpec, RuleSpec, Variable, limits,
+    ListenerSpec, RuleSpec, limits,
 };
 
 /// The paths that a rule matches.
@@ -66,11 +66,9 @@ pub fn shadowed_rules(rules: &[RuleSpec]) -> Vec<(usize, usize)> {
 }
 
 /// Whether a header line contains text that looks like a variable but would be sent literally.
-fn has_literal_variable(line: &str, replaces: bool) -> bool {
+fn has_literal_variable(line: &str) -> bool {
     let begins_name = |rest: &str| rest.starts_with(|c: char| c.is_ascii_lowercase() || c == '{');
-    line.split('$').skip(1).any(begins_name)
-        || line.contains("%[")
-        || !replaces && Variable::WORDS.iter().any(|name| line.contains(&format!("{{{name}}}")))
+    line.split('$').skip(1).any(begins_name) || line.contains("%[")
 }
 
 impl ClusterSpec {
@@ -100,16 +98,12 @@ impl ClusterSpec {
 impl Validator<'_> {
     pub(super) fn warn_about_proxied_listeners(&mut self) {
         let spec = self.spec;
-        let mut http_groups = HashSet::new();
         for (index, listener) in spec.listeners.iter().enumerate() {
             if listener.protocol.is_proxied() {
                 self.warn_about_shadowed_rules(index, listener);
                 self.warn_about_variables(index, listener);
                 self.warn_about_owned_headers(index, listener);
                 self.warn_about_trusted_proxies(index, listener);
-            }
-            if matches!(listener.protocol, ListenerProtocol::Http | ListenerProtocol::Https) {
-                http_groups.extend(listener.groups());
             }
         }
         for (index, group) in spec.plain_http_to_port_443() {
@@ -120,6 +114,15 @@ impl Validator<'_> {
             let hint = "set the listener's `backend-port`, or the group's `backend-tls`";
             self.add(Location::Listener(index, "protocol"), message, hint);
         }
+    }
+
+    pub(super) fn warn_about_http_groups(&mut self) {
+        let spec = self.spec;
+        let uses = spec.group_uses().into_iter();
+        let uses = uses.filter(|(_, l)| {
+            matches!(l.protocol, ListenerProtocol::Http | ListenerProtocol::Https)
+        });
+        let http_groups: HashSet<&str> = uses.map(|(group, _)| group).collect();
         let defaults = GroupSpec::default();
         for (index, group) in spec.groups.iter().enumerate() {
             let mut keys = ["backend-tls", "backend-protocol", "backend-keep-alive"].into_iter();
@@ -152,15 +155,13 @@ impl Validator<'_> {
             for (key, lines) in
                 [("set-request-headers", request), ("set-response-headers", response)]
             {
-                if let Some(line) =
-                    lines.iter().find(|line| has_literal_variable(line, http.header_variables))
-                {
+                if let Some(line) = lines.iter().find(|line| has_literal_variable(line)) {
                     let message = format!(
                         "listener \"{}\" sends \"{}\" literally",
                         listener.name,
                         line.escape_debug()
                     );
-                    let hint = "variables have the form {client}, and need header-variables = true on the listener";
+                    let hint = "variables have the form {client}";
                     self.add(location.with_key(key), message, hint);
                 }
             }
@@ -245,6 +246,9 @@ impl Validator<'_> {
             self.add(Location::Rule(index, position, ""), message, hint);
         }
         for (position, earlier) in shadowed_rules(rules) {
+            if super::site_rules::defeats(&rules[earlier], &rules[position]) {
+                continue;
+            }
             let message = format!(
                 "{} never matches, because rule {} matches its requests first",
                 rule_text(listener, position),

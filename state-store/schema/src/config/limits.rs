@@ -30,7 +30,9 @@ pub const CERTIFICATES: usize = 500;
 /// Maximum number of listeners in a cluster.
 pub const LISTENERS: usize = 1_000;
 /// Maximum number of server groups in a cluster.
-pub const GROUPS: usize = 1_000;
+pub const GROUPS: usize = 2_000;
+/// Maximum number of sites in a cluster.
+pub const SITES: usize = 2_000;
 /// Maximum number of backends in a cluster, over all groups.
 pub const BACKENDS: usize = 10_000;
 /// The range of an owner's `max-listeners`.

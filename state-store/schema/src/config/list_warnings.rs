@@ -72,6 +72,7 @@ mod tests {
     fn has_warning(listener: ListenerSpec, text: &str) -> bool {
         let (lip_pool, listeners, groups) = (Vec::new(), vec![listener], Vec::new());
         let found = warnings(&ClusterSpec {
+            sites: Default::default(),
             lip_pool,
             lips_per_director: 1,
             listeners: listeners.into(),

@@ -61,7 +61,7 @@ settings! {
         /// The protocol. Directors forward `tcp` and `udp` to the backends, and the others to the proxies. With `https`
         /// a proxy terminates TLS; with `tls` it relays the connection, and decrypts it only with `certificates`. See docs/reference/http.md.
         "protocol" protocol: ListenerProtocol = ListenerProtocol::Tcp => Kind::OneOf(ListenerProtocol::WORDS);
-        /// The server group whose backends receive the sessions. A listener that has `redirect` or rules has no group
+        /// The server group whose backends receive the sessions. A listener that has `redirect`, rules or sites has no group
         /// unless it names one.
         "group" group: String = DEFAULT_GROUP.to_owned() => Kind::Name;
         /// How packets reach the backends. `full-nat`: the source is rewritten to a LIP and the destination to the
@@ -75,8 +75,8 @@ settings! {
         "replicate-after" replicate_after: ReplicateAfter = ReplicateAfter::Millis(3_000)
             => Kind::MillisOrNever(limits::REPLICATE_AFTER_MS);
         /// How long an established session may be idle. After this time a UDP flow expires, and both ends of a TCP
-        /// connection are probed. If both respond, the session is kept; if one is gone, the other receives a reset.
-        /// This can be delayed by up to a quarter of the timeout plus nine seconds. The timeout restarts if the
+        /// connection are probed. If both respond, the session is kept; if one stays silent for a minute while no
+        /// director is down, the other receives a reset. The probes can be late by a quarter of the timeout plus six seconds. The timeout restarts if the
         /// session's director stops, and no session expires while there is no quorum. With `http`, `https` and `tls`, the
         /// proxy closes a connection that is idle for this time.
         "idle-timeout" idle_timeout_ms: u32 = default_idle_timeout_ms(Protocol::Tcp)
@@ -354,14 +354,14 @@ impl ListenerSpec {
     }
 
     /// Whether the listener is complete without a group of its own.
-    fn can_omit_group(&self) -> bool {
+    pub(super) fn can_omit_group(&self) -> bool {
         let http = &self.options.http;
         self.protocol.is_proxied() && (http.redirect.is_some() || !http.rules.is_empty())
     }
 
-    /// The listener's own group. A listener with `redirect` or rules may have none; its field `group` is then empty.
+    /// The listener's own group. A listener with `redirect`, rules or sites may have none; its field `group` is then empty.
     pub fn default_group(&self) -> Option<&str> {
-        (!self.group.is_empty() || !self.can_omit_group()).then_some(&self.group)
+        (!self.group.is_empty() || !self.protocol.is_proxied()).then_some(&self.group)
     }
 
     /// The names of all groups that the listener and its rules use, each once.

@@ -24,7 +24,7 @@ keywords!(SecondCopy { Auto = "auto", OtherDomain = "other-domain", Nearest = "n
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum XdpMode {
-    /// Use native XDP for physical cards that support it, and otherwise tc.
+    /// Use tc, which works on every card.
     Auto,
     /// Use native mode, and fail if it is unavailable.
     Native,

@@ -121,9 +121,12 @@ impl fmt::Display for NumberSet {
 
 impl From<NumberSet> for Value {
     fn from(set: NumberSet) -> Value {
-        let item = |range: &RangeInclusive<u16>| match range.start() == range.end() {
-            true => Value::Number(u32::from(*range.start())),
-            false => Value::Text(range_text(range)),
+        let item = |range: &RangeInclusive<u16>| {
+            if range.start() == range.end() {
+                Value::Number(u32::from(*range.start()))
+            } else {
+                Value::Text(range_text(range))
+            }
         };
         match set.0.as_slice() {
             [range] => item(range),

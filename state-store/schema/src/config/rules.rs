@@ -1,5 +1,5 @@
 //! Validates the keys of key level 3 and later. Each value is checked against the key table, and then against the rules
-//! that involve several items. `format_1.rs` checks the older keys, because their messages are replicated state.
+//! that involve several items. `first_keys.rs` checks the older keys, because their messages are replicated state.
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
@@ -20,8 +20,8 @@ impl Validator<'_> {
         settings.for_each_newer_key(&mut |name, _| {
             let Some(key) = T::section().key(name).filter(|key| !key.is_nested()) else { return };
             // Converting a long list of prefixes is slow, and its type allows no invalid items.
-            let value = Some(name)
-                .filter(|_| !matches!(key.kind, Kind::Prefixes))
+            let value = (!matches!(key.kind, Kind::Prefixes))
+                .then_some(name)
                 .and_then(|_| settings.get(name));
             let invalid = value.and_then(|value| key.check(&value).err());
             if let Some(error) = invalid.or_else(|| settings.objection(key)) {
@@ -51,13 +51,17 @@ impl Validator<'_> {
         }
     }
 
-    pub(super) fn check_newer_keys(&mut self) {
-        let spec = self.spec;
-        for (index, listener) in spec.listeners.iter().enumerate() {
+    pub(super) fn check_listener_keys(&mut self) {
+        for (index, listener) in self.spec.listeners.iter().enumerate() {
             let item = || format!("listener \"{}\"", listener.name);
             self.check_keys(listener, item, |key| Location::Listener(index, key));
             self.check_lists(index, listener);
         }
+    }
+
+    pub(super) fn check_newer_keys(&mut self) {
+        let spec = self.spec;
+        self.check_listener_keys();
         self.check_proxied_listeners();
         self.check_list_total();
         self.check_port_ranges();
@@ -257,7 +261,7 @@ mod tests {
                 groups: vec![GroupSpec::new("g")],
                 ..ClusterSpec::default()
             };
-            assert_eq!(validate_for(&spec, Format::NEWEST), []);
+            assert_eq!(validate_for(&spec, Format::NEWEST, Default::default()), []);
             Vec::from_iter(validate(&spec).into_iter().map(|error| error.location))
         };
         assert_eq!(errors(None, None), []);
@@ -282,8 +286,8 @@ mod tests {
         };
         assert_eq!(validate(&with(limits::CERTIFICATES)), []);
         assert_eq!(validate(&with(limits::CERTIFICATES + 1)).len(), 1);
-        assert_eq!(validate_for(&with(64), Format::ELEVENTH), []);
-        assert_eq!(validate_for(&with(65), Format::ELEVENTH).len(), 1);
+        assert_eq!(validate_for(&with(64), Format::ELEVENTH, Default::default()), []);
+        assert_eq!(validate_for(&with(65), Format::ELEVENTH, Default::default()).len(), 1);
         assert!(with(64).required_format() < Format::TWELFTH);
         assert_eq!(with(65).required_format(), Format::TWELFTH);
     }

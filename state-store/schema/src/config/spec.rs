@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use super::keys::KEY_LEVEL;
-use super::{GroupSpec, HealthSpec, ListenerSpec, OwnerSpec, SessionCopies, Settings};
+use super::{GroupSpec, HealthSpec, ListenerSpec, OwnerSpec, SessionCopies, Settings, SiteSpec};
 use crate::format::Format;
 use crate::prefix::Prefix;
 use crate::session::ForwardingMode;
@@ -29,6 +29,9 @@ pub struct ClusterSpec {
     /// The grants of the owners.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub owners: Vec<OwnerSpec>,
+    /// Web sites.
+    #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
+    pub sites: Shared<Vec<SiteSpec>>,
 }
 
 impl ClusterSpec {
@@ -40,6 +43,9 @@ impl ClusterSpec {
 
     /// The oldest format that can encode this configuration.
     pub fn layout(&self) -> Format {
+        if !self.sites.is_empty() {
+            return Format::TWELFTH;
+        }
         if !self.session_copies.is_default() {
             return Format::NINTH;
         }
@@ -53,6 +59,16 @@ impl ClusterSpec {
     /// Lists the keys whose values a release of key level `level` does not support.
     pub fn keys_above(&self, level: u16) -> Vec<UsedKey> {
         let mut used = Vec::new();
+        for site in &self.sites {
+            let item = || format!("site \"{}\"", site.name);
+            let since = SiteSpec::SINCE;
+            used.extend((since > level).then(|| UsedKey {
+                key: "address".into(),
+                item: item(),
+                since,
+            }));
+            collect_above(site, level, item, &mut used);
+        }
         for listener in &self.listeners {
             let (http, item) =
                 (&listener.options.http, || format!("listener \"{}\"", listener.name));
@@ -60,9 +76,17 @@ impl ClusterSpec {
             // These keys gained new values in later releases, so the required `KEY_LEVEL` depends on the value.
             let decrypts =
                 listener.protocol == super::ListenerProtocol::Tls && !http.certificates.is_empty();
+            let offers_protocols =
+                listener.protocol == super::ListenerProtocol::Https && !http.alpn.is_empty();
+            let logs_sessions =
+                !listener.protocol.is_proxied() && http.access_log != super::AccessLog::Off;
             for (key, since) in [
+                ("access-log", if logs_sessions { 9 } else { 1 }),
                 ("certificates", if decrypts { 6 } else { 1 }),
                 ("redirect", http.redirect_level()),
+                ("header", if http.tests_host_header() { 9 } else { 1 }),
+                ("alpn", if offers_protocols { 9 } else { 1 }),
+                ("set-request-headers", if http.sends_certificate() { 9 } else { 1 }),
                 // At level 8, 0 is the default, which a director omits when it stores or sends the configuration.
                 ("retries", if listener.options.retries == Some(0) { 9 } else { 1 }),
             ] {
@@ -114,7 +138,12 @@ impl ClusterSpec {
 
     /// The oldest format whose members support every feature that this configuration uses.
     pub fn required_format(&self) -> Format {
-        if self.listeners.iter().any(|l| l.options.http.certificates.len() > super::limits::TEXTS) {
+        if !self.sites.is_empty()
+            || self
+                .listeners
+                .iter()
+                .any(|l| l.options.http.certificates.len() > super::limits::TEXTS)
+        {
             return Format::TWELFTH;
         }
         let is_slow = |health: &HealthSpec| health.timeout_ms > health.interval_ms;
@@ -151,6 +180,7 @@ impl Default for ClusterSpec {
             listeners: Default::default(),
             groups: Vec::new(),
             owners: Vec::new(),
+            sites: Shared::default(),
         }
     }
 }

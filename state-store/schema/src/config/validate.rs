@@ -27,7 +27,7 @@ pub struct SpecError {
 impl SpecError {
     /// Returns the message to display. The wording of `message` itself may be replicated state.
     pub fn text(&self) -> String {
-        super::format_1::reworded(&self.message)
+        super::first_keys::reworded(&self.message)
     }
 }
 
@@ -48,6 +48,10 @@ pub enum Location {
     Listener(usize, &'static str),
     /// A rule's key. The indexes are those of the listener and of the rule within the listener.
     Rule(usize, usize, &'static str),
+    /// A site's key.
+    Site(usize, &'static str),
+    /// The key of a site's rule. The indexes are those of the site and of the rule within the site.
+    SiteRule(usize, usize, &'static str),
     /// A key of a group or of its health check.
     Group(usize, &'static str),
     /// A backend's key. The indexes are those of the group and of the backend within the group.
@@ -65,6 +69,8 @@ impl Location {
             Location::Cluster(_) | Location::LipPool(_) => self,
             Location::Listener(index, _) => Location::Listener(index, key),
             Location::Rule(listener, index, _) => Location::Rule(listener, index, key),
+            Location::Site(index, _) => Location::Site(index, key),
+            Location::SiteRule(site, index, _) => Location::SiteRule(site, index, key),
             Location::Group(index, _) => Location::Group(index, key),
             Location::Backend(group, index, _) => Location::Backend(group, index, key),
             Location::Discovery(group, index, _) => Location::Discovery(group, index, key),
@@ -73,22 +79,40 @@ impl Location {
     }
 }
 
+/// The additional rules under which the entries of an old log were validated.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Restrictions {
+    /// IPv6 and the modes other than full NAT are refused.
+    pub only_ipv4_full_nat: bool,
+    /// Tagged keys are not checked, and every backend needs a port.
+    pub only_first_keys: bool,
+    /// A check's timeout may not exceed its interval.
+    pub only_short_timeouts: bool,
+}
+
 /// Returns an error for every rule that the configuration breaks. The list is empty if the configuration is valid.
 pub fn validate(spec: &ClusterSpec) -> Vec<SpecError> {
     let format = Format::NEWEST;
-    let mut validator = Validator { spec, format, errors: validate_for(spec, format) };
+    let restrictions = Restrictions::default();
+    let errors = validate_for(spec, format, restrictions);
+    let mut validator = Validator { spec, format, restrictions, errors };
     validator.check_level_3_values();
     validator.errors
 }
 
 /// Returns an error for every rule that the configuration breaks in a cluster of this format.
-pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
-    let mut validator = Validator { spec, format, errors: Vec::new() };
+pub fn validate_for(
+    spec: &ClusterSpec,
+    format: Format,
+    restrictions: Restrictions,
+) -> Vec<SpecError> {
+    let mut validator = Validator { spec, format, restrictions, errors: Vec::new() };
     let within_limits = validator.check_first_keys();
-    if format >= Format::FOURTH {
+    if !restrictions.only_first_keys {
         validator.check_newer_keys();
         validator.check_patterns_and_steps();
         validator.check_tracking();
+        validator.check_sites();
     }
     if within_limits {
         validator.check_owners();
@@ -99,10 +123,8 @@ pub fn validate_for(spec: &ClusterSpec, format: Format) -> Vec<SpecError> {
 /// For each group that a listener uses, returns whether all of the group's listeners are UDP, keyed by group name.
 pub(super) fn only_udp(spec: &ClusterSpec) -> HashMap<&str, bool> {
     let mut groups = HashMap::new();
-    for listener in &spec.listeners {
-        for group in listener.groups() {
-            *groups.entry(group).or_insert(true) &= listener.transport() == Protocol::Udp;
-        }
+    for (group, listener) in spec.group_uses() {
+        *groups.entry(group).or_insert(true) &= listener.transport() == Protocol::Udp;
     }
     groups
 }
@@ -110,6 +132,7 @@ pub(super) fn only_udp(spec: &ClusterSpec) -> HashMap<&str, bool> {
 pub(super) struct Validator<'s> {
     pub(super) spec: &'s ClusterSpec,
     pub(super) format: Format,
+    pub(super) restrictions: Restrictions,
     pub(super) errors: Vec<SpecError>,
 }
 

@@ -6,7 +6,12 @@ use crate::format::Format;
 
 /// Returns warnings about settings that are valid but probably unintended.
 pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
-    let mut validator = Validator { spec, format: Format::NEWEST, errors: Vec::new() };
+    let mut validator = Validator {
+        spec,
+        format: Format::NEWEST,
+        restrictions: Default::default(),
+        errors: Vec::new(),
+    };
     validator.check_list_families();
     validator.check_passive_ftp();
     let tracked = super::health_rules::tracked_groups(spec);
@@ -50,5 +55,9 @@ pub fn warnings(spec: &ClusterSpec) -> Vec<SpecError> {
     validator.warn_about_check_targets();
     validator.warn_about_unverified_servers();
     validator.warn_about_proxied_listeners();
+    validator.warn_about_http_groups();
+    validator.check_lowered_sites(|lowered| lowered.warn_about_proxied_listeners());
+    validator.check_rules_beside_sites(false);
+    validator.warn_about_closed_sites();
     validator.errors
 }

@@ -129,7 +129,11 @@ fn entries<T: Settings>(settings: &T) -> Vec<(&'static Key, Value)> {
 
 /// Formats a table as it appears in a cluster file, with its header but without its nested tables.
 pub fn table_text<T: Settings>(settings: &T) -> String {
-    let mut out = format!("\n{}\n", T::section().title);
+    titled(T::section().title, settings)
+}
+
+fn titled<T: Settings>(title: &str, settings: &T) -> String {
+    let mut out = format!("\n{title}\n");
     for (key, value) in entries(settings) {
         // Writing to a String cannot fail.
         let _ = writeln!(out, "{} = {}", key.name, key.kind.toml(&value));
@@ -160,6 +164,10 @@ impl ClusterSpec {
         let _ = writeln!(out, "lips-per-director = {}", self.lips_per_director);
         if !self.session_copies.is_default() {
             let _ = writeln!(out, "session-copies = {}", keyword(&self.session_copies.to_string()));
+        }
+        for site in &self.sites {
+            out += &table_text(site);
+            out.extend(site.http.rules.iter().map(|rule| titled("[[site.rule]]", rule)));
         }
         for listener in &self.listeners {
             out += &table_text(listener);

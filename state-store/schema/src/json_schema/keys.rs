@@ -15,7 +15,7 @@ use super::{Name, named_schema, with_null};
 use crate::config::keys::{BACKEND, CLUSTER, HEALTH, Key, Kind, LISTENER, Only, Presence, Section};
 use crate::config::{
     BackendSpec, CheckStep, ClusterSpec, DiscoverySpec, GroupSpec, HealthCheck, HealthSpec, Keys,
-    ListenerSpec, NumberSet, OwnerSpec, RuleSpec, Settings, SplitSpec, limits,
+    ListenerSpec, NumberSet, OwnerSpec, RuleSpec, Settings, SiteSpec, SplitSpec, limits,
 };
 use crate::prefix::Prefix;
 
@@ -41,6 +41,7 @@ macro_rules! objects {
 
 objects! {
     ListenerSpec: "Listener" "A VIP, its ports and protocol, and how their traffic is handled.";
+    SiteSpec: "Site" "A web site: its names, addresses, certificates, servers and rules.";
     RuleSpec: "Rule" "Conditions on a request, and the action for the requests that meet them.";
     SplitSpec: "Split" "A group and its share of a rule's requests.";
     GroupSpec: "Group" "A set of backends.";
@@ -74,9 +75,11 @@ named_schema!(ClusterSpec, "ClusterSpec", |generator| {
         ("groups", "group"),
     ];
     let mut properties = json!({});
-    for (field, name) in
-        fields.into_iter().chain([("owners", "owner"), ("session_copies", "session-copies")])
-    {
+    for (field, name) in fields.into_iter().chain([
+        ("sites", "site"),
+        ("owners", "owner"),
+        ("session_copies", "session-copies"),
+    ]) {
         let key = CLUSTER.key(name).unwrap();
         properties[field] = value(&key.kind, generator);
         properties[field]["description"] = key.description.into();

@@ -133,6 +133,12 @@ pub struct ProxyReport {
     pub state: ProxyState,
     /// The number of open client connections.
     pub connections: u64,
+    /// The number of requests in flight that will end by themselves.
+    pub transfers: u64,
+    /// The number of endless streams: WebSockets, event streams, gRPC calls and relayed connections.
+    pub streams: u64,
+    /// The number of streams and transfers that the current drain has closed.
+    pub closed_by_drain: u64,
     /// The number of requests and tunnels in flight to each backend that has any.
     #[serde(with = "pairs")]
     pub requests: BTreeMap<BackendId, u64>,
@@ -144,6 +150,8 @@ pub struct ProxyReport {
     pub unusable: BTreeMap<BackendId, String>,
     /// The names of the password files that are unreadable or have no user, so that no client can log in.
     pub failed_password_files: Vec<String>,
+    /// The number of lines of access logs that the process has dropped.
+    pub dropped_log_lines: u64,
 }
 
 /// What a proxy's process is doing.
@@ -232,6 +240,19 @@ pub struct Heartbeat {
     pub directors: Vec<DirectorContact>,
     /// Present if the proxy is to drain and this director has stopped sending it new connections.
     pub drain: Option<DrainOrder>,
+    /// The load of the proxy's other processes, which counts against the same limits.
+    pub siblings: Siblings,
+}
+
+/// The load of the old or new processes that share a proxy's limits after an upgrade.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Siblings {
+    /// The number of client connections.
+    pub connections: u64,
+    /// The number of requests and tunnels in flight to each backend that has any.
+    #[serde(with = "pairs")]
+    pub requests: BTreeMap<BackendId, u64>,
 }
 
 /// The order to end all client connections gracefully. The proxy keeps accepting connections and answering health
@@ -243,6 +264,12 @@ pub struct DrainOrder {
 }
 
 impl DrainOrder {
+    /// The timeout of a drain without a deadline. It waits for transfers, and closes only endless streams.
+    pub const NO_DEADLINE: u32 = u32::MAX;
+
+    /// The time over which such a drain closes the endless streams.
+    pub const STREAM_TIME_MS: u32 = 60_000;
+
     /// The order that a proxy follows, given the last heartbeat of each connected director. The proxy drains only when
     /// all directors with a current state have ordered it, because its clients would otherwise reconnect to it.
     /// Without any heartbeat, the `previous` order remains in force.

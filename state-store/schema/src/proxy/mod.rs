@@ -15,15 +15,15 @@ pub use feed::{
     CHARGE_INTERVAL, Charges, DirectorContact, DirectorMessage, DrainOrder, Enrolment,
     HEARTBEAT_INTERVAL, Heartbeat, MAX_CHARGES, MAX_DIRECTOR_MESSAGE_BYTES,
     MAX_PROXY_MESSAGE_BYTES, MAX_UNUSABLE_BACKENDS, Position, ProxyMessage, ProxyReport,
-    ProxyState, REPORT_INTERVAL, SILENCE_LIMIT,
+    ProxyState, REPORT_INTERVAL, SILENCE_LIMIT, Siblings,
 };
 pub use header_key::{HeaderKey, MAC_TLV_LEN};
 use serde::{Deserialize, Serialize};
 pub use token::{ProxyToken, ProxyTokenError};
-pub use traffic::{HttpCounts, HttpTraffic, QueueCounts};
+pub use traffic::{HttpCounts, HttpTraffic, QueueCounts, RequestOutcomes};
 
 use crate::cluster::BackendId;
-use crate::config::{BackendProtocol, ListenerSpec, TlsVersion};
+use crate::config::{BackendProtocol, ListenerSpec, SiteListener, TlsVersion};
 use crate::prefix::Prefix;
 
 /// Everything that a proxy needs in order to serve.
@@ -37,6 +37,9 @@ pub struct ProxyConfig {
     /// The `http`, `https` and `tls` listeners as the operator wrote them. The destination in a connection's PROXY
     /// header selects the listener.
     pub listeners: Vec<ListenerSpec>,
+    /// The sites of these listeners.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<SiteListener>,
     /// The groups that these listeners and their rules use, by name.
     pub groups: BTreeMap<String, ProxyGroup>,
     /// The certificates that these listeners use, by name. A certificate that ACME has not issued yet is absent.
@@ -63,6 +66,9 @@ pub struct ProxyGroup {
     pub tls: bool,
     /// The group's `backend-ca`, a key of [`ProxyConfig::authorities`].
     pub ca: Option<String>,
+    /// Whether the backends' certificates are verified against the CAs of the proxy's machine.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub trusts_system_cas: bool,
     /// The group's `backend-server-name`.
     pub server_name: Option<String>,
     /// Whether the proxy sends the request's host as the TLS server name.

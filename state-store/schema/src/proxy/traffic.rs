@@ -19,6 +19,32 @@ pub struct HttpTraffic {
     /// The requests that have waited for a backend, by group.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub queues: BTreeMap<String, QueueCounts>,
+    /// The requests since a proxy's previous report, by `LISTENER/SITE` or `LISTENER/RULE`. Sums omit them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[cfg_attr(feature = "json-schema", schemars(skip))]
+    pub outcomes: BTreeMap<String, RequestOutcomes>,
+}
+
+/// What the clients of a site or a rule have got.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RequestOutcomes {
+    /// The number of requests and relayed connections.
+    pub all: u64,
+    /// The number of those that ended with a 5xx status.
+    pub errors: u64,
+    /// The number of those whose clients waited for a second or more, and then left without a response.
+    pub abandoned: u64,
+}
+
+impl RequestOutcomes {
+    /// Applies `operation` to each count and its counterpart in `other`.
+    pub fn combine(self, other: Self, operation: impl Fn(u64, u64) -> u64) -> Self {
+        RequestOutcomes {
+            all: operation(self.all, other.all),
+            errors: operation(self.errors, other.errors),
+            abandoned: operation(self.abandoned, other.abandoned),
+        }
+    }
 }
 
 /// The requests in the queue of one group.
@@ -59,8 +85,7 @@ impl HttpCounts {
         }
     }
 
-    /// Describes the server errors if there are at least five and they exceed 5% of the requests, which is the
-    /// threshold of the alert `HoldfastHttpErrors`.
+    /// Describes the server errors if there are at least five and they exceed 5% of the requests.
     pub fn errors(&self) -> Option<String> {
         let (failed, total, seconds) = (self.classes[4], self.total(), HttpTraffic::WINDOW_S);
         (failed >= 5 && failed > total / 20).then(|| {

@@ -33,7 +33,9 @@ pub fn parse(text: &str, stored: &mut Fixtures) {
 /// Renders `frames` as the text of a fixture file.
 pub fn format(frames: &Fixtures, earlier: &Fixtures) -> String {
     let (mut text, mut sources) = (String::new(), Sources::default());
-    earlier.iter().for_each(|(name, bytes)| sources.add(name, bytes));
+    for (name, bytes) in earlier.iter() {
+        sources.add(name, bytes);
+    }
     for (name, bytes) in frames {
         text += &format!("{name}:\n");
         let mut rest = &bytes[..];

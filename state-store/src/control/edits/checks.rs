@@ -61,11 +61,14 @@ fn excerpt(
     let is_adjusted = |backend: &&BackendSpec| changes.contains_key(&backend.name);
     let other = declared().find(|b| !is_adjusted(b) && b.weight > 0 && !b.draining);
     let backends = declared().filter(is_adjusted).chain(other).cloned().collect();
-    let users = cluster.spec.listeners.iter().filter(|l| l.groups().contains(&name));
+    let mut users = cluster.spec.listeners_of(name);
+    users.dedup_by_key(|listener| &listener.name);
+    let sites = cluster.spec.sites.iter().filter(|site| site.groups().any(|group| group == name));
     Ok(ClusterSpec {
         lip_pool: cluster.spec.lip_pool.clone(),
         lips_per_director: cluster.spec.lips_per_director,
-        listeners: users.cloned().collect(),
+        listeners: users.into_iter().cloned().collect(),
+        sites: sites.cloned().collect(),
         groups: vec![GroupSpec { backends, ..group.spec.without_backends() }],
         owners: Vec::new(),
         session_copies: Default::default(),

@@ -8,8 +8,8 @@ use holdfast_schema::cluster::{
     ClusterState, Refusal, RefusalCode, ServiceChange, ServiceName, ServiceSpec,
 };
 use holdfast_schema::config::{ListenerSpec, OwnerSpec};
-use holdfast_schema::format::Format;
 
+use crate::control::past;
 use crate::control::{lan, refuse};
 
 /// The maximum number of addresses to try in each prefix when searching for a free VIP. This suffices, because a
@@ -29,11 +29,10 @@ pub(super) fn allocate(
         return refuse(RefusalCode::Invalid, message, "create one service for each");
     }
     let mut reserved = lan::reserved(cluster);
-    reserved.extend(cluster.lips.keys().filter(|_| cluster.format >= Format::ELEVENTH));
+    reserved.extend(cluster.lips.keys().filter(|_| past::reserves_lips(cluster.format)));
     let allocator = Allocator { cluster, grant, name, change, reserved };
-    let place = |vip: IpAddr| match vip.is_unspecified() {
-        true => allocator.choose(vip.is_ipv4()),
-        false => allocator.check(vip),
+    let place = |vip: IpAddr| {
+        if vip.is_unspecified() { allocator.choose(vip.is_ipv4()) } else { allocator.check(vip) }
     };
     wanted.into_iter().map(place).collect()
 }

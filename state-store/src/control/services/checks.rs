@@ -22,6 +22,7 @@ const MAX_SERVICE_BYTES: usize = 1 << 20;
 /// A configuration that consists of one service and the LIPs of `base`.
 pub fn scope(base: &ClusterSpec, service: &ServiceSpec, vips: &[IpAddr]) -> ClusterSpec {
     ClusterSpec {
+        sites: Default::default(),
         lip_pool: base.lip_pool.clone(),
         lips_per_director: base.lips_per_director,
         listeners: service.listeners_at(vips).into(),
@@ -239,11 +240,10 @@ pub(in crate::control) fn check_configuration(
         }
         if let Some(problem) = problem {
             let message = format!("the configuration conflicts with service {name}: {problem}");
-            let hint = match service.deleted {
-                true => "nothing was changed; the service is deleted, so wait until it has drained",
-                false => {
-                    "nothing was changed; correct the configuration, or delete the service first"
-                }
+            let hint = if service.deleted {
+                "nothing was changed; the service is deleted, so wait until it has drained"
+            } else {
+                "nothing was changed; correct the configuration, or delete the service first"
             };
             return refuse(RefusalCode::Invalid, message, hint);
         }

@@ -87,8 +87,12 @@ fn put(
 fn store(cluster: &mut ClusterState, name: &ServiceName, mut service: Service) {
     let (mut listeners, mut groups) = service.spec.running(name, &service.vips);
     if service.deleted {
-        listeners.iter_mut().for_each(|listener| listener.options.no_backend = NoBackend::Reject);
-        groups.iter_mut().for_each(|group| group.backends.clear());
+        for listener in listeners.iter_mut() {
+            listener.options.no_backend = NoBackend::Reject;
+        }
+        for group in groups.iter_mut() {
+            group.backends.clear();
+        }
     }
     let deadline_ms =
         cluster.spec.owner(&name.owner).unwrap_or(&OwnerSpec::default()).drain_deadline_ms;
@@ -145,7 +149,9 @@ fn discard_deleted(
     let found =
         cluster.services.all.iter().filter(|(name, s)| s.deleted && selects(cluster, name, s));
     let found: Vec<ServiceName> = found.map(|(name, _)| name.clone()).collect();
-    found.iter().for_each(|name| discard(cluster, name));
+    for name in found.iter() {
+        discard(cluster, name);
+    }
 }
 
 fn discard(cluster: &mut ClusterState, name: &ServiceName) {

@@ -189,7 +189,7 @@ fn refusal_of_small_lip_pool_states_required_size() {
     assert_eq!(
         invalid(|s| s.lip_pool = pool("10.99.0.0/30")),
         "the LIP pool is too small: 3 directors x 2 LIPs = 6, but it has 4 addresses, 0 of them in \
-         quarantine"
+         quarantine; enlarge it, or lower `lips-per-director`"
     );
     let mut cluster = Cluster::of(2);
     cluster.configure(ClusterSpec { lip_pool: pool("10.99.0.0/30"), ..spec() }).unwrap();

@@ -168,7 +168,9 @@ fn edit_is_refused_after_its_item_changed() {
     ] {
         let mut cluster = configured();
         let command = cluster.checked(checked.clone());
-        overtaking.into_iter().for_each(|edit| cluster.lead(cluster.checked(edit)).unwrap());
+        for edit in overtaking {
+            cluster.lead(cluster.checked(edit)).unwrap();
+        }
         assert_eq!(cluster.lead(command), Err(RefusalCode::RevisionConflict), "{checked:?}");
     }
 }

@@ -18,9 +18,10 @@ fn count_down(serial: u64, remaining_ms: u32) -> ControlCommand {
 }
 
 pub(super) fn draw(rng: &mut SplitMix64, cluster: &ClusterState) -> ControlCommand {
-    match rng.once_in(2) {
-        true => choose(cluster.extensions.choices.version + rng.below(2)),
-        false => count_down(cluster.extensions.drains.last_serial, rng.below(40_000) as u32),
+    if rng.once_in(2) {
+        choose(cluster.extensions.choices.version + rng.below(2))
+    } else {
+        count_down(cluster.extensions.drains.last_serial, rng.below(40_000) as u32)
     }
 }
 

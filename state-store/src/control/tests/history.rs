@@ -368,16 +368,15 @@ fn commands_have_same_effect_in_every_release() {
             let command = draw(name, &mut rng, &record.cluster);
             // Some request IDs are repeated, possibly with a different command.
             let request = RequestId(n as u128 - u128::from(rng.once_in(20) && n > 0));
-            let entry = match rng.once_in(40) {
-                true => ControlEntry::Reform {
+            let entry = if rng.once_in(40) {
+                ControlEntry::Reform {
                     shard: rng.below(6) as u16,
                     old_generation: rng.below(4) as u32 + 1,
                     voter: director(&mut rng, &record.cluster),
-                },
-                false => {
-                    let incarnation = rng.below(n as u64 / 8 + 3);
-                    ControlEntry::Command(Box::new(Proposal { request, command, incarnation }))
                 }
+            } else {
+                let incarnation = rng.below(n as u64 / 8 + 3);
+                ControlEntry::Command(Box::new(Proposal { request, command, incarnation }))
             };
             let applied = history.apply(&mut record, &entry);
             if matches!(applied.outcome, ControlOutcome::Done { .. }) {

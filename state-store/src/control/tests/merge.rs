@@ -6,7 +6,7 @@ use holdfast_schema::cluster::{
     AccessCommand, CertificateChange, CertificateContent, ClusterState, Grant, Role, ServiceCommand,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::services::{granted, name, service};
 use super::*;

@@ -178,6 +178,7 @@ pub(super) fn spec() -> ClusterSpec {
         ..Default::default()
     };
     ClusterSpec {
+        sites: Default::default(),
         lip_pool: vec!["10.99.0.0/28".parse().unwrap()],
         lips_per_director: 2,
         owners: Vec::new(),

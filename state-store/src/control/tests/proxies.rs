@@ -144,7 +144,6 @@ fn upgraded_cluster_requires_header_mac_only_on_command() {
     let key = cluster.record.cluster.required_header_key();
     assert!(key.is_some(), "a new cluster requires the MAC from the start");
     cluster.record.cluster.format = Format::TENTH;
-    assert_eq!(cluster.record.cluster.required_header_key(), None);
 
     let (version, next_director) =
         (cluster.record.cluster.discovery.version, cluster.record.cluster.next.director);

@@ -91,11 +91,11 @@ async fn datagrams_follow_a_detour() {
     for (node, other) in [(&a, &b), (&b, &a)] {
         let other = PeerInfo { address: unread.local_addr().unwrap(), ..other.info.clone() };
         node.network.set_members(&[other, relay.info.clone()]);
-        node.network.allow_relays();
     }
     relay.network.set_members(&[a.info.clone(), b.info.clone()]);
-    relay.network.allow_relays();
-    [&a, &b, &relay].iter().for_each(|node| node.network.start_readers(1).unwrap());
+    for node in [&a, &b, &relay].iter() {
+        node.network.start_readers(1).unwrap();
+    }
     exchange(&a, &b).await;
     assert!(relay.recorder.datagrams.lock().is_empty());
 }

@@ -153,7 +153,9 @@ async fn directly_handled_message_does_not_overtake_queued_messages() {
     let (_ca, nodes) = connected(2).await;
     // The handler accepts the even messages directly, and declines the odd messages.
     let sent: Vec<Bytes> = (0..200u8).map(|n| vec![n; 20 + usize::from(n % 2)].into()).collect();
-    sent.iter().for_each(|m| nodes[0].network.send(id(2), TrafficClass::Control, m.clone()));
+    for m in sent.iter() {
+        nodes[0].network.send(id(2), TrafficClass::Control, m.clone());
+    }
     let recorder = &nodes[1].recorder;
     wait_until("200 messages", || recorder.messages.lock().len() == sent.len()).await;
     let received: Vec<Bytes> = recorder.messages.lock().iter().map(|(.., m)| m.clone()).collect();

@@ -39,7 +39,9 @@ async fn one_suggested_address_connects_directors_that_both_moved() {
     let former = [(); 2].map(|()| std::net::UdpSocket::bind(LOOPBACK).unwrap());
     let stale =
         |n: usize| PeerInfo { address: former[n].local_addr().unwrap(), ..nodes[n].info.clone() };
-    nodes.iter().for_each(|node| node.network.set_members(&[stale(0), stale(1)]));
+    for node in nodes.iter() {
+        node.network.set_members(&[stale(0), stale(1)]);
+    }
     nodes[0].network.suggest_address(id(2), nodes[1].info.address);
     all_connected(&[&nodes[0], &nodes[1]]).await;
 }
@@ -153,7 +155,9 @@ async fn director_is_declared_down_after_stop_and_up_after_restart() {
     let mut down = third.info.clone();
     down.down = true;
     let members = [first.info.clone(), second.info.clone(), down.clone()];
-    [&first, &second].iter().for_each(|node| node.network.set_members(&members));
+    for node in [&first, &second].iter() {
+        node.network.set_members(&members);
+    }
     assert_eq!(first.network.evaluate_liveness(), []);
 
     let restarted = Node::start_with(identity(), address, Recorder::new(), |_| {});

@@ -254,7 +254,9 @@ impl Node {
 /// Gives every node a member list that contains all nodes.
 fn introduce(nodes: &[&Node]) {
     let infos: Vec<PeerInfo> = nodes.iter().map(|node| node.info.clone()).collect();
-    nodes.iter().for_each(|node| node.network.set_members(&infos));
+    for node in nodes.iter() {
+        node.network.set_members(&infos);
+    }
 }
 
 /// Starts `count` nodes, numbered from 1, and waits until they are connected.

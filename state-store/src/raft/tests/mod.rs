@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Entry, HardState, Message, MessageType};
-use rand::Rng;
+use rand::RngExt;
 
 use super::disk::Job;
 use super::log::Log;
@@ -141,11 +141,15 @@ fn crash_loses_no_acknowledged_entry_or_vote() {
         // Successive rounds crash the leader, then a follower, then all replicas.
         roles.rotate_left(round % 3);
         let (victims, others) = roles.split_at(if round % 3 == 2 { 3 } else { 1 });
-        victims.iter().for_each(|at| world.stall(*at, true));
+        for at in victims.iter() {
+            world.stall(*at, true);
+        }
         world.propose(50);
         world.run_ms(10);
         world.until_applied(others);
-        victims.iter().for_each(|at| world.restart(*at));
+        for at in victims.iter() {
+            world.restart(*at);
+        }
         world.assert_progresses();
     }
     let checkpoints = world.config.metrics.checkpoints.load(Ordering::Relaxed);
@@ -296,7 +300,9 @@ fn replicas_agree_under_random_faults() {
             }
             let [entries, ms] = [20, 100].map(|limit| world.random.random_range(0..limit));
             let leaders: Vec<usize> = (0..5).filter(|at| world.progress(*at).is_leader).collect();
-            leaders.into_iter().for_each(|at| world.propose_at(at, entries));
+            for at in leaders {
+                world.propose_at(at, entries);
+            }
             world.run_ms(ms);
         }
         (0..5).for_each(|at| world.stall(at, false));

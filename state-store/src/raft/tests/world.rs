@@ -11,7 +11,7 @@ use bytes::Bytes;
 use holdfast_schema::cluster::DirectorId;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::oneshot;
 
 use super::machine::{Applied, MemoryMachine, SLOW_MS, member};
@@ -188,9 +188,10 @@ impl World {
         let director = &mut self.directors[at];
         director.boot_count += 1;
         director.driver = None;
-        match machine {
-            true => director.disk.crash_machine(left),
-            false => director.disk.crash_process(),
+        if machine {
+            director.disk.crash_machine(left)
+        } else {
+            director.disk.crash_process()
         }
         if new_replica {
             director.replica = self.next_replica;
@@ -354,7 +355,9 @@ impl World {
                 let input = message(from, &bytes).unwrap().unwrap().sessions.unwrap();
                 match &input {
                     Input::Raft(_, batch) => {
-                        batch.iter().for_each(|m| self.observer.check(m, self.now + busy))
+                        for m in batch.iter() {
+                            self.observer.check(m, self.now + busy);
+                        }
                     }
                     _ => self.forwarded += 1,
                 }

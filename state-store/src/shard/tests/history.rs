@@ -120,11 +120,15 @@ fn log_entries_have_the_same_effect_in_every_release() {
         let elapsed_ms = rng.pick(&[0, 0, 7, 900, 4_000]);
         let applied = shard.apply(&entry(elapsed_ms, changes), Some(&sink)).unwrap();
         sum.add(format!("{} {}", applied.changes, applied.full).as_bytes());
-        std::mem::take(&mut *sink.0.lock().unwrap()).iter().for_each(|t| sum.add(t.as_bytes()));
+        for t in std::mem::take(&mut *sink.0.lock().unwrap()).iter() {
+            sum.add(t.as_bytes());
+        }
     }
     let mut image = shard.image();
     image.sort();
-    image.iter().for_each(|(key, value)| sum.add(&[&key[..], value].concat()));
+    for (key, value) in image.iter() {
+        sum.add(&[&key[..], value].concat());
+    }
     sum.add(format!("{MAX_SESSIONS} {}", shard.clock_ms()).as_bytes());
     compare(1, "sessions", &sum);
 }

@@ -594,7 +594,7 @@ proptest! {
         twice.apply(&entry(0, vec![change.clone(), change]), None).unwrap();
         let neutral = |shard: &Shard| {
             let mut all = shard.records();
-            all.iter_mut().for_each(|r| r.generation = 0);
+            for r in all.iter_mut() { r.generation = 0; }
             all.sort_by_key(|r| r.key);
             all
         };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::cluster::DirectorId;
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::oneshot;
 
 use super::Input;

@@ -22,6 +22,9 @@ const DISTANT_REPLIES: u32 = 100;
 /// How long a refusal lasts.
 const REFUSAL_US: u64 = 1_000_000;
 
+/// How long a refusal is reported. A peer that still leaves commits unanswered has refused again by then.
+const REFUSAL_REPORT_US: u64 = 2 * REFUSAL_US + SILENCE_US;
+
 #[derive(Default)]
 pub(super) struct Peer {
     probed_us: Option<u64>,
@@ -34,15 +37,26 @@ pub(super) struct Peer {
     pub(super) is_near: bool,
     slow_replies: u32,
     accepts: bool,
-    refuses_until_us: u64,
+    refused_us: Option<u64>,
+    /// Whether the peer's heartbeats on the LAN have ceased.
+    pub(super) is_suspect: bool,
+    /// Whether the peer has the sessions that opened before it last became reachable.
+    pub(super) has_copies: bool,
+    pub(super) incarnation: u64,
 }
 
 impl Peer {
     /// Returns whether a probe must be sent now.
     pub(super) fn tick(&mut self, now_us: u64) -> bool {
-        let limit_us = (3 * self.round_trip_us.unwrap_or(0)).clamp(SILENCE_US, 2 * SILENCE_US);
-        if self.unanswered >= SILENCE_PROBES && now_us >= self.unanswered_since_us + limit_us {
+        let round_trips_us = 3 * self.round_trip_us.unwrap_or(0);
+        let (probes, limit_us) = if self.is_suspect {
+            (1, round_trips_us + RETRY_US)
+        } else {
+            (SILENCE_PROBES, round_trips_us.clamp(SILENCE_US, 2 * SILENCE_US))
+        };
+        if self.unanswered >= probes && now_us >= self.unanswered_since_us + limit_us {
             self.silent_since_us.get_or_insert(now_us);
+            self.has_copies = false;
         }
         let interval_us = if self.is_retrying() { RETRY_US } else { PROBE_INTERVAL_US };
         if self.probed_us.is_some_and(|at| now_us < at + interval_us) {
@@ -66,11 +80,15 @@ impl Peer {
     }
 
     pub(super) fn on_refusal(&mut self, now_us: u64) {
-        self.refuses_until_us = now_us + REFUSAL_US;
+        self.refused_us = Some(now_us);
+    }
+
+    pub(super) fn has_just_refused(&self, now_us: u64) -> bool {
+        self.refused_us.is_some_and(|at_us| now_us < at_us + REFUSAL_REPORT_US)
     }
 
     pub(super) fn is_retrying(&self) -> bool {
-        self.unanswered > 1 && self.responds()
+        (self.unanswered > 1 || self.is_suspect) && self.responds()
     }
 
     pub(super) fn responds(&self) -> bool {
@@ -84,6 +102,8 @@ impl Peer {
     }
 
     pub(super) fn is_usable(&self, now_us: u64) -> bool {
-        self.responds() && self.accepts && now_us >= self.refuses_until_us
+        self.responds()
+            && self.accepts
+            && self.refused_us.is_none_or(|at_us| now_us >= at_us + REFUSAL_US)
     }
 }

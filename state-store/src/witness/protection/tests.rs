@@ -18,13 +18,13 @@ impl Bench {
     /// Each letter is the failure domain of one director.
     fn new(domains: &str, voters: &[u32], second_copy: SecondCopy) -> Bench {
         let mut cluster = Cluster::of(domains.len() as u8).record.cluster;
-        cluster.format = Format::ELEVENTH;
         cluster.placement.domains =
             (1..).map(DirectorId).zip(domains.chars().map(String::from)).collect();
         let mut protector = Protector::new(DirectorId(1));
         protector.set_membership(&cluster);
         let voters = voters.iter().copied().map(DirectorId).collect();
-        let surroundings = Surroundings { second_copy, voters, convergence_ms: 500 };
+        let surroundings =
+            Surroundings { second_copy, voters, convergence_ms: 500, ..Surroundings::default() };
         Bench { protector, surroundings, now_ms: 0, replies: Vec::new() }
     }
 
@@ -86,9 +86,9 @@ fn isolated_director_pauses_before_it_serves_unprotected() {
         "{changes:?}"
     );
     assert_eq!(bench.state(), (Coverage::Nothing, Some(Shortfall::Silent), true));
-    assert_eq!(bench.modes(900, &[NEAR, NEAR]), []);
-    assert_eq!(bench.state(), (Coverage::Nothing, Some(Shortfall::Recovering), true));
-    assert_eq!(bench.modes(300, &[NEAR, NEAR]), [Mode::Commit]);
+    assert_eq!(bench.modes(100, &[NEAR, NEAR]), [Mode::Commit]);
+    assert_eq!(bench.state(), (Coverage::Domain, None, true));
+    assert_eq!(bench.modes(1_100, &[NEAR, NEAR]), []);
     assert_eq!(bench.state(), (Coverage::Domain, None, false));
 }
 
@@ -111,43 +111,50 @@ fn isolated_rack_pauses_before_it_uses_its_own_directors() {
 }
 
 #[test]
-fn flapping_or_slow_partner_causes_one_pause() {
+fn flapping_partner_causes_one_isolation_and_protects_whenever_it_is_up() {
     for (failure, up_ms) in [(None, 500), (None, 5_000), (Some(450), 2_000)] {
         let mut bench = Bench::steady("ab", &[2]);
-        let flap = |_| [bench.modes(1_000, &[failure]), bench.modes(up_ms, &[NEAR])].concat();
-        assert_eq!(Vec::from_iter((0..10).flat_map(flap)), [Mode::Pause, Mode::Forward]);
-        assert_eq!(bench.modes(8_000, &[NEAR]), [Mode::Commit]);
+        assert_eq!(bench.modes(1_000, &[failure]), [Mode::Pause, Mode::Forward]);
+        for _ in 0..10 {
+            assert_eq!(bench.modes(up_ms, &[NEAR]), [Mode::Commit]);
+            assert_eq!(bench.state(), (Coverage::Domain, None, true));
+            assert_eq!(bench.modes(1_000, &[failure]), [Mode::Forward]);
+        }
+        bench.run(8_000, &[NEAR]);
+        assert_eq!(bench.state(), (Coverage::Domain, None, false));
     }
 }
 
 #[test]
-fn flapping_domain_does_not_block_the_neighbour() {
-    let mut bench = Bench::steady("aab", &[1]);
-    assert_eq!(bench.modes(1_000, &[None, None]), [Mode::Forward]);
-    let flap = |_| [bench.modes(2_000, &[NEAR, NEAR]), bench.modes(1_000, &[NEAR, None])].concat();
-    assert_eq!(Vec::from_iter((0..5).flat_map(flap)), [Mode::Commit]);
-    assert_eq!(bench.state(), (Coverage::Director, Some(Shortfall::Silent), false));
-}
-
-#[test]
-fn domain_on_probation_is_not_waited_for() {
+fn returning_domain_is_waited_for_at_once() {
     let mut bench = Bench::steady("aabb", &[1]);
     bench.run(1_000, &[NEAR, None, None]);
-    bench.run(2_000, &[NEAR; 3]);
-    assert_eq!((bench.witnesses(), bench.state().1), (vec![2], Some(Shortfall::Recovering)));
-    bench.run(6_000, &[NEAR; 3]);
+    assert_eq!((bench.witnesses(), bench.state().1), (vec![2], Some(Shortfall::Silent)));
+    bench.run(100, &[NEAR; 3]);
     assert_eq!((bench.witnesses(), bench.state().1), (vec![3, 4], None));
 }
 
 #[test]
-fn repeated_refusals_prolong_the_probation() {
-    let mut bench = Bench::steady("ab", &[2]);
-    for probation_ms in [8_000, 32_000, 64_000] {
-        bench.protector.on_refusal(bench.now_ms * 1_000, DirectorId(2));
-        assert_eq!(bench.modes(1, &[NEAR]), [Mode::Forward]);
-        assert_eq!(bench.state(), (Coverage::Nothing, Some(Shortfall::Refused), false));
-        assert_eq!(bench.run(probation_ms, &[NEAR]), [(Mode::Commit, probation_ms - 1)]);
-    }
+fn returning_partner_protects_old_sessions_only_after_its_confirmation() {
+    let mut bench = Bench::steady("ab", &[1]);
+    bench.surroundings.unconfirmed = vec![DirectorId(2)];
+    bench.run(1_000, &[NEAR]);
+    assert_eq!(bench.state().1, None, "a change of the membership takes no copies away");
+    bench.run(1_000, &[None]);
+    assert_eq!(bench.modes(10_000, &[NEAR]), [Mode::Commit]);
+    assert_eq!(bench.state(), (Coverage::Domain, Some(Shortfall::Copying), false));
+    bench.surroundings.unconfirmed.clear();
+    bench.run(1, &[NEAR]);
+    assert_eq!(bench.state().1, None);
+}
+
+#[test]
+fn partner_without_heartbeats_is_given_up_after_one_probe() {
+    let mut bench = Bench::steady("ab", &[1]);
+    bench.surroundings.suspects = vec![DirectorId(2)];
+    assert_eq!(bench.modes(1_000, &[NEAR]), []);
+    let changes = bench.run(1_000, &[None]);
+    assert!(matches!(changes[..], [(Mode::Forward, ..60)]), "{changes:?}");
 }
 
 #[test]
@@ -160,11 +167,10 @@ fn own_pause_is_not_taken_for_silence() {
 
 #[test]
 fn setting_selects_the_witnesses_of_distant_sites() {
-    let distance = Some(Shortfall::Distance);
     for (setting, neighbour, witnesses, coverage, shortfall) in [
-        (SecondCopy::Auto, NEAR, &[2][..], Coverage::Director, distance),
-        (SecondCopy::Auto, None, &[], Coverage::Nothing, distance),
-        (SecondCopy::Nearest, NEAR, &[2], Coverage::Director, distance),
+        (SecondCopy::Auto, NEAR, &[3][..], Coverage::Domain, None),
+        (SecondCopy::Auto, None, &[3], Coverage::Domain, None),
+        (SecondCopy::Nearest, NEAR, &[2], Coverage::Director, Some(Shortfall::NoWait)),
         (SecondCopy::Nearest, None, &[3], Coverage::Domain, None),
         (SecondCopy::OtherDomain, NEAR, &[3], Coverage::Domain, None),
         (SecondCopy::NoWait, NEAR, &[], Coverage::Nothing, Some(Shortfall::NoWait)),
@@ -177,29 +183,11 @@ fn setting_selects_the_witnesses_of_distant_sites() {
 }
 
 #[test]
-fn failure_of_the_near_director_is_not_reported_as_distance() {
-    let mut bench = Bench::new("aab", &[1, 2, 3], SecondCopy::Auto);
-    bench.run(1_000, &[NEAR, FAR]);
-    bench.run(1_000, &[None, FAR]);
-    assert_eq!(bench.state(), (Coverage::Nothing, Some(Shortfall::Silent), false));
-}
-
-#[test]
 fn pause_ends_when_the_peers_return() {
     let mut bench = Bench::steady("abc", &[1, 2, 3]);
     bench.surroundings.convergence_ms = 5_000;
     assert_eq!(bench.modes(500, &[None, None]), [Mode::Pause]);
-    assert_eq!(bench.modes(200, &[NEAR, NEAR]), [Mode::Forward]);
-}
-
-#[test]
-fn orderly_restarts_need_no_probation() {
-    let mut bench = Bench::steady("ab", &[1]);
-    for _ in 0..3 {
-        bench.protector.on_stop(bench.now_ms * 1_000, DirectorId(2));
-        bench.run(2_000, &[None]);
-        assert_eq!(bench.modes(1_200, &[NEAR]), [Mode::Commit]);
-    }
+    assert_eq!(bench.modes(200, &[NEAR, NEAR]), [Mode::Commit]);
 }
 
 #[test]
@@ -208,6 +196,8 @@ fn full_partner_is_reported_steadily() {
     for _ in 0..3 {
         bench.protector.on_refusal(bench.now_ms * 1_000, DirectorId(2));
         bench.run(2_000, &[NEAR]);
-        assert_eq!(bench.state().1, Some(Shortfall::Refused));
+        assert_eq!(bench.state(), (Coverage::Domain, Some(Shortfall::Refused), false));
     }
+    bench.run(1_000, &[NEAR]);
+    assert_eq!(bench.state().1, None);
 }

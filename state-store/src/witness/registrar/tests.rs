@@ -6,7 +6,6 @@ use std::collections::HashMap;
 
 use holdfast_schema::cluster::ControlCommand;
 use holdfast_schema::flow::{Addr, FlowKey};
-use holdfast_schema::format::Format;
 use holdfast_schema::session::{DirectionState, SessionFlags};
 use proptest::prelude::*;
 
@@ -464,19 +463,21 @@ fn batch_keeps_last_record_of_each_session() {
 #[test]
 fn compact_registrations_need_fewer_bytes() {
     // The bytes that one witness receives for a connection, including the batches' headers.
-    let bytes = |format, sessions: u16, steps_per_batch| {
+    let bytes = |encode: fn(Register) -> Vec<u8>, sessions: u16, steps_per_batch| {
         let (mut registrar, mut total) = (registrar(&cluster(2), 1_000), 0);
         for (batch, steps) in (1..).zip([0, 1, 2, 3].chunks(steps_per_batch)) {
             for records in (0..sessions).map(connection) {
-                steps.iter().for_each(|&step: &usize| registrar.on_opened(0, &records[step]));
+                for &step in steps.iter() {
+                    registrar.on_opened(0, &records[step]);
+                }
             }
-            total += registrar.tick(batch * INTERVAL_MS).remove(0).1.into_frame(format).len();
+            total += encode(registrar.tick(batch * INTERVAL_MS).remove(0).1).len();
         }
         total / usize::from(sessions)
     };
     for (sessions, steps_per_batch, percent) in [(1, 1, 65), (20, 1, 30), (20, 4, 8)] {
-        let (before, after) =
-            (bytes(Format(8), sessions, 1), bytes(Format::NINTH, sessions, steps_per_batch));
+        let before = bytes(|batch| crate::codec::encode(&batch), sessions, 1);
+        let after = bytes(Register::into_frame, sessions, steps_per_batch);
         println!(
             "{sessions} sessions with {steps_per_batch} steps in a batch: {before} -> {after} bytes"
         );

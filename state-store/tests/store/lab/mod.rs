@@ -283,7 +283,9 @@ impl Lab {
                 let missing: Vec<u16> =
                     numbers.clone().filter(|n| !known.contains_key(&key(*n))).collect();
                 drop(known);
-                missing.into_iter().for_each(|n| self.create(at, n));
+                for n in missing {
+                    self.create(at, n);
+                }
             }
             self.nodes.iter().all(|n| n.sessions() == total)
         })

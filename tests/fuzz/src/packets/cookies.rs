@@ -156,11 +156,10 @@ impl Connection {
     fn transfer(&mut self) {
         for to_backend in [false, true] {
             let flow = self.run.flows[0];
-            let (flow_bits, first, ack) = match to_backend {
-                true => (0, flow.received, flow.next[1]),
-                false => {
-                    (Spec::BACKEND, flow.next[1].wrapping_add(flow.cookie_delta), flow.next[0])
-                }
+            let (flow_bits, first, ack) = if to_backend {
+                (0, flow.received, flow.next[1])
+            } else {
+                (Spec::BACKEND, flow.next[1].wrapping_add(flow.cookie_delta), flow.next[0])
             };
             let mut data = Vec::new();
             for segment in self.send(Spec { flow_bits, len: self.len, ..Spec::default() }) {

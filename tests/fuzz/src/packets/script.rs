@@ -333,15 +333,12 @@ fn invented_record(queried: &FlowKey) -> SessionRecord {
     let backend = (BACKENDS[0], BACKEND_PORT).into();
     let bucket = queried.src_port & 0x3f;
     let to_lip = queried.dst == FOREIGN_LIP.into();
-    let (key, reply) = match to_lip {
-        true => {
-            let client = ([198, 51, 100, 1], queried.dst_port).into();
-            (FlowKey::new(queried.protocol, client, ([203, 0, 113, 10], 80).into()), *queried)
-        }
-        false => {
-            let local = (FOREIGN_LIP, 1024 + bucket).into();
-            (*queried, FlowKey::new(queried.protocol, backend, local))
-        }
+    let (key, reply) = if to_lip {
+        let client = ([198, 51, 100, 1], queried.dst_port).into();
+        (FlowKey::new(queried.protocol, client, ([203, 0, 113, 10], 80).into()), *queried)
+    } else {
+        let local = (FOREIGN_LIP, 1024 + bucket).into();
+        (*queried, FlowKey::new(queried.protocol, backend, local))
     };
     let seen = DirectionState { age_ms: 5, seq: 1, ack: 1 };
     SessionRecord {

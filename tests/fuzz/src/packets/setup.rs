@@ -60,24 +60,27 @@ impl Setup {
 
     pub fn client(&self, second: bool) -> SocketAddr {
         let port = 41_000 + u16::from(second);
-        match self.client_v6 {
-            true => ([0x2001, 0xdb8, 0x51, 0, 0, 0, 0, 7], port).into(),
-            false => (CLIENT, port).into(),
+        if self.client_v6 {
+            ([0x2001, 0xdb8, 0x51, 0, 0, 0, 0, 7], port).into()
+        } else {
+            (CLIENT, port).into()
         }
     }
 
     pub fn vip(&self) -> SocketAddr {
         let port = if self.mode.is_direct() { BACKEND_PORT } else { 80 };
-        match self.client_v6 {
-            true => ([0x2001, 0xdb8, 0x113, 0, 0, 0, 0, 0x20], port).into(),
-            false => ([203, 0, 113, 20], port).into(),
+        if self.client_v6 {
+            ([0x2001, 0xdb8, 0x113, 0, 0, 0, 0, 0x20], port).into()
+        } else {
+            ([203, 0, 113, 20], port).into()
         }
     }
 
     pub fn backend(&self) -> SocketAddr {
-        match self.backend_v6 {
-            true => ([0x2001, 0xdb8, 1, 0, 0, 0, 0, 1], BACKEND_PORT).into(),
-            false => (BACKENDS[0], BACKEND_PORT).into(),
+        if self.backend_v6 {
+            ([0x2001, 0xdb8, 1, 0, 0, 0, 0, 1], BACKEND_PORT).into()
+        } else {
+            (BACKENDS[0], BACKEND_PORT).into()
         }
     }
 

@@ -59,9 +59,12 @@ impl Process {
             |sent| out.sent.push(sent),
             |to, datagram| match datagram {
                 Datagram::Commits(origin, commits) if self.without == Some(Without::Commits) => {
-                    let verdicts = commits.iter().map(|commit| match commit.is_update {
-                        true => (commit.ticket, CommitVerdict::Updated(false)),
-                        false => (commit.ticket, CommitVerdict::Stored),
+                    let verdicts = commits.iter().map(|commit| {
+                        if commit.is_update {
+                            (commit.ticket, CommitVerdict::Updated(false))
+                        } else {
+                            (commit.ticket, CommitVerdict::Stored)
+                        }
                     });
                     self.table.deliver(origin, verdicts.collect());
                 }

@@ -12,7 +12,6 @@ use holdfast_node_traffic::syn_cookies::ledger::{Ledger, LedgerCopy};
 use holdfast_node_traffic::syn_cookies::rotation::{OwnKeys, Rotation};
 use holdfast_schema::cluster::{DirectorId, ListenerId};
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::format::Format;
 
 use super::queries::At;
 use super::{Effects, Process};
@@ -74,9 +73,9 @@ fn recent(
 }
 
 impl Process {
-    /// The cookie clock to send in this director's summary. `None` if the director runs an older release.
-    pub fn cookie_clock(&self, now_ms: u64) -> Option<CookieClock> {
-        (self.max_format >= Format::NINTH).then(|| self.cookies.rotation.clock(now_ms))
+    /// The cookie clock to send in this director's summary.
+    pub fn cookie_clock(&self, now_ms: u64) -> CookieClock {
+        self.cookies.rotation.clock(now_ms)
     }
 
     /// Merges the cookie clock from a peer's new summary. If the new summary differs from the stored summary,
@@ -128,10 +127,13 @@ impl Process {
         let secret = || Some(self.cluster.bucket_key.0.to_vec());
         // While a query is unresolved, check on every call whether arbiters (the directors that vote on cookies) are
         // missing. The real daemon also detects that immediately.
-        if (is_due || self.resolver.unresolved() > 0) && self.cluster.format >= Format::NINTH {
-            let has_all_claims = |id| match id == self.me {
-                true => !self.cookies.ledger.lacks_claims(),
-                false => recent(&self.summaries, id, now_ms).is_some_and(|s| !s.lacks_claims),
+        if is_due || self.resolver.unresolved() > 0 {
+            let has_all_claims = |id| {
+                if id == self.me {
+                    !self.cookies.ledger.lacks_claims()
+                } else {
+                    recent(&self.summaries, id, now_ms).is_some_and(|s| !s.lacks_claims)
+                }
             };
             let peers = At(self, now_ms).peers();
             let state = (now_ms, lacks_arbiters(&self.cluster, (self.me, &peers), has_all_claims));
@@ -146,9 +148,7 @@ impl Process {
             return;
         }
         self.cookies.review_due_ms = (now_ms + 1).next_multiple_of(REVIEW_INTERVAL_MS);
-        if self.cluster.format >= Format::NINTH
-            && let Some(keys) = self.cookies.rotation.keys(now_ms, secret)
-        {
+        if let Some(keys) = self.cookies.rotation.keys(now_ms, secret) {
             self.table.cookie_keys.set(&keys);
         }
         self.tables.listeners().iter().for_each(|listener| listener.flood.review(now_ms));
@@ -176,10 +176,9 @@ impl Process {
         (id, cookie, purpose): CookieClaim,
         out: &mut Effects,
     ) {
-        let claimant = (self.cluster.format >= Format::TENTH).then_some(((from, id), purpose));
         let vote = match self.without {
             Some(Without::CookieClaims) => Vote::First,
-            _ => self.cookies.ledger.claim(cookie, claimant, now_us / 1_000),
+            _ => self.cookies.ledger.claim(cookie, (from, id), purpose, now_us / 1_000),
         };
         if from != self.me {
             return out.messages.push((from, Message::Vote(id, cookie, vote)));

@@ -8,7 +8,6 @@ use holdfast_node_routing::announce::machine::Stage;
 use holdfast_node_routing::announce::view;
 use holdfast_node_traffic::lan::view::View;
 use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
-use holdfast_schema::format::Format;
 use holdfast_state_store::control::format::readable_by_all;
 
 use super::{Effects, Process};
@@ -32,14 +31,13 @@ impl Process {
     pub(super) fn send_heartbeats(&mut self, now_us: u64, out: &mut Effects) {
         let now_ms = now_us / 1_000;
         let others = || self.cluster.members.keys().copied().filter(|id| *id != self.me);
-        // Releases before format 9 lack quiescence.
-        self.store.send_heartbeats(now_us, self.max_format >= Format::NINTH, &mut out.messages);
+        self.store.send_heartbeats(now_us, &mut out.messages);
         if now_us >= self.due.summary_us {
             self.due.summary_us = now_us + SUMMARY_INTERVAL_US;
             let (revision, hash) = (self.tables.revision, self.tables.hash);
             let summary = self.announcer.summary(self.incarnation, revision, hash);
             let defending_listeners = self.tables.defending_listeners();
-            let cookie_clock = self.cookie_clock(now_ms);
+            let cookie_clock = Some(self.cookie_clock(now_ms));
             let summary = Arc::new(Summary {
                 reads: self.max_format,
                 cookie_clock,
@@ -63,7 +61,7 @@ impl Process {
                 }
             }
         }
-        if now_us >= self.due.format_us && self.max_format > Format::FIRST {
+        if now_us >= self.due.format_us {
             self.due.format_us = now_us + FORMAT_CHECK_INTERVAL_US;
             self.raise_format(now_us);
         }
@@ -84,7 +82,7 @@ impl Process {
         });
         format_upgrade.observe(now_ms, readable);
         if self.store.leads_control()
-            && let Some(to) = self.format_upgrade.due(&self.cluster)
+            && let Some(to) = self.format_upgrade.due()
         {
             let next_director = self.cluster.next.director;
             self.store.submit_command(now_us, ControlCommand::RaiseFormat { to, next_director });
@@ -117,13 +115,13 @@ impl Process {
             cluster: &self.cluster,
             quorum: self.store.has_quorum(),
             majority: self.store.has_majority(&self.cluster),
-            is_isolated: self.young.state().protection().is_isolated,
+            is_isolated: self.yields_traffic && self.protection().is_isolated,
             caught_up: self.store.caught_up(),
             local_reasons,
             prepared,
             votes: self.store.votes(),
             counters: &counters,
-            unreplicated: self.table.unreplicated(),
+            unreplicated: self.table.flush().unreplicated(),
             summaries: &summaries,
         });
         self.preparation.follow(outputs.prepare, now_ms);

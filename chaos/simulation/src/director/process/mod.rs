@@ -133,6 +133,8 @@ pub struct StartParams {
     pub max_copies: u32,
     /// The value of `second-copy`.
     pub second_copy: SecondCopy,
+    /// Whether the director lowers its routes while it is isolated.
+    pub yields_traffic: bool,
     /// The number of blocks of local ports, if the director may not use them all.
     pub port_blocks: Option<u32>,
     /// Whether the fast lane is enabled.
@@ -203,6 +205,7 @@ pub struct Process {
     planned: Watch,
     max_format: Format,
     format_upgrade: FormatSwitch,
+    yields_traffic: bool,
     summaries: BTreeMap<DirectorId, (u64, Arc<Summary>)>,
     cluster: Arc<ClusterState>,
     last_membership: Option<(u64, Vec<u64>)>,
@@ -243,10 +246,10 @@ impl Process {
         );
         table.tick(now_ms);
         match params.without {
-            Some(Without::ExpiryCancellation) => table.disable_expiry_cancellation(),
-            Some(Without::Incarnations) => table.disable_incarnation_check(),
-            Some(Without::DuplicateDetection) => table.disable_duplicate_check(),
-            Some(Without::FastLaneRemoval) => table.disable_fast_lane_removal(),
+            Some(Without::ExpiryCancellation) => table.expiry().disable_cancellation(),
+            Some(Without::Incarnations) => table.remote().disable_incarnation_check(),
+            Some(Without::DuplicateDetection) => table.duplicates().disable_check(),
+            Some(Without::FastLaneRemoval) => table.flow_entries().disable_removal(),
             _ => {}
         }
         let saved = params.disks.identity.borrow().cluster.clone();
@@ -256,17 +259,17 @@ impl Process {
         tables.ports().set_incarnation(incarnation);
         let (key, shards) = tables.cluster_keys();
         table.set_cluster(key, shards);
-        table.configure(tables.configured());
+        table.removal().configure(tables.configured());
         // The store has not started and cannot report its replicas yet, so derive the stored shards from the placement.
         let outside = (0..cluster.shard_count).map(ShardId);
         let outside = outside.filter(|shard| !cluster.is_placed_on(*shard, me));
-        table.set_stored_shards(outside.fold(ShardSet::ALL, ShardSet::without));
+        table.shards().set_stored(outside.fold(ShardSet::ALL, ShardSet::without));
         let previous = params
             .memory
             .map(|memory| PreviousSlab::open(memory).expect("memory has the current layout"));
         // A director that has crashed too often starts with an empty table.
         let recovered =
-            previous.and_then(|old| Some((table.recover_from(&old, now_ms).ok()?, old)));
+            previous.and_then(|old| Some((table.restart().recover_from(&old, now_ms).ok()?, old)));
         let (taken_over, previous) = recovered.unzip();
         let young = YoungSessions::new(me, incarnation, &table, &cluster, params.without);
         let counting_sink = CountingSink::new(&table, tables.cluster_keys());
@@ -275,7 +278,8 @@ impl Process {
         let StartParams { disks, seed, unclean, without, .. } = params;
         let store =
             SimStore::start(me, disks.clone(), sink.clone(), seed, unclean, without, now_us);
-        let known = previous.map(|previous| table.inherited_ports(&previous)).unwrap_or_default();
+        let known =
+            previous.map(|previous| table.restart().inherited_ports(&previous)).unwrap_or_default();
         let ports =
             Ports::new((me, incarnation), disks, known, params.port_blocks, without, now_ms);
         let mut packets =
@@ -310,6 +314,7 @@ impl Process {
             preparation: Preparation::default(),
             planned: Watch::default(),
             max_format: params.max_format,
+            yields_traffic: params.yields_traffic,
             format_upgrade: FormatSwitch::with_delay(FORMAT_DELAY_MS),
             summaries: BTreeMap::new(),
             last_membership: None,
@@ -326,8 +331,8 @@ impl Process {
             sink,
             surroundings: Surroundings {
                 second_copy: params.second_copy,
-                voters: Vec::new(),
                 convergence_ms: ISOLATION_PAUSE_MS,
+                ..Surroundings::default()
             },
             store_events: event_counters,
         };
@@ -470,10 +475,7 @@ impl Process {
 
     /// Milliseconds since the last change that could have moved flows or sessions to other directors.
     fn stable_for_ms(&self, now_ms: u64) -> u64 {
-        match self.is_change_under_way(now_ms) {
-            true => 0,
-            false => now_ms.saturating_sub(self.changed_ms),
-        }
+        if self.is_change_under_way(now_ms) { 0 } else { now_ms.saturating_sub(self.changed_ms) }
     }
 
     /// Runs all periodic work. Called at least every [`TURN_US`].
@@ -536,8 +538,8 @@ impl Process {
         self.packets.fast_lane().prepare(&tables);
         self.packets.fast_lane().activate(&tables);
         self.tables = Arc::new(tables);
-        self.table.configure(self.tables.configured());
-        self.table.revalidate_flow_entries(&self.tables);
+        self.table.removal().configure(self.tables.configured());
+        self.table.flow_entries().revalidate(&self.tables);
     }
 
     fn sweep(&mut self, now_us: u64, out: &mut Effects) {
@@ -545,7 +547,7 @@ impl Process {
         let is_planned = self.is_change_under_way(now_us / 1_000);
         let Process { store, without, cluster, .. } = self;
         let skip_proposals = *without == Some(Without::Replication);
-        self.table.set_stored_shards(store.shards_stored());
+        self.table.shards().set_stored(store.shards_stored());
         let leads = store.shards_led();
         let context = pass::StepInputs {
             now_ms: now_us / 1_000,
@@ -560,7 +562,7 @@ impl Process {
         };
         let requests = self.sweep_pass.step(&self.table, &context, |shard, changes| {
             out.orphans.extend(changes.iter().filter_map(|change| match change {
-                SessionChange::Create(record) if self.table.is_inherited(&record.key) => {
+                SessionChange::Create(record) if self.table.copies().is_inherited(&record.key) => {
                     Some(record.incarnation)
                 }
                 _ => None,
@@ -606,7 +608,7 @@ impl Process {
         remaining_state.retain(|(count, _)| *count > 0);
         if remaining_state.is_empty() {
             // These resources take longer to count and are never all zero while sessions exist, so count them last.
-            remaining_state.extend(self.table.held_resources().named());
+            remaining_state.extend(self.table.inspection().held_resources().named());
             remaining_state.retain(|(count, _)| *count > 0);
         }
         remaining_state

@@ -63,6 +63,6 @@ impl Process {
             let usable = blocks.take(max_blocks as usize).sum();
             ports.set_grant(protocol, PortGrant { usable, ..grant });
         }
-        self.table.set_class_ports(ports.grant(Protocol::Tcp).class_ports());
+        self.table.room().set_class_ports(ports.grant(Protocol::Tcp).class_ports());
     }
 }

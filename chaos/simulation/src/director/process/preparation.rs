@@ -1,5 +1,4 @@
-//! Prepares a simulated process for its planned change. Unlike the daemon, it does not wait for the peers' flushes
-//! before format 11.
+//! Prepares a simulated process for its planned change.
 
 use holdfast_node_routing::announce::preparation::{BARRIER_TIMEOUT_MS, has_applied};
 use holdfast_node_traffic::sessions::pass::must_flush;
@@ -29,7 +28,7 @@ impl Process {
         if self.preparation.barrier_ms.is_none_or(|at_ms| now_ms >= at_ms + 2 * BARRIER_TIMEOUT_MS)
         {
             if must_flush(&self.cluster, self.me)
-                && self.table.owns_unreplicated_before(self.preparation.since_ms)
+                && self.table.flush().owns_unreplicated_before(self.preparation.since_ms)
             {
                 return None;
             }

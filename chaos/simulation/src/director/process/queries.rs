@@ -7,11 +7,10 @@ use holdfast_node_traffic::persistence::claims::ClaimRequest;
 use holdfast_node_traffic::resolver::{Reply, Request, View};
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, DirectorId, Member};
-use holdfast_schema::format::Format;
 use holdfast_schema::session::SessionSink;
 use holdfast_state_store::PeerStatus;
 use holdfast_state_store::codec::wire::Lookup;
-use holdfast_state_store::witness::{AckTag, Answer, Recipients, bucket_of};
+use holdfast_state_store::witness::{Answer, Recipients, bucket_of};
 
 use super::{Effects, Miss, Process};
 use crate::director::message::Message;
@@ -82,14 +81,9 @@ impl View for At<'_> {
 }
 
 impl Process {
-    /// Whether this process runs a software release from before format 3, which does not support [`AckTag`].
-    fn is_older_release(&self) -> bool {
-        self.max_format < Format::THIRD
-    }
-
     /// Passes a worker's query to the resolver.
     pub(super) fn submit(&mut self, now_us: u64, worker: usize, query: MissQuery) {
-        let omits = self.is_older_release() || self.without == Some(Without::AckInQuery);
+        let omits = self.without == Some(Without::AckInQuery);
         let query = MissQuery { ack: query.ack.filter(|_| !omits), ..query };
         assert!(self.resolver.submit(now_us * 1_000, WorkerId(worker as u16), query));
     }
@@ -101,9 +95,10 @@ impl Process {
             let actions = resolver.poll(now_us * 1_000, &At(self, now_us / 1_000));
             self.resolver = resolver;
             for (to, request) in actions.requests {
-                match to == self.me {
-                    true => self.handle_request(now_us, to, request, out),
-                    false => out.messages.push((to, Message::Request(request))),
+                if to == self.me {
+                    self.handle_request(now_us, to, request, out)
+                } else {
+                    out.messages.push((to, Message::Request(request)))
                 }
             }
             for (worker, query, result) in actions.results {
@@ -186,17 +181,13 @@ impl Process {
         self.send_answers(now_us, (from, is_batch), answers, out);
     }
 
-    fn current_answer(&self, now_us: u64, mut lookup: Lookup) -> Answer {
-        let (shard, has_tag) = (ShardId(lookup.shard), AckTag::from_wire(lookup.shard).is_some());
+    fn current_answer(&self, now_us: u64, lookup: Lookup) -> Answer {
+        let shard = ShardId(lookup.shard);
         let is_complete =
             self.store.shard_states().get(usize::from(shard.0)).is_some_and(|state| {
                 self.store.is_shard_caught_up(shard)
                     && !(state.is_subscriber() && self.cluster.is_placed_on(shard, self.me))
             });
-        // Simulate an older release, which does not know `AckTag` and takes the tag for the number of an unknown shard.
-        if has_tag && self.is_older_release() {
-            lookup.shard = 0;
-        }
         self.table.tick(now_us / 1_000);
         self.young.state().answer(now_us / 1_000, &self.cluster, &lookup, &*self.table, is_complete)
     }

@@ -131,7 +131,9 @@ impl Process {
         let overdue: Vec<_> =
             requests.values().filter(|(at_us, _)| *at_us <= now_us).copied().collect();
         requests.retain(|_, (at_us, _)| *at_us > now_us);
-        overdue.into_iter().for_each(|(_, from)| self.apply_page(now_us, from, None, out));
+        for (_, from) in overdue {
+            self.apply_page(now_us, from, None, out);
+        }
     }
 
     fn request_page(&mut self, now_us: u64, from: DirectorId, cursor: usize, out: &mut Effects) {
@@ -165,13 +167,10 @@ impl Process {
         let (now_ms, unix_ms) = (now_us / 1_000, self.unix_ms_at_zero.wrapping_add(now_us / 1_000));
         let binding =
             (!self.is_copying()).then(|| claim.grant(&self.tables, now_ms, unix_ms)).flatten();
-        match from == self.me {
-            true => {
-                self.resolver.receive(now_us * 1_000, from, id, Reply::Binding(binding.is_some()))
-            }
-            false => out
-                .messages
-                .push((from, Message::Scheduling(SchedulingMessage::Granted(id, binding)))),
+        if from == self.me {
+            self.resolver.receive(now_us * 1_000, from, id, Reply::Binding(binding.is_some()))
+        } else {
+            out.messages.push((from, Message::Scheduling(SchedulingMessage::Granted(id, binding))))
         }
     }
 

@@ -67,9 +67,12 @@ impl Disks {
             };
             ReplicaKey { group, generation, replica }
         };
-        let initialize = |disk: &SimulatedDisk, replica_key, records: &Records| match is_founder {
-            true => bootstrap(&disk.database(), replica_key, records),
-            false => create_empty(&disk.database(), replica_key),
+        let initialize = |disk: &SimulatedDisk, replica_key, records: &Records| {
+            if is_founder {
+                bootstrap(&disk.database(), replica_key, records)
+            } else {
+                create_empty(&disk.database(), replica_key)
+            }
         };
         let replica = record.cluster.members.get(&me).map_or(0, |director| director.replica.0);
         let written = initialize(

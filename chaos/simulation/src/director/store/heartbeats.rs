@@ -38,21 +38,16 @@ impl SimStore {
         known.chain(self.reported.iter().copied().filter(is_new)).filter(|id| *id != self.me)
     }
 
-    /// Sends the heartbeats, if they are due. If `may_quiesce`, idle Raft groups become quiescent while the cluster is
+    /// Sends the heartbeats, if they are due. Idle Raft groups become quiescent while the cluster is
     /// *steady*: all members are up and in contact.
-    pub fn send_heartbeats(
-        &mut self,
-        now_us: u64,
-        may_quiesce: bool,
-        out: &mut Vec<(DirectorId, Message)>,
-    ) {
+    pub fn send_heartbeats(&mut self, now_us: u64, out: &mut Vec<(DirectorId, Message)>) {
         if now_us < self.heartbeat_us || !self.is_start_recorded() {
             return;
         }
         let now_ms = now_us / 1_000;
         self.heartbeat_us = now_us + INTERVAL_US;
         self.liveness.advance(now_ms);
-        self.set_steady(now_us, may_quiesce && self.liveness.is_steady(now_ms));
+        self.set_steady(now_us, self.liveness.is_steady(now_ms));
         let (incarnation, views) = (self.incarnation, self.liveness.views(now_ms));
         let heartbeat = Message::Heartbeat { incarnation, sequence: now_ms, views };
         out.extend(self.peers().map(|to| (to, heartbeat.clone())));

@@ -91,7 +91,9 @@ impl SimStore {
             }
             Action::ReadLogs(purpose, peers) => {
                 let logs = Logs { own: self.control_log(now_us), peers: Vec::new() };
-                peers.iter().for_each(|peer| self.out.push(*peer, StoreMessage::GetLog(round)));
+                for peer in peers.iter() {
+                    self.out.push(*peer, StoreMessage::GetLog(round));
+                }
                 (Work::ReadLogs(purpose, logs, peers.len()), RESPONSE_TIMEOUT)
             }
             Action::Recreate(how) => {

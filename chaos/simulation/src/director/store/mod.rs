@@ -366,8 +366,8 @@ impl SimStore {
     /// The time by which the store must be polled again, in microseconds.
     pub fn next_us(&self) -> u64 {
         let sessions = self.sessions.as_ref().map(Driver::next_deadline);
-        let control = Some(self.control.next_deadline())
-            .filter(|_| !self.stalls.is_blocked(DriverKind::Control));
+        let control =
+            (!self.stalls.is_blocked(DriverKind::Control)).then(|| self.control.next_deadline());
         let sessions = sessions.filter(|_| !self.stalls.is_blocked(DriverKind::Sessions));
         let next = [control, sessions].into_iter().flatten().min();
         let waits = !self.confirmations.is_empty() || self.barriers.is_waiting();

@@ -9,9 +9,10 @@ use crate::endpoint::packet::{self, Damage};
 use crate::endpoint::segment::{Flags, Segment};
 
 fn addresses(v6: bool) -> (IpAddr, IpAddr) {
-    match v6 {
-        true => ("2001:db8::1".parse().unwrap(), "2001:db8:ffff::2".parse().unwrap()),
-        false => ("192.0.2.1".parse().unwrap(), "203.0.113.200".parse().unwrap()),
+    if v6 {
+        ("2001:db8::1".parse().unwrap(), "2001:db8:ffff::2".parse().unwrap())
+    } else {
+        ("192.0.2.1".parse().unwrap(), "203.0.113.200".parse().unwrap())
     }
 }
 

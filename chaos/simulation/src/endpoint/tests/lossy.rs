@@ -13,9 +13,10 @@ fn target(address: &str, port: u16, transport: Transport) -> Target {
 /// last request. In a cluster, the wait would end at the idle timeout.
 fn world(seed: u64) -> (Network, Vec<u16>) {
     let v6 = seed % 2 == 1;
-    let (client, first, second) = match v6 {
-        true => ("2001:db8::10", "2001:db8:1::1", "2001:db8:1::2"),
-        false => (CLIENT, BACKEND, "198.51.100.2"),
+    let (client, first, second) = if v6 {
+        ("2001:db8::10", "2001:db8:1::1", "2001:db8:1::2")
+    } else {
+        (CLIENT, BACKEND, "198.51.100.2")
     };
     let mut network = Network::lossy(seed);
     let params = PlanParams {

@@ -22,10 +22,7 @@ impl World {
             self.calm.calm_until(now_us - 1) >= now_us && self.pending_move().is_none();
         let since_us = self.shards.at_rest_since_us.unwrap_or(now_us);
         self.shards.at_rest_since_us = is_at_rest.then_some(since_us);
-        match is_at_rest {
-            true => self.check_copies(),
-            false => self.shards.wrong_copies.clear(),
-        }
+        if is_at_rest { self.check_copies() } else { self.shards.wrong_copies.clear() }
     }
 
     pub(super) fn is_settled(&self) -> bool {

@@ -38,7 +38,7 @@ impl World {
         let mut wrong = BTreeMap::new();
         for (id, process) in self.processes() {
             let local_ms = self.directors[id as usize - 1].clock.local_us(now_us) / 1_000;
-            process.table.for_each(local_ms, |record, acknowledged| {
+            process.table.inspection().for_each(local_ms, |record, acknowledged| {
                 // Skip unacknowledged sessions that are closed or expiring, because a former replica keeps them until
                 // its own timers expire.
                 if !acknowledged && !is_open(record) {

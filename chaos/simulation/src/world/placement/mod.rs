@@ -13,7 +13,6 @@ use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use holdfast_schema::config::SessionCopies;
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::format::Format;
 use holdfast_schema::session::Incarnation;
 use holdfast_state_store::witness::bucket_of;
 
@@ -88,11 +87,9 @@ impl World {
             && !process.store.shards_stored().contains(self.shards.of(key))
     }
 
-    /// Changes `session-copies`, as an operator would once the cluster's format permits it.
+    /// Changes `session-copies`.
     pub(super) fn set_copies(&mut self, copies: SessionCopies) {
-        if let Some(placement) = &mut self.plan.placement
-            && self.shards.cluster.format >= Format::NINTH
-        {
+        if let Some(placement) = &mut self.plan.placement {
             placement.copies = copies;
             self.configure();
         }

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::format::Format;
 use holdfast_schema::protection::{CommitTable, Coverage, Protection, SecondCopy};
 use holdfast_schema::session::HALF_OPEN_LINGER_MS;
 
@@ -16,10 +15,6 @@ use crate::world::trace::FlowId;
 use crate::world::trace_event::TraceEvent;
 
 const S: u64 = 1_000_000;
-
-/// The shortest and the longest probation. A failure within `RELAPSE_US` after a recovery quadruples it.
-const PROBATION_US: (u64, u64) = (8 * S, 64 * S);
-const RELAPSE_US: u64 = 3 * S + S / 100;
 
 /// The time that a director needs to notice a failure, plus the interval at which the links are sampled.
 const DETECTION_US: u64 = 2 * S;
@@ -33,18 +28,9 @@ const AFTER_FLOOD_US: u64 = 2 * HALF_OPEN_LINGER_MS as u64 * 1_000;
 /// From this many connections a second, a schedule's own clients can flood the small simulated tables.
 const BURST_RATE: u64 = 50;
 
-/// When a director last regained a coverage, and the probation that its last loss began.
-#[derive(Default)]
-struct Probation {
-    recovered_us: u64,
-    length_us: u64,
-}
-
 /// The history of one director's reports.
 #[derive(Default)]
 struct History {
-    coverage: Option<Coverage>,
-    probations: BTreeMap<Coverage, Probation>,
     is_isolated: bool,
     /// When the director last began to announce its VIPs, or ended an isolation.
     raised_us: Option<u64>,
@@ -71,19 +57,6 @@ impl World {
             && !protection.is_isolated
         {
             history.raised_us = Some(now_us);
-        }
-        let before = history.coverage.replace(protection.coverage);
-        for level in [Coverage::Director, Coverage::Domain] {
-            let Probation { recovered_us, length_us } =
-                history.probations.entry(level).or_default();
-            match (before >= Some(level), protection.coverage >= level) {
-                (false, true) => *recovered_us = now_us,
-                (true, false) => {
-                    let factor = if now_us < *recovered_us + RELAPSE_US { 4 } else { 0 };
-                    *length_us = (factor * *length_us).clamp(PROBATION_US.0, PROBATION_US.1);
-                }
-                _ => {}
-            }
         }
     }
 
@@ -120,8 +93,7 @@ impl World {
             |id: u32| self.process(id).filter(|_| self.directors[id as usize - 1].is_running());
         let Some((process, witness)) = running(id).zip(running(peer)) else { return false };
         let cluster = process.cluster();
-        cluster.format >= Format::ELEVENTH
-            && cluster.members.get(&DirectorId(peer)).is_some_and(|member| !member.down)
+        cluster.members.get(&DirectorId(peer)).is_some_and(|member| !member.down)
             && self.peers.is_sound(id, peer)
             && CommitTable::has_room(&*witness.table)
     }
@@ -135,12 +107,11 @@ impl World {
         }
     }
 
-    /// Finds a peer that would give more than this coverage, and that has been usable for longer than the probation.
+    /// Finds a peer that would give more than this coverage, and that has been usable for longer than a detection takes.
     fn neglected_peer(&self, id: u32, coverage: Coverage) -> Option<u32> {
         let is_distant = 2 * self.plan.peer_us.1 > NEAR_US;
         let expected = match self.plan.second_copy {
             SecondCopy::NoWait => Coverage::Nothing,
-            SecondCopy::Auto if is_distant => Coverage::Nothing,
             SecondCopy::Nearest if is_distant => Coverage::Director,
             _ => Coverage::Domain,
         };
@@ -148,14 +119,9 @@ impl World {
         let gives = |peer: u32| {
             if self.domain(peer) == self.domain(id) { Coverage::Director } else { Coverage::Domain }
         };
-        let next =
-            if coverage == Coverage::Nothing { Coverage::Director } else { Coverage::Domain };
-        let probation = self.reports.directors.get(&id).and_then(|h| h.probations.get(&next));
-        let probation_us = probation.map_or(0, |probation| probation.length_us);
         peers.find(|peer| {
             let unusable_us = self.reports.unusable_us.get(&(id, *peer)).copied().unwrap_or(0);
-            coverage < expected.min(gives(*peer))
-                && self.now_us() > unusable_us + probation_us + DETECTION_US
+            coverage < expected.min(gives(*peer)) && self.now_us() > unusable_us + DETECTION_US
         })
     }
 
@@ -173,7 +139,7 @@ impl World {
             && u64::from(plan.connections) * S
                 >= BURST_RATE * (plan.heal_us - plan.clients_from_us);
         let defends = |(id, process): (u32, &Process)| {
-            process.table.is_flooded()
+            process.table.half_open().is_flooded()
                 || self.session_at(id, key).is_some_and(|session| session.is_tentative())
                 || !process.tables.defending_listeners().is_empty()
                 || process.young.may_lack_sessions()
@@ -188,11 +154,11 @@ mod tests {
     use crate::plan::Plan;
 
     #[test]
-    fn shortfall_is_justified_until_the_probation_ends() {
+    fn shortfall_is_justified_only_while_the_peer_is_unusable() {
         let plan = Plan::scheduled(1, 2, 3, 2_000..30_000);
         let mut world = World::new(plan.during(6_000..7_000, Fault::CutLink(1, 2)));
         world.begin();
-        for (second, neglected) in [(5, Some(2)), (12, None), (25, Some(2))] {
+        for (second, neglected) in [(5, Some(2)), (8, None), (14, Some(2))] {
             world.run_until(second * S, |_| false);
             assert_eq!(world.neglected_peer(1, Coverage::Nothing), neglected, "{second} s");
             assert_eq!(world.neglected_peer(1, Coverage::Domain), None);

@@ -58,15 +58,6 @@ fn single_fault_permits_no_loss_at_any_age() {
 }
 
 #[test]
-fn crash_below_format_11_may_lose_new_connections() {
-    let crash = StepFacts { is_old_format: true, ..facts(StepName::KillDaemon, 10_000) };
-    assert_limit(&crash, YOUNG, 1_000, 1);
-    assert_limit(&crash, NEWBORN, 30, 6);
-    assert_limit(&crash, LATER, 300, 6);
-    assert!(StepFacts { name: StepName::Upgrade, ..crash }.permits_no_loss());
-}
-
-#[test]
 fn crash_in_syn_flood_may_lose_only_handshakes() {
     let crash = facts(StepName::KillInSynFlood, 10_000);
     assert_limit(&crash, NEWBORN, 3, 2);

@@ -9,7 +9,9 @@ use crate::workload::record::Stall;
 fn crash(stall_ms: u64, routes_ms: u64, pause: Range<u64>) -> (Verdict, String) {
     let mut records = fifty_connections(1_000);
     let stall = Stall { due_ms: 10_000, arrived_ms: 10_000 + stall_ms };
-    records.iter_mut().for_each(|record| record.stalls.push(stall));
+    for record in records.iter_mut() {
+        record.stalls.push(stall);
+    }
     let (routes_moved_ms, pauses) = (Some(routes_ms), std::iter::once(pause).collect());
     let facts = StepFacts { routes_moved_ms, pauses, ..facts(StepName::KillDaemon, 10_000) };
     let report = evaluate(&records, &[facts], &PARAMS);

@@ -12,7 +12,7 @@ use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use rand::RngCore;
+use rand::Rng;
 use rustls::ClientConfig;
 use tokio::net::TcpStream;
 use tokio::task::spawn_local;

@@ -101,7 +101,7 @@ impl WebClients {
 fn tls_config(ca: &Path) -> Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).with_context(|| ca.display().to_string())?)?;
-    Ok(ClientConfig::builder().with_root_certificates(roots).with_no_client_auth())
+    Ok(holdfast_common::tls::client_builder().with_root_certificates(roots).with_no_client_auth())
 }
 
 /// A client, which has one connection and one exchange at a time.

@@ -2,12 +2,11 @@
 
 use std::net::Ipv4Addr;
 
+use holdfast_test_support::certificates::Certified;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Bytes, Incoming};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
-use rustls::ServerConfig;
-use rustls::pki_types::PrivateKeyDer;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::LocalSet;
 use tokio_rustls::TlsAcceptor;
@@ -25,12 +24,12 @@ async fn log_of<F: Future<Output = Result<()>> + 'static>(
     is_done: impl Fn(&WebLog) -> bool,
 ) -> WebLog {
     let dir = tempfile::tempdir().unwrap();
-    let (ca, issued) =
-        (dir.path().join("ca"), rcgen::generate_simple_self_signed([HOST.to_owned()]).unwrap());
-    std::fs::write(&ca, issued.cert.pem()).unwrap();
-    let chain = vec![issued.cert.der().clone()];
-    let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
-    let config = ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key);
+    let (ca, issued) = (dir.path().join("ca"), Certified::self_signed(HOST));
+    std::fs::write(&ca, &issued.pem).unwrap();
+    let chain = vec![issued.der.clone()];
+    let key = issued.key_der();
+    let config =
+        holdfast_common::tls::server_builder().with_no_client_auth().with_single_cert(chain, key);
     let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let clients = Rc::new(WebClients::default());

@@ -23,13 +23,14 @@ use super::outage::Outage;
 use super::split_handshake;
 use super::unreported_closes::Close;
 use crate::rate_limit::TokenBucket;
-use crate::session::Slot;
+use crate::session::state::State;
 use crate::session::stats::count;
 use crate::session::storage::index::Wait;
 use crate::session::storage::quiescence::WorkerHandle;
-use crate::session::storage::record::{Record, TIME_BASE_MS, high, state, word};
+use crate::session::storage::record::{Record, TIME_BASE_MS, high, word};
 use crate::session::storage::sync::fence;
 use crate::session::table::SessionTable;
+use crate::session::{EndReason, Slot};
 use crate::tables::ForwardingTables;
 
 /// If the store has not confirmed the creation or closing of a session after this time, the change is proposed again.
@@ -42,10 +43,6 @@ const UNCONFIRMED_MS: u64 = 5_000;
 /// After this time the store is assumed to have lost the session (for example because a shard was re-formed). The
 /// session is then freed locally so that it does not leak.
 const LOST_BY_STORE_MS: u64 = 600_000;
-
-/// The state bits that other threads change and on which the sweep's decisions depend.
-const CONCURRENT_BITS: u64 =
-    state::FLAGS | state::ACKED | state::DETACHED | state::EXPIRING | state::TENTATIVE;
 
 /// The cluster state on which the sweep's decisions depend. It is passed in at every step.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +64,10 @@ pub struct SweepPolicy<'a> {
     pub departed: &'a [DirectorId],
     /// The shards that this director leads. The leader probes a shard's timed-out sessions when their owner cannot.
     pub led_shards: &'a [ShardId],
+    /// Whether a member is declared down. It may be running behind a partition, and receive the replies to probes.
+    pub is_any_down: bool,
+    /// Set before format 12, because a director of release 0.6.0 resets a backend whose client is not probed with it.
+    pub probes_both_ends: bool,
 }
 
 impl SweepPolicy<'static> {
@@ -78,6 +79,8 @@ impl SweepPolicy<'static> {
         full: ShardSet::NONE,
         departed: &[],
         led_shards: &[],
+        is_any_down: false,
+        probes_both_ends: false,
     };
 }
 
@@ -114,6 +117,8 @@ pub struct Sweeper {
     schedule: Schedule,
     /// For each shard, the time at which it last gained a quorum. `None` while the shard has no quorum.
     quorum_since: [Option<u64>; BUCKETS],
+    /// The time since which no member has been down.
+    all_up_since: Option<u64>,
     /// Present while any shard has no quorum.
     outage: Option<Outage>,
     /// Whether an open session that the store still has was freed during an outage.
@@ -137,6 +142,7 @@ pub(in crate::session) struct Step<'s> {
     pub(in crate::session) policy: &'s SweepPolicy<'s>,
     pub(in crate::session) now: u64,
     quorum_since: &'s [Option<u64>; BUCKETS],
+    pub(super) all_up_since: Option<u64>,
     /// Whether every shard has a quorum. If so, the sweep need not look up each session's shard.
     quorum_everywhere: bool,
     pub(super) outage: Option<Outage>,
@@ -162,6 +168,7 @@ impl Sweeper {
             cursor: 0,
             schedule: Schedule::default(),
             quorum_since: [None; BUCKETS],
+            all_up_since: None,
             outage: None,
             lacks_stored: false,
             closes: VecDeque::new(),
@@ -217,16 +224,18 @@ impl Sweeper {
         let (key, shards) = forwarding.cluster_keys();
         table.set_cluster(key, shards);
         table.tick(now_ms);
-        table.divide_young_limit(forwarding);
+        table.tentative().divide_young_limit(forwarding);
+        table.access_log().follow(policy);
         self.handle.online();
         let now = now_ms + TIME_BASE_MS;
         for (shard, since) in (0u16..).zip(&mut self.quorum_since) {
             let has_quorum = policy.quorum.contains(ShardId(shard));
             *since = has_quorum.then(|| since.unwrap_or(now));
         }
+        self.all_up_since = (!policy.is_any_down).then(|| self.all_up_since.unwrap_or(now));
         let quorum_everywhere = Bucket::all().all(|b| policy.quorum.contains(shards.shard(b)));
-        self.outage =
-            (!quorum_everywhere).then(|| Outage::observe(self.outage, table.opened(), now));
+        self.outage = (!quorum_everywhere)
+            .then(|| Outage::observe(self.outage, table.counters().opened(), now));
         let progress = SweepProgress::default();
         self.probes.clear();
         self.probe_budget.refill(now);
@@ -236,13 +245,15 @@ impl Sweeper {
                 if self.is_probing_pass { now } else { self.last_probing_pass };
             self.probing_passes = self.probing_passes.wrapping_add(self.is_probing_pass.into());
         }
-        let (probes, probe_budget) = (&mut self.probes, &mut self.probe_budget);
+        let probes = &mut self.probes;
+        let probe_budget = &mut self.probe_budget;
         let mut step = Step {
             table,
             forwarding,
             policy,
             now,
             quorum_since: &self.quorum_since,
+            all_up_since: self.all_up_since,
             quorum_everywhere,
             outage: self.outage,
             lacks_stored: &mut self.lacks_stored,
@@ -254,11 +265,11 @@ impl Sweeper {
             probing_passes: self.probing_passes,
             out,
             progress,
-            flooded: table.is_flooded(),
+            flooded: table.half_open().is_flooded(),
         };
         let end = table.slab.high_water();
-        let (first, scanned) =
-            (self.cursor as usize, budget.min(end.saturating_sub(self.cursor) as usize));
+        let first = self.cursor as usize;
+        let scanned = budget.min(end.saturating_sub(self.cursor) as usize);
         self.schedule.visit(&mut step, first..first + scanned);
         step.make_room();
         step.report_closes(&mut self.closes);
@@ -272,11 +283,11 @@ impl Sweeper {
         }
         self.handle.offline();
         if progress.pass_complete {
-            table.retry_refused();
+            table.remote().retry_refused();
         }
         table.reclaim(budget.max(1_024));
         table.slab.prefault();
-        progress.unreplicated = table.unreplicated();
+        progress.unreplicated = table.flush().unreplicated();
         progress
     }
 }
@@ -284,87 +295,93 @@ impl Sweeper {
 impl Step<'_> {
     /// Does any work that is due for a slot. If the slot had a session, returns the session's state word from before
     /// the visit.
-    fn visit(&mut self, slot: Slot) -> Option<u64> {
+    fn visit(&mut self, slot: Slot) -> Option<State> {
         let record = self.table.record(slot);
         let Some(version) = record.live_version() else {
             self.table.finish_free(slot, Wait::Yes);
             return None;
         };
-        let bits = self.finish_if_quiet(slot, version);
-        if bits & state::COPY != 0 {
+        let state = self.finish_if_quiet(slot, version);
+        if state.is_copy() {
             record.put(word::DUE, self.review_copy(slot, version));
             return None;
         }
-        let flags = SessionFlags((bits & state::FLAGS) as u16);
+        let flags = state.flags();
         if self.forwarding.has_dead() {
-            if bits & state::IN_FAST_LANE != 0 {
-                self.table.pause_if_backend_dead(self.forwarding, slot, self.now - TIME_BASE_MS);
+            if state.is_in_fast_lane() {
+                self.table.flow_entries().pause_if_backend_dead(
+                    self.forwarding,
+                    slot,
+                    self.now - TIME_BASE_MS,
+                );
             }
             if self.is_probing_pass {
-                self.probe_client_of_dead_backend(slot, version, bits);
+                self.probe_client_of_dead_backend(slot, version, state);
             }
         }
-        if self.is_probing_pass && state::is_unconnected_cookie(bits) {
+        if self.is_probing_pass && state.is_unconnected_cookie() {
             self.probe_unconnected_client(slot, version);
         }
-        if self.is_probing_pass && state::is_inherited_handshake(bits) {
+        if self.is_probing_pass && state.is_inherited_handshake() {
             self.probe_inherited_client(slot, version);
         }
         if self.is_probing_pass {
-            self.probe_client_of_draining_backend(slot, version, bits);
+            self.probe_client_of_draining_backend(slot, version, state);
             self.probe_unconfirmed_backend(slot, version);
         }
         if self.forwarding.has_fences() {
-            self.end_if_fenced(slot, version, bits);
+            self.end_if_fenced(slot, version, state);
         }
-        if self.forwarding.has_vanished() && bits & state::IN_FAST_LANE != 0 {
-            self.table.pause_if_abandoned(self.forwarding, slot, self.now - TIME_BASE_MS);
+        if self.forwarding.has_vanished() && state.is_in_fast_lane() {
+            self.table.flow_entries().pause_if_abandoned(
+                self.forwarding,
+                slot,
+                self.now - TIME_BASE_MS,
+            );
         }
         let due = record.get(word::DUE);
-        if self.now < due && !self.is_urgent(record, bits, flags) {
-            return Some(bits);
+        if self.now < due && !self.is_urgent(record, state, flags) {
+            return Some(state);
         }
         let proposed_before = self.progress.updated + self.progress.created;
-        let next = self.examine(slot, record, version, bits, due);
+        let next = self.examine(slot, record, version, state, due);
         record.put(word::DUE, next);
         // Pairs with the fence in `mark_due`, so that no concurrent state change is missed.
         fence(Ordering::SeqCst);
-        // If this visit sent an update, `SEQ_DRIFTED` may have been cleared and set again meanwhile.
-        let new_bits = record.get(word::STATE);
+        // If this visit sent an update, the mark for drifted numbers may have been cleared and set again meanwhile.
+        let new_state = record.state();
         let proposed = self.progress.updated + self.progress.created > proposed_before;
-        if (new_bits ^ bits) & CONCURRENT_BITS != 0
-            || (proposed || bits & state::SEQ_DRIFTED == 0) && new_bits & state::SEQ_DRIFTED != 0
+        if new_state.differs_for_sweep(state)
+            || (proposed || !state.has_drifted()) && new_state.has_drifted()
         {
             record.put(word::DUE, 0);
         }
-        Some(bits)
+        Some(state)
     }
 
     /// Whether the policy requires handling a record before its due time. [`Step::next_visit`] must cover the same
     /// cases.
-    fn is_urgent(&self, record: Record<'_>, bits: u64, flags: SessionFlags) -> bool {
-        let unproposed = bits & state::UNREPLICATED != 0 && bits & state::PROPOSED == 0;
+    fn is_urgent(&self, record: Record<'_>, state: State, flags: SessionFlags) -> bool {
+        let unproposed = state.is_unreplicated() && !state.was_proposed();
         let open = flags.established() && !flags.closing();
-        self.should_flush(bits)
-            && (unproposed || record.handshake_unsent(bits))
+        self.should_flush(state)
+            && (unproposed || record.handshake_unsent(state))
             && self.has_quorum(record)
-            || self.policy.expects_move() && self.table.flush_confirms(bits)
+            || self.policy.expects_move() && self.table.tentative().flush_confirms(state)
             || !open && !self.has_quorum(record)
-            || self.awaits_adoption(record, bits)
+            || self.awaits_adoption(record, state)
     }
 
     /// Whether another director owns the session and is down, draining, drained or removed.
-    fn awaits_adoption(&self, record: Record<'_>, bits: u64) -> bool {
-        bits & state::OWNED == 0
-            && !self.policy.departed.is_empty()
-            && self.has_departed(record.owner())
+    fn awaits_adoption(&self, record: Record<'_>, state: State) -> bool {
+        !state.is_owned() && !self.policy.departed.is_empty() && self.has_departed(record.owner())
     }
 
     /// Whether a session is proposed regardless of its age. Half-open sessions are excluded during a flood.
-    pub(super) fn should_flush(&self, bits: u64) -> bool {
-        let is_unprotected = state::is_uncommitted(bits) && SessionFlags(bits as u16).established();
+    pub(super) fn should_flush(&self, state: State) -> bool {
+        let is_unprotected = state.is_uncommitted() && state.flags().established();
         (self.policy.flush || self.policy.is_change_under_way && is_unprotected)
-            && !(self.flooded && state::is_unverified(bits))
+            && !(self.flooded && state.is_unverified())
     }
 
     /// Expires, adopts, refreshes or proposes a session as needed. Returns its next due time.
@@ -373,20 +390,20 @@ impl Step<'_> {
         slot: Slot,
         record: Record<'_>,
         version: u64,
-        bits: u64,
+        state: State,
         due: u64,
     ) -> u64 {
-        self.table.catch_up(slot);
-        if record.get(word::STATE) & state::FLAGS != bits & state::FLAGS {
+        self.table.flow_entries().catch_up(slot);
+        if record.flags() != state.flags() {
             return 0;
         }
-        if bits & state::EXPIRING != 0 {
-            return self.advance_expiry(slot, record, version, bits, due);
+        if state.is_expiring() {
+            return self.advance_expiry(slot, record, version, state);
         }
         let session = self.table.session(slot);
         if split_handshake::may_be_split(&session)
             && !self.flooded
-            && (bits & state::INHERITED != 0 || self.has_departed(session.incarnation().creator))
+            && (state.is_inherited() || self.has_departed(session.incarnation().creator))
         {
             split_handshake::assume_lost_syn_ack(&session, self.now - TIME_BASE_MS);
         }
@@ -395,39 +412,39 @@ impl Step<'_> {
             session.queue_confirmation(self.forwarding, session.incarnation().stamp);
             return 0;
         }
-        if let Some(next) = self.review_overdue(slot, version, bits, due) {
+        if let Some(next) = self.review_overdue(slot, version, state, due) {
             return next;
         }
         let mut due = due;
-        if bits & (state::OWNED | state::DETACHED) == 0 && self.adopt(slot, record, due) {
+        if !state.is_owned() && !state.is_detached() && self.adopt(slot, record, due) {
             due = self.now + self.adoption_delay(slot, record);
         }
         let expires = record.expires_at();
         if self.now >= expires
-            && bits & state::ACKED == 0
-            && let Some(recheck_at) = self.table.half_closed_recheck_at(record, self.now)
+            && !state.is_stored()
+            && let Some(recheck_at) = self.table.expiry().half_closed_recheck_at(record, self.now)
         {
             return recheck_at;
         }
-        if self.now >= expires && self.should_end(record, bits, expires) {
-            if !self.table.begin_expiring(record, self.now) {
-                self.free(slot, version);
+        if self.now >= expires && self.should_end(record, state, expires) {
+            if !self.table.expiry().begin(record, self.now) {
+                self.end(slot, version, EndReason::Idle);
             }
             return 0;
         }
-        if bits & state::ACKED == 0
-            && let Some(repeat_at) = self.hold_if_closed(record, bits, due)
+        if !state.is_stored()
+            && let Some(repeat_at) = self.hold_if_closed(record, state, due)
         {
             return repeat_at.min(expires);
         }
-        let is_stored = bits & (state::ACKED | state::PROPOSED) != 0 && bits & state::DETACHED == 0;
+        let is_stored = state.may_be_stored() && !state.is_detached();
         if record.flags().closing() && !is_stored {
             return expires;
         }
-        if bits & state::ACKED != 0 {
+        if state.is_stored() {
             self.refresh(slot, record, due)
         } else if self.now < expires {
-            self.promote(slot, record, bits, due, expires).min(expires)
+            self.promote(slot, record, state, due, expires).min(expires)
         } else {
             expires + UNCONFIRMED_MS
         }
@@ -443,9 +460,9 @@ impl Step<'_> {
         self.quorum_everywhere || self.quorum_since(record).is_some()
     }
 
-    pub(in crate::session) fn free(&mut self, slot: Slot, version: u64) {
-        if self.table.free(slot, version, Wait::Yes) {
-            self.table.count_if_failed(slot);
+    pub(in crate::session) fn end(&mut self, slot: Slot, version: u64, reason: EndReason) {
+        if self.table.end(slot, version, Wait::Yes, reason) {
+            self.table.counters().count_if_failed(slot);
             self.progress.freed += 1;
         }
     }
@@ -455,12 +472,12 @@ impl Step<'_> {
     }
 
     /// Whether a session past its idle limit should be ended locally now.
-    fn should_end(&self, record: Record<'_>, bits: u64, expires: u64) -> bool {
-        let flags = SessionFlags((bits & state::FLAGS) as u16);
+    fn should_end(&self, record: Record<'_>, state: State, expires: u64) -> bool {
+        let flags = state.flags();
         let open = flags.established() && !flags.closing();
-        if bits & (state::DETACHED | state::NEVER_REPLICATE) != 0 {
+        if state.is_withheld() {
             true
-        } else if bits & state::ACKED != 0 {
+        } else if state.is_stored() {
             // Normally the store expires the session, but the store's clock stops without a quorum. A session that is
             // not an open connection is then ended locally. Two kinds are kept unless new sessions need the room:
             // - A closed session whose close has not reached the store. The store would report the connection as open.
@@ -469,7 +486,7 @@ impl Step<'_> {
             let stored = SessionFlags(record.get(word::REPORTED) as u16);
             let close_stored = flags.closing() && stored.has(flags);
             match self.quorum_since(record) {
-                None => !open && (close_stored || self.table.blocks_new_sessions(record)),
+                None => !open && (close_stored || self.table.room().blocks_new_sessions(record)),
                 // With a quorum, the store should have expired the session. If the expiry is long overdue, assume that
                 // the store has lost the session, and end it locally. The exception is when all directors are down,
                 // draining or drained, because the store then deliberately keeps the sessions.
@@ -482,7 +499,7 @@ impl Step<'_> {
         } else {
             // A proposal to create the session may be in flight. If the proposal succeeds, the store is responsible for
             // expiring the session, and this director must not end the session first.
-            bits & state::PROPOSED == 0 || self.now >= expires + UNCONFIRMED_MS
+            !state.was_proposed() || self.now >= expires + UNCONFIRMED_MS
         }
     }
 }

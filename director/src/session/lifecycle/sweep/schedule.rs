@@ -6,14 +6,14 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use holdfast_schema::cluster::{BackendId, DirectorId};
-use holdfast_schema::session::SessionFlags;
 
 use super::Step;
 use crate::session::Slot;
+use crate::session::state::State;
 use crate::session::stats::{Categories, PassCounts};
 use crate::session::storage::changed_slots::CHUNK_SLOTS;
 use crate::session::storage::deadlines::{Deadlines, NextVisit};
-use crate::session::storage::record::{state, word};
+use crate::session::storage::record::word;
 
 /// The results of the last visit to each slot.
 #[derive(Default)]
@@ -45,7 +45,8 @@ impl Schedule {
         }
         let mut first = slots.start;
         while first < slots.end {
-            let (chunk, position) = (first / CHUNK_SLOTS, first % CHUNK_SLOTS);
+            let chunk = first / CHUNK_SLOTS;
+            let position = first % CHUNK_SLOTS;
             let count = (slots.end - first).min(CHUNK_SLOTS - position);
             self.visit_chunk(step, chunk, u64::MAX >> (CHUNK_SLOTS - count) << position);
             first += count;
@@ -88,29 +89,30 @@ impl Step<'_> {
             // the finished record might otherwise not be visited.
             return NextVisit { at: if record.is_free() { u64::MAX } else { 0 }, unsettled: false };
         }
-        let bits = record.get(word::STATE);
-        let flags = SessionFlags((bits & state::FLAGS) as u16);
-        let due = record.get(word::DUE).min(record.finishes_at(bits).unwrap_or(u64::MAX));
-        if bits & state::COPY != 0 {
+        let state = record.state();
+        let flags = state.flags();
+        let due = record.get(word::DUE).min(record.finishes_at(state).unwrap_or(u64::MAX));
+        if state.is_copy() {
             let may_need_probes =
                 self.forwarding.may_end_sessions(self.table.session(slot).backend());
             return NextVisit { at: due, unsettled: may_need_probes };
         }
         NextVisit {
-            at: if self.is_watched(slot, bits) { 0 } else { due },
+            at: if self.is_watched(slot, state) { 0 } else { due },
             unsettled: !flags.established()
                 || flags.closing()
-                || bits & (state::UNREPLICATED | state::TENTATIVE) != 0
-                || record.handshake_unstored(bits),
+                || state.is_unreplicated()
+                || state.is_tentative()
+                || record.handshake_unstored(state),
         }
     }
 
     /// Whether every pass must visit a session. The sweep has to react to the packets of such a session, and packets do
     /// not mark a slot as changed.
-    fn is_watched(&self, slot: Slot, bits: u64) -> bool {
-        self.awaits_adoption(self.table.record(slot), bits)
-            || state::is_unconnected_cookie(bits)
-            || state::is_inherited_handshake(bits)
+    fn is_watched(&self, slot: Slot, state: State) -> bool {
+        self.awaits_adoption(self.table.record(slot), state)
+            || state.is_unconnected_cookie()
+            || state.is_inherited_handshake()
             || !self.flooded && super::split_handshake::is_unconfirmed(&self.table.session(slot))
             || self.forwarding.may_end_sessions(self.table.session(slot).backend())
     }

@@ -39,20 +39,21 @@ fn assert_replaced(table: &SessionTable, worker: &WorkerHandle) {
 /// The duplicate gets a slot that the worker's cache holds for another flow.
 #[test]
 fn models_duplicate_replaces_session_without_torn_reads() {
-    let (before, after) = (CoveragePoint::default(), CoveragePoint::default());
+    let before = CoveragePoint::default();
+    let after = CoveragePoint::default();
     let coverage = (before.clone(), after.clone());
     check(move || {
         let (table, worker) = table_of(2);
         let mut cache = FlowCache::new(2, 7);
-        table.open(local_session(), 1).unwrap();
-        let gone = table.open(flow(3), 1).unwrap();
+        table.opener().open(local_session(), 1).unwrap();
+        let gone = table.opener().open(flow(3), 1).unwrap();
         for n in [1, 3] {
             assert!(forward(&table, &mut cache, &key(n)).is_some());
         }
-        assert!(table.remove(gone, &key(3)));
+        assert!(table.removal().remove(gone, &key(3)));
         wait_for_reclaim(&table, &worker);
         let other = table.clone();
-        let notifier = thread::spawn(move || other.handle_duplicate(&duplicate()));
+        let notifier = thread::spawn(move || other.duplicates().handle(&duplicate()));
         for _ in 0..2 {
             worker.quiescent();
             if let Some(slot) = forward(&table, &mut cache, &key(1)) {
@@ -73,16 +74,17 @@ fn models_duplicate_replaces_session_without_torn_reads() {
 /// cache entry thus becomes valid again, but only after the worker has released the old session.
 #[test]
 fn models_duplicate_reuses_same_slot_without_torn_reads() {
-    let (before, after) = (CoveragePoint::default(), CoveragePoint::default());
+    let before = CoveragePoint::default();
+    let after = CoveragePoint::default();
     let coverage = (before.clone(), after.clone());
     check(move || {
         let (table, worker) = table_of(1);
         let mut cache = FlowCache::new(1, 7);
-        let slot = table.open(local_session(), 1).unwrap();
+        let slot = table.opener().open(local_session(), 1).unwrap();
         assert_eq!(forward(&table, &mut cache, &key(1)), Some(slot));
         let other = table.clone();
         let notifier = thread::spawn(move || {
-            other.handle_duplicate(&duplicate());
+            other.duplicates().handle(&duplicate());
             // Reclaim twice, because the first `reclaim` only starts waiting for the worker to release the slot.
             other.reclaim(1);
             other.reclaim(1);

@@ -26,7 +26,7 @@ fn models_cache_detects_a_reused_slot() {
     check(move || {
         let (table, worker) = table_of(1);
         let mut cache = FlowCache::new(1, 7);
-        let slot = table.open(flow(1), 1).unwrap();
+        let slot = table.opener().open(flow(1), 1).unwrap();
         assert_eq!(forward(&table, &mut cache, &key(1)), Some(slot));
         let other = table.clone();
         let control = thread::spawn(move || replace_first_flow(&other, slot));

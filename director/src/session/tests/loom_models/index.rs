@@ -4,7 +4,6 @@ use loom::thread;
 
 use super::*;
 use crate::session::storage::index::Wait;
-use crate::session::storage::record::{state, word};
 
 /// A worker looks up two flows while another thread frees the first and opens the second in the same slot, as soon as
 /// the slot may be reused.
@@ -14,7 +13,7 @@ fn models_a_lookup_yields_its_own_flow_or_none() {
     let coverage = reused.clone();
     check(move || {
         let (table, worker) = table_of(1);
-        let slot = table.open(flow(1), 1).unwrap();
+        let slot = table.opener().open(flow(1), 1).unwrap();
         let other = table.clone();
         let control = thread::spawn(move || replace_first_flow(&other, slot));
         for _ in 0..2 {
@@ -38,15 +37,17 @@ fn models_a_lookup_yields_its_own_flow_or_none() {
 /// A client's new session replaces its old one. The key always maps to one of the two, and is never absent.
 #[test]
 fn models_key_is_never_absent_during_replacement() {
-    let (before, after) = (CoveragePoint::default(), CoveragePoint::default());
+    let before = CoveragePoint::default();
+    let after = CoveragePoint::default();
     let coverage = (before.clone(), after.clone());
     check(move || {
         let (table, worker) = table_of(2);
-        let slot = table.open(flow(1), 1).unwrap();
+        let slot = table.opener().open(flow(1), 1).unwrap();
         let next = table.register_worker();
         let other = table.clone();
         let opening = thread::spawn(move || {
-            let opened = other.open(NewSession { key: key(1), replaces: Some(slot), ..flow(2) }, 1);
+            let opened =
+                other.opener().open(NewSession { key: key(1), replaces: Some(slot), ..flow(2) }, 1);
             drop(next);
             opened
         });
@@ -74,18 +75,19 @@ fn models_key_is_never_absent_during_replacement() {
 /// Two workers get the first packet of one flow.
 #[test]
 fn models_concurrent_opens_create_one_session() {
-    let (first, second) = (CoveragePoint::default(), CoveragePoint::default());
+    let first = CoveragePoint::default();
+    let second = CoveragePoint::default();
     let coverage = (first.clone(), second.clone());
     check(move || {
         let (table, worker) = table_of(2);
         let next = table.register_worker();
         let other = table.clone();
         let opening = thread::spawn(move || {
-            let opened = other.open(NewSession { key: key(1), ..flow(2) }, 1);
+            let opened = other.opener().open(NewSession { key: key(1), ..flow(2) }, 1);
             drop(next);
             opened
         });
-        let here = table.open(flow(1), 1);
+        let here = table.opener().open(flow(1), 1);
         drop(worker);
         let there = opening.join().unwrap();
         coverage.0.reached_if(here.is_ok());
@@ -108,7 +110,7 @@ fn models_deferred_unlink_is_finished_once() {
     let coverage = deferred.clone();
     check(move || {
         let (table, worker) = table_of(1);
-        let slot = table.open(flow(1), 1).unwrap();
+        let slot = table.opener().open(flow(1), 1).unwrap();
         let record = table.record(slot);
         let version = record.live_version().unwrap();
         let next = table.register_worker();
@@ -120,15 +122,19 @@ fn models_deferred_unlink_is_finished_once() {
             drop(next);
         });
         assert!(table.free(slot, version, Wait::No));
-        coverage.reached_if(record.get(word::STATE) & state::LINKED != 0);
+        coverage.reached_if(record.state().is_still_linked());
         table.lookup(&key(1));
         looking.join().unwrap();
         // The sweep would make this call on its next visit.
         table.finish_free(slot, Wait::Yes);
         wait_for_reclaim(&table, &worker);
         assert_eq!(lookup_settled(&table, &key(1)), None);
-        assert_eq!(table.open(flow(1), 1), Ok(slot), "an entry was left behind");
-        assert_eq!(table.open(flow(3), 1), Err(OpenError::Full), "the slot was released twice");
+        assert_eq!(table.opener().open(flow(1), 1), Ok(slot), "an entry was left behind");
+        assert_eq!(
+            table.opener().open(flow(3), 1),
+            Err(OpenError::Full),
+            "the slot was released twice"
+        );
     });
     deferred.assert_reached();
 }

@@ -80,11 +80,11 @@ fn flow(n: u32) -> NewSession {
 
 /// Removes flow 1, and opens flow 2 if the slot can be reused by then. Returns whether flow 2 was opened.
 fn replace_first_flow(table: &SessionTable, slot: Slot) -> bool {
-    assert!(table.remove(slot, &key(1)));
+    assert!(table.removal().remove(slot, &key(1)));
     // Reclaim twice, because the first `reclaim` only starts the epoch that the workers must reach.
     table.reclaim(1);
     table.reclaim(1);
-    table.open(flow(2), 1).is_ok()
+    table.opener().open(flow(2), 1).is_ok()
 }
 
 /// Panics unless the slot holds one consistent session that has the client key of flow `client`. Consistent means that

@@ -209,11 +209,15 @@ fn models_a_free_slot_is_taken_once() {
     check(|| {
         let slab = Arc::new(Slab::new(2));
         let all: Vec<Slot> = std::iter::from_fn(|| slab.take()).collect();
-        all.into_iter().for_each(|slot| slab.release(slot));
+        for slot in all {
+            slab.release(slot);
+        }
         let other = slab.clone();
         let taking = thread::spawn(move || {
             let first = other.take();
-            first.into_iter().for_each(|slot| other.release(slot));
+            if let Some(slot) = first {
+                other.release(slot);
+            }
             other.take()
         });
         let mine = slab.take();

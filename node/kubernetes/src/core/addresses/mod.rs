@@ -57,7 +57,7 @@ pub struct Assignment {
     pub vips: Vec<IpAddr>,
     pub sharing_key: Option<String>,
     pub warnings: Vec<Notice>,
-    /// Whether the service must keep the addresses that release 0.4.0 gave it.
+    /// Whether the service must keep the addresses that it has (see `is_pinned`).
     pub is_pinned: bool,
     /// Whether the Service's status lists an address that belongs to another Service.
     pub has_stale_status: bool,
@@ -374,7 +374,7 @@ impl Allocator<'_> {
     }
 
     /// Whether the service must keep the addresses that release 0.4.0 gave it. That release ignored the annotations of
-    /// other load balancers, and an upgrade must not move a service because of them. A service of 0.4.0 is recognised
+    /// other load balancers, and an upgrade must not move a service because of them. Such a service is recognised
     /// by the unspecified VIPs of its listeners.
     fn is_pinned(&self, index: usize) -> bool {
         let claimant @ Claimant { claim, running, .. } = &self.claimants[index];

@@ -217,7 +217,9 @@ fn some_nodes(
     // Drain all nodes if the Service has no serving pod. kube-proxy's check passes even without pods, so Holdfast would
     // otherwise report a healthy service that refuses every client.
     if hosts.is_empty() {
-        backends.iter_mut().for_each(|backend| backend.draining = true);
+        for backend in backends.iter_mut() {
+            backend.draining = true;
+        }
     }
     backends
 }

@@ -143,7 +143,9 @@ impl Reconciler {
             }
         }
         let resumes = !self.current.remove(&kind) && kind == Kind::Service;
-        objects.into_iter().for_each(|object| self.store(object, true));
+        for object in objects {
+            self.store(object, true);
+        }
         self.entries
             .values_mut()
             .filter(|_| resumes)

@@ -40,9 +40,10 @@ impl Budget {
     pub fn take(&mut self, interval: Duration, now: Instant) -> bool {
         let full_at = self.full_at.map_or(now, |at| at.max(now)) + interval;
         let wait = (full_at - now).saturating_sub(interval * Budget::BURST);
-        match wait.is_zero() {
-            true => self.full_at = Some(full_at),
-            false => self.not_before = Some(now + wait),
+        if wait.is_zero() {
+            self.full_at = Some(full_at)
+        } else {
+            self.not_before = Some(now + wait)
         }
         wait.is_zero()
     }

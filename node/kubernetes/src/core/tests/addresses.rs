@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::world::{World, port, prefixes, scope};
@@ -103,9 +103,9 @@ fn partners_change_their_key_one_by_one() {
     world.declare("a", service("vips=@5 sharing-key=old"));
     world.declare("b", service("vips=@5 sharing-key=old port=81"));
     world.settle();
-    ["a", "b"]
-        .into_iter()
-        .for_each(|name| world.patch(Kind::Service, name, service("sharing-key=new")));
+    for name in ["a", "b"] {
+        world.patch(Kind::Service, name, service("sharing-key=new"));
+    }
     world.declare("c", service("sharing-key=new port=82"));
     world.settle();
     world.wait(2);

@@ -136,7 +136,9 @@ fn directors_spread_over_zones_and_stay() {
 #[test]
 fn new_zone_gets_directors_one_at_a_time() {
     let mut cluster = Cluster::of("a1 a2 a3", 3);
-    ["b1", "c1", "c2"].into_iter().for_each(|name| cluster.add(name));
+    for name in ["b1", "c1", "c2"] {
+        cluster.add(name);
+    }
     assert_eq!(cluster.select(3), "a1 a2 a3! b1");
     assert_eq!(cluster.select(3), "a1 a2 a3! b1");
     cluster.list.nodes.remove("a3");

@@ -237,7 +237,7 @@ fn permitted_annotations_exist_and_are_documented() {
 
 #[test]
 fn annotations_of_release_0_6_0_are_permitted() {
-    let names = include_str!("../../../../../cli/admin/tests/promised/cab29992.txt");
+    let names = include_str!("../../../../../node/admin/tests/promised/cab29992.txt");
     let annotations =
         names.lines().filter_map(|line| line.strip_prefix("Kubernetes Annotations: "));
     let own: Vec<&str> = annotations.filter(|name| !name.contains('/')).collect();

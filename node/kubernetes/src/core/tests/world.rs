@@ -131,7 +131,9 @@ impl World {
 
     pub fn restart(&mut self, scope: Scope) {
         self.reconciler = Reconciler::new(scope, self.options.clone());
-        Kind::ALL.into_iter().for_each(|kind| self.list(kind));
+        for kind in Kind::ALL {
+            self.list(kind);
+        }
         self.list_services();
     }
 
@@ -261,7 +263,9 @@ impl World {
             } else if actions.is_empty() {
                 return;
             }
-            actions.into_iter().for_each(|(name, action)| self.perform(name, action));
+            for (name, action) in actions {
+                self.perform(name, action);
+            }
         }
         panic!("the controller never becomes idle");
     }
@@ -269,9 +273,9 @@ impl World {
     /// Completes the requests that hang.
     pub fn resume(&mut self) {
         self.hangs = |_, _| false;
-        std::mem::take(&mut self.hanging)
-            .into_iter()
-            .for_each(|(name, action)| self.perform(name, action));
+        for (name, action) in std::mem::take(&mut self.hanging) {
+            self.perform(name, action);
+        }
         self.settle();
     }
 
@@ -385,7 +389,7 @@ impl World {
         if let Some(error) = validate(&cluster).first() {
             return Err(error.text());
         }
-        // These directors have not switched to format 11, so they refuse a value that the controller accepts.
+        // These directors refuse a value that the controller accepts.
         if spec.groups.iter().any(|group| group.health.timeout_ms > group.health.interval_ms) {
             return Err("health `timeout` is longer than its `interval`".into());
         }

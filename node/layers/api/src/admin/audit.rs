@@ -1,4 +1,5 @@
-//! Logs every change and every refusal of the admin API, with the client's token and address.
+//! Logs every change and every refusal of the admin API, with the client's token and address. Changes of the
+//! membership also become events.
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;
@@ -6,15 +7,26 @@ use std::sync::{Arc, OnceLock};
 
 use axum::extract::Request;
 use axum::response::Response;
-use holdfast_admin::{DryRun, ErrorBody, ErrorCode, Route};
+use holdfast_admin::{DryRun, ErrorBody, ErrorCode, Event, Route};
+use holdfast_common::text::abridged;
 use holdfast_node_os::clock::mono_ms;
 use holdfast_schema::access_token::CLIENT_ADDRESS_HEADER;
+use holdfast_schema::cluster::MAX_MESSAGE_CHARS;
 
-use super::caller::Origin;
+use super::caller::{Caller, Origin};
+use super::peers;
 use crate::features::Api;
 
 /// The longest path that is logged.
 const MAX_PATH_CHARS: usize = 200;
+
+/// Records the effect of a command as an event, with its author. `force` is the reason that was given with `--force`.
+pub async fn publish(api: &Api, caller: &Caller, text: String, force: Option<&str>) {
+    let time_s = api.events.now_s();
+    let author = caller.author(&api.node, None).await.ok().map(|author| author.user);
+    let reason = force.map(|reason| format!("--force: {}", abridged(reason, MAX_MESSAGE_CHARS)));
+    peers::publish(api, Event { time_s, text, reason, author, ..Event::default() }).await;
+}
 
 /// The record of one request. Dropping the record logs it, so a client cannot escape the audit log by disconnecting.
 pub struct Record {

@@ -15,20 +15,15 @@ use holdfast_node_http::site_certificates::{
 };
 use holdfast_schema::cluster::{
     AccountBinding, AcmeCertificate, AcmeSettings, CertificateChange, CertificateContent,
-    ControlCommand, DnsSettings, KeyedChain, Sealed,
+    DnsSettings, KeyedChain, Sealed,
 };
 use holdfast_schema::config::check_name;
-use holdfast_schema::format::Format;
-use holdfast_state_store::control::objection;
 
 use super::caller::Caller;
 use super::cluster::body;
 use super::error::ApiError;
-use super::{key_support, quorum};
+use super::quorum;
 use crate::features::Api;
-
-/// The lowest key level of the proxies that apply revocation lists.
-const REVOCATION_LEVEL: u16 = 8;
 
 type Changed = Result<Json<CertificateChanged>, ApiError>;
 
@@ -51,7 +46,6 @@ pub async fn add(
     request: Result<Json<CertificateAddRequest>, JsonRejection>,
 ) -> Changed {
     let CertificateAddRequest { name, source } = body(request)?;
-    switch_format_for(&api, &source).await?;
     let (content, summary) = prepare(&api.node, &name, source).await?;
     commit(&api.node, CertificateChange::Add { name: name.clone(), content }).await?;
     Ok(Json(CertificateChanged {
@@ -68,9 +62,6 @@ pub async fn replace(
     request: Result<Json<CertificateReplaceRequest>, JsonRejection>,
 ) -> Changed {
     let CertificateReplaceRequest { source, force } = body(request)?;
-    if !caller.dry_run {
-        switch_format_for(&api, &source).await?;
-    }
     let (content, summary) = prepare(&api.node, &name, source).await?;
     let losses = coverage::losses(&*applied(&api.node)?, &name, &content, now_s());
     if let (Some(losses), None) = (&losses, &force) {
@@ -103,39 +94,8 @@ async fn require_changeable(node: &Node, name: &str) -> Result<(), ApiError> {
     check_name(name).map_err(|fault| {
         ApiError::new(ErrorCode::BadRequest, format!("the certificate's name {fault}"), "")
     })?;
-    let cluster = applied(node)?;
-    // Directors of an older release cannot decode the command, and do not accept storage keys.
-    let probe = CertificateChange::Remove { name: String::new() };
-    if let Some(refusal) = objection(&cluster, &ControlCommand::Certificates(Box::new(probe))) {
-        return Err(refusal.into());
-    }
+    applied(node)?;
     quorum::require(node).await
-}
-
-/// Switches the cluster's format, if the certificate needs a newer one.
-async fn switch_format_for(api: &Api, source: &CertificateSource) -> Result<(), ApiError> {
-    let (needed, feature) = match source {
-        CertificateSource::Ca { revocation_lists: Some(_), .. } => {
-            let cluster = applied(&api.node)?;
-            key_support::require_level_of_proxies(
-                &api.proxies.reports,
-                &cluster,
-                REVOCATION_LEVEL,
-                "a revocation list",
-            )?;
-            (Format::ELEVENTH, "a revocation list")
-        }
-        CertificateSource::Uploaded { client: true, .. } => {
-            (Format::ELEVENTH, "a certificate for backends")
-        }
-        CertificateSource::Acme { profile: Some(_), .. } => (Format::ELEVENTH, "an ACME profile"),
-        CertificateSource::Acme { binding: Some(_), .. } => {
-            (Format::TENTH, "external account binding")
-        }
-        CertificateSource::Acme { dns: Some(_), .. } => (Format::SEVENTH, "DNS-01"),
-        _ => return Ok(()),
-    };
-    Ok(holdfast_node_cluster::format::require(&api.node, &api.format_hold, needed, feature).await?)
 }
 
 /// Validates a certificate and seals its key. Returns the content to store, and a description of it.
@@ -199,7 +159,6 @@ async fn prepare(
         } => {
             let binding = match binding {
                 Some(AccountBinding { id, key }) => {
-                    require_format(node, Format::TENTH, "external account binding")?;
                     acme::request::external_key(&id, &key.0)?;
                     Some(AccountBinding {
                         id,
@@ -235,7 +194,6 @@ async fn prepare(
 
 /// Validates the DNS-01 settings, and encrypts their TSIG key.
 async fn prepare_dns(node: &Node, dns: DnsSettings<Blob>) -> Result<DnsSettings<Sealed>, ApiError> {
-    require_format(node, Format::SEVENTH, "DNS-01")?;
     let DnsSettings { server, key, program, wait_ms } = acme::request::validate_dns(dns)?;
     let key = match key {
         Some(file) => Some(keys::for_sealing(node).await?.seal(acme::dns::TSIG_KEY, &file)),
@@ -252,16 +210,4 @@ fn abridged(names: &[String]) -> String {
         }
         _ => names.join(", "),
     }
-}
-
-fn require_format(node: &Node, needed: Format, feature: &str) -> Result<(), ApiError> {
-    let current = applied(node)?.format;
-    if current >= needed {
-        return Ok(());
-    }
-    let message =
-        format!("{feature} needs format {needed}, and the cluster is at format {current}");
-    let hint =
-        "`holdfast status` shows which directors delay the format switch; nothing was changed";
-    Err(ApiError::new(ErrorCode::Precondition, message, hint))
 }

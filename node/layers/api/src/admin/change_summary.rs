@@ -18,6 +18,11 @@ const COUNT_CHARS: usize = 24;
 pub fn summarise(old: &ClusterSpec, new: &ClusterSpec) -> String {
     let mut found = Vec::new();
     let sides = [old, new];
+    compare(
+        "site",
+        sides.map(|s| s.sites.iter().map(|s| (s.name.clone(), s)).collect()),
+        &mut found,
+    );
     let listeners = sides.map(|s| s.listeners.iter().map(|l| (l.name.clone(), l)).collect());
     compare("listener", listeners, &mut found);
     compare(

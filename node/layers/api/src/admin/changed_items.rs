@@ -14,6 +14,9 @@ pub fn require_unredacted(old: &ClusterSpec, new: &ClusterSpec) -> Result<(), Ap
     for (old, new) in changed(&old.listeners, &new.listeners, |listener| &listener.name) {
         refuse_redacted("listener", &new.name, old, new)?;
     }
+    for (old, new) in changed(&old.sites, &new.sites, |site| &site.name) {
+        refuse_redacted("site", &new.name, old, new)?;
+    }
     for (old, new) in changed(&old.groups, &new.groups, |group| &group.name) {
         refuse_redacted("group", &new.name, old, new)?;
     }

@@ -24,11 +24,12 @@ use holdfast_schema::join_token::ANY_NAME;
 use holdfast_state_store::permissions::Role;
 use holdfast_state_store::pki::backends::{self, Credentials};
 
+use super::caller::Caller;
 use super::config::latest;
 use super::error::{ApiError, into_revision};
 use super::omitted_keys::read_bytes;
 use super::peers::{Request, Response};
-use super::{proxies, quorum};
+use super::{audit, proxies, quorum};
 use crate::features::Api;
 
 /// The time limit for a command to the cluster.
@@ -37,7 +38,7 @@ pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time limit for another director to report the progress of its drain.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest time for which a drain waits for protection. It outlasts the probation of a restarted director.
+/// The longest time for which a drain waits for protection. It outlasts the damping of a short isolation.
 const PROTECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The maximum lifetime of a join token, in seconds: one month.
@@ -86,29 +87,32 @@ pub async fn hold_format(
     let HoldRequest { hold } = body(request)?;
     let format_hold = api.format_hold.clone();
     let cluster = api.node.cluster().ok_or(holdfast_state_store::StoreError::NotMember)?;
+    let was_gated = format::gate_problem(&api.node, &format_hold).is_some();
     let written = tokio::task::spawn_blocking(move || format_hold.set(hold)).await;
     api.node.notify();
     if let Err(error) = written.unwrap_or_else(|panic| Err(panic.into())) {
         let message = format!("cannot save the format hold in the data directory: {error}");
         return Err(ApiError::new(ErrorCode::Internal, message, "nothing was changed"));
     }
-    // Releasing the hold has always meant that the operator keeps the new release.
+    // Releasing the hold means that the operator keeps the new release. At the gate, it only lets this director serve.
     if !hold
+        && !was_gated
         && cluster.format < Format::NEWEST
         && let Ok(switched) = switch_format(State(api.clone())).await
     {
         return Ok(switched);
     }
-    let message = match hold {
-        true => format!(
+    let message = if hold {
+        format!(
             "the cluster stays at format {}, held by director {}",
             cluster.format, api.node.spec.id
-        ),
-        false => hold_released_message(
+        )
+    } else {
+        hold_released_message(
             &api.node.spec.id,
             cluster.format,
             &holders(&api.node, &api.format_hold, &cluster),
-        ),
+        )
     };
     Ok(Json(ChangeResponse { revision: cluster.revision, message }))
 }
@@ -233,13 +237,12 @@ fn ca_rotated_message(invalidated: &[String]) -> String {
 /// `POST /v1/nodes`
 pub async fn add(
     State(api): State<Api>,
+    caller: Caller,
     request: Result<Json<NodeAddRequest>, JsonRejection>,
 ) -> Result<Json<NodeAdded>, ApiError> {
     let request = body(request)?;
-    if request.name == ANY_NAME && !request.tie_breaker {
-        format::require(&api.node, &api.format_hold, Format::ELEVENTH, "a token for any name")
-            .await?;
-    } else if let Err(cause) = holdfast_schema::config::check_name(&request.name) {
+    let is_for_any_name = request.name == ANY_NAME && !request.tie_breaker;
+    if !is_for_any_name && let Err(cause) = holdfast_schema::config::check_name(&request.name) {
         let message = format!("`{}` is not a valid director name: {cause}", request.name);
         return Err(ApiError::new(ErrorCode::BadRequest, message, ""));
     }
@@ -248,15 +251,14 @@ pub async fn add(
         return Err(ApiError::new(ErrorCode::BadRequest, message, ""));
     }
     quorum::require(&api.node).await?;
-    if request.tie_breaker && api.node.cluster().is_some_and(|cluster| cluster.is_bare_pair()) {
-        format::require(&api.node, &api.format_hold, Format::TENTH, "a tie-breaker").await?;
-    }
     if let Some(cluster) = api.node.cluster() {
         holdfast_state_store::control::check_tie_breaker(&cluster, request.tie_breaker)?;
     }
     let role = if request.tie_breaker { Role::TieBreaker } else { Role::Director };
     let ttl = Duration::from_secs(request.expires_in_s);
     let token = api.node.store.issue_token_for(role, &request.name, ttl).await?;
+    let invited = if is_for_any_name { "any director" } else { &request.name };
+    audit::publish(&api, &caller, format!("a join token was issued for {invited}"), None).await;
     let command = format!("holdfastd --config /etc/holdfast/node.toml --join {token}");
     Ok(Json(NodeAdded { name: request.name, token, command, expires_in_s: request.expires_in_s }))
 }
@@ -306,9 +308,10 @@ fn ensure_others_serve(api: &Api, member: &Member, force: Option<&str>) -> Resul
 }
 
 fn announces_nothing(api: &Api, member: &Member) -> bool {
-    match api.node.me() == Some(member.id) {
-        true => api.node.spec.announce.is_none(),
-        false => api.node.summaries.get(member.id).is_some_and(|s| !s.announces),
+    if api.node.me() == Some(member.id) {
+        api.node.spec.announce.is_none()
+    } else {
+        api.node.summaries.get(member.id).is_some_and(|s| !s.announces)
     }
 }
 
@@ -323,15 +326,21 @@ fn require_serving_director(name: &str, served: Result<(), String>) -> Result<()
     })
 }
 
-/// Delays a drain while a failure leaves new connections unprotected, as it does just after a restart. A lasting failure
+/// Delays a drain while a failure leaves connections unprotected or a director isolated, as just after a restart. A lasting failure
 /// does not prevent the drain, because the faulty director may be the one to be drained.
 async fn wait_for_protection(api: &Api, member: &Member) {
     let is_protected = || {
         let is_down = api.node.store.peers().iter().any(|peer| peer.id == member.id && !peer.up);
         let unprotected = api.node.cluster().map(|cluster| api.outages.unprotected(&cluster));
-        is_down || !unprotected.unwrap_or_default().iter().any(|entry| entry.is_failure)
+        let stands_by = |id| api.node.summaries.get(id).is_some_and(|s| s.stands_by());
+        let is_isolated = api.node.summaries.own.load().stands_by()
+            || api
+                .node
+                .cluster()
+                .is_some_and(|cluster| cluster.members.keys().copied().any(stands_by));
+        is_down
+            || !is_isolated && !unprotected.unwrap_or_default().iter().any(|entry| entry.is_failure)
     };
-    // An isolated director restores its routes only after its protection has returned.
     let may_begin = || is_protected() && ensure_others_serve(api, member, None).is_ok();
     if !is_protected() && !api.node.wait_until(PROTECTION_TIMEOUT, may_begin).await {
         tracing::warn!(director = %member.name, "the cluster has not recovered yet; the drain waits no longer");
@@ -341,6 +350,7 @@ async fn wait_for_protection(api: &Api, member: &Member) {
 /// `POST /v1/nodes/NAME/drain`
 pub async fn drain(
     State(api): State<Api>,
+    caller: Caller,
     Path(name): Path<String>,
     request: Result<Json<DrainRequest>, JsonRejection>,
 ) -> Result<(StatusCode, Json<DrainStatus>), ApiError> {
@@ -358,14 +368,19 @@ pub async fn drain(
         proxies::require_others_than(&api, &member)?;
     }
     // The drain must begin even if the client disconnects while it waits for protection.
-    let begun = tokio::spawn(begin_drain(api.clone(), member, request)).await;
+    let begun = tokio::spawn(begin_drain(api.clone(), caller, member, request)).await;
     begun.map_err(|error| {
         ApiError::new(ErrorCode::Internal, error.to_string(), "repeat the drain")
     })??;
     Ok((StatusCode::ACCEPTED, Json(progress(&api, &name).await?)))
 }
 
-async fn begin_drain(api: Api, member: Member, request: DrainRequest) -> Result<(), ApiError> {
+async fn begin_drain(
+    api: Api,
+    caller: Caller,
+    member: Member,
+    request: DrainRequest,
+) -> Result<(), ApiError> {
     let force = request.force.clone();
     let begins = !matches!(member.state, MemberState::Draining | MemberState::Drained);
     if begins {
@@ -381,6 +396,8 @@ async fn begin_drain(api: Api, member: Member, request: DrainRequest) -> Result<
     }
     if begins {
         set_state(&api, &member, MemberState::Draining, force).await?;
+        let text = format!("director {} is draining", member.name);
+        audit::publish(&api, &caller, text, request.force.as_deref()).await;
     }
     proxies::drain_with(&api, &member, &request).await
 }
@@ -454,12 +471,17 @@ async fn director_progress(api: &Api, name: &str) -> Result<DrainStatus, ApiErro
 /// `POST /v1/nodes/NAME/undrain`
 pub async fn undrain(
     State(api): State<Api>,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<ChangeResponse>, ApiError> {
     let member = member(&api, &name)?;
     let revision = match member.state {
         MemberState::Active | MemberState::Joining => api.node.cluster().map_or(0, |c| c.revision),
-        _ => set_state(&api, &member, MemberState::Active, None).await?,
+        _ => {
+            let revision = set_state(&api, &member, MemberState::Active, None).await?;
+            audit::publish(&api, &caller, format!("director {name} is undrained"), None).await;
+            revision
+        }
     };
     let mut message = undrain_message(&name, member.state);
     for proxy in proxies::undrain_with(&api, &member).await? {
@@ -507,6 +529,7 @@ fn require_moved(member: &Member, leaving: u32) -> Result<(), ApiError> {
 /// `DELETE /v1/nodes/NAME`
 pub async fn remove(
     State(api): State<Api>,
+    caller: Caller,
     Path(name): Path<String>,
     request: Result<Json<ForceRequest>, JsonRejection>,
 ) -> Result<Json<ChangeResponse>, ApiError> {
@@ -520,6 +543,7 @@ pub async fn remove(
     let is_lost = api.node.store.peers().iter().any(|peer| peer.id == member.id && !peer.up);
     let revision =
         into_revision(api.node.store.remove(member.id, force.clone(), COMMAND_TIMEOUT).await?)?;
+    audit::publish(&api, &caller, format!("director {name} is removed"), force.as_deref()).await;
     let mut message = format!("director {name} is no longer a member");
     // A lost machine's proxy would otherwise receive the private keys again when the machine returns.
     if let Some(reason) = force.filter(|_| is_lost) {
@@ -571,8 +595,9 @@ mod tests {
 
     #[test]
     fn lifted_hold_message_lists_remaining_holders() {
-        assert!(!hold_released_message("d1", Format::FIRST, &[]).contains("but"));
-        let held = hold_released_message("d1", Format::FIRST, &["d2".to_owned(), "d3".to_owned()]);
+        assert!(!hold_released_message("d1", Format::OLDEST_SERVED, &[]).contains("but"));
+        let held =
+            hold_released_message("d1", Format::OLDEST_SERVED, &["d2".to_owned(), "d3".to_owned()]);
         assert!(held.contains("still held by d2, d3"), "{held}");
     }
 

@@ -18,6 +18,7 @@ use holdfast_admin::{
 };
 use holdfast_node_backends::discovery::report::with_discovered;
 use holdfast_node_cluster::format;
+use holdfast_node_http::proxies::uneven_limits;
 use holdfast_node_traffic::lan::report::config_problems;
 use holdfast_node_traffic::sessions::gather;
 use holdfast_node_traffic::sessions::messages::ResourceSet;
@@ -37,7 +38,6 @@ use super::change_summary::summarise;
 use super::changed_items;
 use super::drains;
 use super::error::ApiError;
-use super::history;
 use super::key_support;
 use super::omitted_keys::SubmittedChange;
 use super::owners;
@@ -55,7 +55,7 @@ pub async fn read(State(api): State<Api>) -> Result<Json<ConfigDocument>, ApiErr
         revision: cluster.revision,
         spec: cluster.spec.clone(),
         key_level: Some(KEY_LEVEL),
-        keeps_history: cluster.format >= Format::SIXTH,
+        keeps_history: true,
         declared_drains: cluster.extensions.declared_drains.clone(),
     }))
 }
@@ -72,6 +72,7 @@ pub async fn compare(
     let [given, current] = [given, cluster.spec.clone()].map(|mut spec| {
         spec.listeners.sort_by(|a, b| a.name.cmp(&b.name));
         spec.groups.sort_by(|a, b| a.name.cmp(&b.name));
+        spec.sites.sort_by(|a, b| a.name.cmp(&b.name));
         spec.owners.sort_by(|a, b| a.name.cmp(&b.name));
         spec
     });
@@ -101,9 +102,10 @@ pub(super) fn response(
     revision: u64,
     ended_sessions: Option<SessionCount>,
 ) -> EditResponse {
-    let message = match caller.dry_run {
-        true => "the cluster would accept this change".to_owned(),
-        false => format!("revision {revision}"),
+    let message = if caller.dry_run {
+        "the cluster would accept this change".to_owned()
+    } else {
+        format!("revision {revision}")
     };
     EditResponse {
         revision,
@@ -132,7 +134,6 @@ pub(super) fn assume_format_for(
 ) -> Arc<ClusterState> {
     let format = spec.required_format();
     if format <= cluster.format
-        || format < Format::ELEVENTH
         || caller.identity.role < Role::Admin
         || !format::status(&api.node, &api.format_hold, &cluster).waits_for.is_empty()
     {
@@ -147,7 +148,9 @@ pub fn tunnel_mtu_problems(api: &Api, spec: &ClusterSpec) -> Vec<String> {
     let tables = forwarder.tables();
     let spec =
         api.node.cluster().map_or(Cow::Borrowed(spec), |cluster| with_discovered(&cluster, spec));
-    tunnel_mtu::problems(&spec, |to| tables.next_hops(&to.into()).first().map(|hop| hop.mtu))
+    tunnel_mtu::problems(&spec, |to| {
+        tables.routes().next_hops(&to.into()).first().map(|hop| hop.mtu)
+    })
 }
 
 fn bad_request(message: String) -> ApiError {
@@ -177,12 +180,11 @@ pub(super) async fn replace(
     } = change;
     let kept = cluster.spec.keep_drains(&mut spec, &cluster.extensions.declared_drains);
     let (author, message) = describe(api, caller, note.unwrap_or_default()).await?;
-    if let Some(within_ms) = confirm_within_ms {
-        if !CONFIRM_WITHIN_MS.contains(&within_ms) {
-            let message = format!("`confirm_within_ms` must be in {CONFIRM_WITHIN_MS:?}");
-            return Err(bad_request(message));
-        }
-        history::require_format(api, cluster, "--confirm-within")?;
+    if let Some(within_ms) = confirm_within_ms
+        && !CONFIRM_WITHIN_MS.contains(&within_ms)
+    {
+        let message = format!("`confirm_within_ms` must be in {CONFIRM_WITHIN_MS:?}");
+        return Err(bad_request(message));
     }
     let ended_sessions =
         validate_change(api, cluster, &spec, (force.is_some(), caller.dry_run)).await?;
@@ -194,18 +196,13 @@ pub(super) async fn replace(
     }
     let message = message.unwrap_or_else(|| summarise(&cluster.spec, &spec));
     let guards = Guards::unless(&force);
+    let mut notes = uneven_limits(cluster, &cluster.spec, &spec);
+    notes.extend(drains::note(&kept));
     let new = NewRevision { expected, spec, cause, author, message, force, confirm_within_ms };
-    let made = make(api, caller, cluster, whole_command(cluster, new), guards).await?;
+    let command = ControlCommand::Revision(RevisionCommand::Create(Box::new(new)));
+    let made = make(api, caller, cluster, command, guards).await?;
     let done = response(caller, made.revision, ended_sessions);
-    Ok(EditResponse { notes: Vec::from_iter(drains::note(&kept)), forecast: made.forecast, ..done })
-}
-
-/// Builds the command that replaces the whole configuration. The kind of command depends on the cluster's format.
-pub(super) fn whole_command(cluster: &ClusterState, new: NewRevision) -> ControlCommand {
-    if cluster.format >= Format::SIXTH {
-        return ControlCommand::Revision(RevisionCommand::Create(Box::new(new)));
-    }
-    ControlCommand::Configure { expected: new.expected, spec: Box::new(new.spec), force: new.force }
+    Ok(EditResponse { notes, forecast: made.forecast, ..done })
 }
 
 /// Fails if there are errors.
@@ -283,17 +280,12 @@ pub(super) async fn require_support(
 }
 
 /// The error for a configuration that needs a newer format than the cluster uses.
-pub(super) fn format_too_old_error(
-    required: Format,
-    current: Format,
-    waits_for: &[String],
-) -> ApiError {
+fn format_too_old_error(required: Format, current: Format, waits_for: &[String]) -> ApiError {
     let message = format!(
         "this configuration needs format {required}, and the cluster is at format {current}"
     );
     let hint = match waits_for {
-        [] if required >= Format::ELEVENTH => "an admin can switch with `holdfast cluster switch-format`".to_owned(),
-        [] => "all directors support that format: the cluster will switch to it within a minute or two".to_owned(),
+        [] => "an admin can switch with `holdfast cluster switch-format`".to_owned(),
         some => format!("upgrade the directors that block the switch: {}", some.join("; ")),
     };
     ApiError::new(ErrorCode::Precondition, message, hint)
@@ -371,12 +363,11 @@ fn removed(cluster: &ClusterState, spec: &ClusterSpec) -> ResourceSet {
 /// The addition to the refusal's hint if proxies serve one of the removed listeners.
 fn proxied_hint(cluster: &ClusterState, removed_items: &ResourceSet) -> &'static str {
     let mut proxied = cluster.listeners.values().filter(|l| l.spec.group == PROXY_GROUP);
-    match proxied.any(|listener| removed_items.listeners.contains(&listener.id)) {
-        true => {
-            "; draining backends does not end the connections of an http, https or tls listener, which stay \
-                 open until the client leaves or `idle-timeout` passes"
-        }
-        false => "",
+    if proxied.any(|listener| removed_items.listeners.contains(&listener.id)) {
+        "; draining backends does not end the connections of an http, https or tls listener, which stay \
+             open until the client leaves or `idle-timeout` passes"
+    } else {
+        ""
     }
 }
 

@@ -15,7 +15,6 @@ use holdfast_director::counter_slots::{Failure, Totals};
 use holdfast_node_cluster::Node;
 use holdfast_node_os::clock::mono_ms;
 use holdfast_schema::cluster::{BackendId, ListenerId, Member};
-use holdfast_schema::format::Format;
 
 use super::error::ApiError;
 use super::peers::{Request, Response};
@@ -46,16 +45,11 @@ async fn gather<T>(
     let Some(cluster) = node.cluster() else { return reports };
     let others: Vec<&Member> =
         cluster.members.values().filter(|m| m.name != node.spec.id).collect();
-    let (format, request) = (cluster.format, &request);
+    let request = &request;
     let queries = others.iter().map(|member| (member.id, member.down)).collect::<Vec<_>>();
     let queries = queries.into_iter().map(|(id, down)| async move {
         if down {
             return Err("it is down".to_owned());
-        }
-        let needed =
-            if matches!(request, Request::Events(_)) { Format::TENTH } else { Format::SIXTH };
-        if format < needed {
-            return Err(format!("the cluster has not switched to format {needed}"));
         }
         let response = node.request(id, request, timeout).await.map_err(|e| e.to_string())?;
         take(response).ok_or_else(|| "its response is unexpected".to_owned())
@@ -110,14 +104,22 @@ pub async fn events(
         take,
     )
     .await;
-    let mut events = crate::event_log::merge(directors.into_values());
+    let history = api.node.store.history();
+    let revisions = history.infos().filter_map(|info| api.events.of_revision(info));
+    let lists = std::iter::once(revisions.take(limit.into()).collect());
+    let mut events = crate::event_log::merge(lists.chain(directors.into_values()));
+    let mut failovers = BTreeMap::new();
+    for event in events.iter().rev() {
+        failovers.extend(event.failover.as_ref().map(|a| (a.director.clone(), event.clone())));
+    }
     events.truncate(limit.into());
-    Ok(Json(EventList { events, missing }))
+    Ok(Json(EventList { events, missing, failovers, now_s: Some(api.events.now_s()) }))
 }
 
 /// `GET /v1/metrics`, which also works on a director without a `metrics-address`.
 pub async fn metrics(State(api): State<Api>) -> Result<String, ApiError> {
-    blocking(&api, |api| crate::metrics::collect::scrape(api).text()).await
+    blocking(&api, |api| crate::metrics::collect::text(api, &super::status::build_status(api)))
+        .await
 }
 
 fn counters(totals: &Totals) -> TrafficCounters {
@@ -147,7 +149,7 @@ pub fn own_traffic(api: &Api) -> Traffic {
         traffic.dropped =
             DropReason::ALL.iter().map(|reason| counted.packets.dropped(*reason)).sum();
     }
-    let (pairs, unattributed) = forwarder.sessions().counter_values();
+    let (pairs, unattributed) = forwarder.sessions().counters().values();
     traffic.total = counters(&unattributed);
     let mut listeners: HashMap<Option<ListenerId>, TrafficCounters> = HashMap::new();
     let mut backends: HashMap<Option<BackendId>, TrafficCounters> = HashMap::new();

@@ -33,7 +33,7 @@ pub async fn explain(
     let source = query.client.map(|client| client.address);
     let mut explanation =
         api.proxies.relay.explain(front, query, cluster.revision).await.ok_or_else(|| {
-            let hint = "`holdfast proxy list` shows the proxies; they need release 0.4.0 or later";
+            let hint = "`holdfast proxy list` shows the proxies";
             ApiError::new(
                 ErrorCode::Unavailable,
                 "no proxy with the current configuration has responded",
@@ -75,9 +75,10 @@ fn with_director_lists(
             ..Default::default()
         };
     }
-    let needed = match listener.options.http.trusted_only {
-        true => "a connection from a trusted proxy",
-        false => "a source that the listener's `allow` and `deny` admit",
+    let needed = if listener.options.http.trusted_only {
+        "a connection from a trusted proxy"
+    } else {
+        "a source that the listener's `allow` and `deny` admit"
     };
     explanation.restrictions.insert(0, needed.to_owned());
     explanation
@@ -109,6 +110,14 @@ fn find_listener<'a>(
     // Keep one listener per VIP. A listener with a single port takes precedence over a listener with a port range.
     found.sort_by_key(|listener| (listener.vip, listener.options.ports.is_some()));
     found.dedup_by_key(|listener| listener.vip);
+    let sites = cluster.spec.site_listeners();
+    let has_name = |listener: &&ListenerSpec| {
+        let mut hosts = sites.of(&listener.name).iter().flat_map(|site| &site.hosts);
+        hosts.any(|name| name.eq_ignore_ascii_case(host))
+    };
+    if found.iter().any(has_name) {
+        found.retain(has_name);
+    }
     match found[..] {
         [listener] => Ok((listener, SocketAddr::new(listener.vip, port))),
         [] => {

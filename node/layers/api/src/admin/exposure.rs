@@ -93,9 +93,10 @@ fn origin(source: &DiscoverySpec) -> DiscoverySpec {
 fn added(old: Option<&GroupSpec>, new: &GroupSpec) -> Option<String> {
     let (empty, group) = (GroupSpec::default(), &new.name);
     let old = old.unwrap_or(&empty);
-    let [before, after] = match has_secret_check(new) {
-        true => [&old.backends[..], &new.backends[..]],
-        false => Default::default(),
+    let [before, after] = if has_secret_check(new) {
+        [&old.backends[..], &new.backends[..]]
+    } else {
+        Default::default()
     };
     let known: HashMap<_, _> = before.iter().map(|b| (b.name.as_str(), b)).collect();
     for backend in after {
@@ -173,9 +174,10 @@ impl<'s> Recipients<'s> {
             }
         }
         all.implied_ports.dedup();
-        while let Some((name, checked)) = spec.listeners.iter().find_map(|listener| {
+        let uses = spec.group_uses();
+        while let Some((name, checked)) = uses.iter().find_map(|(group, listener)| {
             let checked = *all.addresses.get(&listener.vip.to_canonical())?;
-            Some((listener.groups().into_iter().find(|g| !all.serving.contains_key(g))?, checked))
+            (!all.serving.contains_key(group)).then_some((*group, checked))
         }) {
             all.serving.insert(name, checked);
             let sources = spec.groups.iter().filter(|g| g.name == name).flat_map(|g| &g.discovery);
@@ -200,6 +202,13 @@ impl<'s> Recipients<'s> {
                 ));
             }
         }
+        for (_, site) in changed(&old.sites, &new.sites, |site| &site.name) {
+            for vip in site.fronts().map(|front| front.ip()) {
+                if let Some(group) = self.addresses.get(&vip.to_canonical()) {
+                    return Some(format!("a site on {vip}, on which {CHECK} {group} depends,"));
+                }
+            }
+        }
         changed(&old.groups, &new.groups, |group| &group.name).find_map(|(old, new)| {
             let (name, empty) = (new.name.as_str(), GroupSpec::default());
             let (group, old) =
@@ -216,8 +225,7 @@ impl<'s> Recipients<'s> {
     fn other_port(&self, old: &ClusterSpec, new: &ClusterSpec) -> Option<String> {
         let group = self.implied_ports.iter().find(|group| {
             let [old, new] = [old, new].map(|spec| {
-                let users =
-                    Vec::from_iter(spec.listeners.iter().filter(|l| l.groups().contains(group)));
+                let users = spec.listeners_of(group);
                 [Protocol::Tcp, Protocol::Udp].map(|protocol| implied_check_port(&users, protocol))
             });
             new != old && new != [None, None]

@@ -210,10 +210,20 @@ fn effects(
     // A renamed listener keeps its clients, so its old version is found by address, ports and protocol.
     let fronts: BTreeMap<_, _> =
         old.spec.listeners.iter().map(|l| ((l.front(), l.transport()), l)).collect();
+    let mut versions: BTreeMap<String, [Option<&ListenerSpec>; 2]> = BTreeMap::new();
     for name in BTreeSet::from_iter(old.listeners.keys().chain(new.listeners.keys())) {
         let [was, is] =
             [old, new].map(|cluster| Some(cluster.as_written(cluster.listeners.get(name)?)));
         let was = was.or_else(|| fronts.get(&(is?.front(), is?.transport())).copied());
+        versions.insert(name.clone(), [was, is]);
+    }
+    let sites = [old, new].map(|cluster| cluster.spec.site_listeners());
+    for (side, sites) in sites.iter().enumerate() {
+        for site in sites.iter().filter(|site| !site.spec.groups().is_empty()) {
+            versions.entry(site.label()).or_default()[side] = Some(&site.spec);
+        }
+    }
+    for (name, [was, is]) in versions {
         let (had, has) = (groups(was, &before), groups(is, &after));
         if was == is
             && had == has
@@ -231,7 +241,7 @@ fn effects(
             _ => true,
         };
         listeners.push(ListenerForecast {
-            name: name.clone(),
+            name,
             before: had.values().sum(),
             after: has.values().sum(),
             unserved_groups: unserved().map(str::to_owned).collect(),

@@ -9,11 +9,10 @@ use holdfast_admin::{
     ChangeResponse, ConfigChange, ConfigDocument, ConfirmRequest, EditResponse, ErrorCode,
     RevisionList, RollbackRequest,
 };
-use holdfast_node_cluster::{confirmation, format};
-use holdfast_schema::cluster::{Cause, ClusterState, ControlCommand, RevisionCommand};
+use holdfast_node_cluster::confirmation;
+use holdfast_schema::cluster::{Cause, ControlCommand, RevisionCommand};
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::format::Format;
 use holdfast_state_store::StoreError;
 use holdfast_state_store::history::History;
 
@@ -26,24 +25,8 @@ use crate::features::Api;
 /// The time to wait until this director has applied a confirmation that the leader has committed.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Fails if the cluster's format has no history. `feature` is the subject of the error message.
-pub fn require_format(api: &Api, cluster: &ClusterState, feature: &str) -> Result<(), ApiError> {
-    if cluster.format >= Format::SIXTH {
-        return Ok(());
-    }
-    let waits_for = format::status(&api.node, &api.format_hold, cluster).waits_for;
-    let mut error = config::format_too_old_error(Format::SIXTH, cluster.format, &waits_for);
-    error.0.message = format!(
-        "{feature} needs format {}, and the cluster is at format {}",
-        Format::SIXTH,
-        cluster.format
-    );
-    Err(error)
-}
-
 fn history(api: &Api) -> Result<History, ApiError> {
-    let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
-    require_format(api, &cluster, "the history")?;
+    api.node.cluster().ok_or(StoreError::NotMember)?;
     Some(api.node.store.history()).filter(|history| !history.is_empty()).ok_or_else(|| {
         let message = "this director has not caught up with the control group yet";
         ApiError::new(ErrorCode::Unavailable, message, "try again, or use another director")
@@ -59,9 +42,10 @@ pub async fn spec_of(api: &Api, revision: u64) -> Result<ClusterSpec, ApiError> 
         |cause: String| ApiError::new(ErrorCode::Internal, cause, "use another director");
     let rebuilt = holdfast_state_store::blocking::in_place(|| history.spec(revision));
     rebuilt.map_err(internal)?.ok_or_else(|| {
-        let message = match (1..oldest).contains(&revision) {
-            true => format!("revision {revision} is older than the history"),
-            false => format!("there is no revision {revision}"),
+        let message = if (1..oldest).contains(&revision) {
+            format!("revision {revision} is older than the history")
+        } else {
+            format!("there is no revision {revision}")
         };
         let hint = format!("`holdfast config history` lists revisions {oldest} to {newest}");
         ApiError::new(ErrorCode::NotFound, message, hint)
@@ -112,9 +96,10 @@ pub async fn roll_back(
     let cluster = config::latest(&api).await?;
     let response = config::replace(&api, &caller, &cluster, change, Cause::Rollback { to }).await;
     let response = response.map_err(|error| explain_refusal(error, to))?;
-    let message = match caller.dry_run {
-        true => "the cluster would accept this rollback".to_owned(),
-        false => format!("rolled back to revision {to} (revision {})", response.revision),
+    let message = if caller.dry_run {
+        "the cluster would accept this rollback".to_owned()
+    } else {
+        format!("rolled back to revision {to} (revision {})", response.revision)
     };
     Ok(Json(EditResponse { message, ..response }))
 }

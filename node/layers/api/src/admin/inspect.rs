@@ -94,11 +94,10 @@ fn needs_vip(cluster: &ClusterState, fitting: &[&Listener]) -> ApiError {
     let labels: Vec<_> =
         listeners.iter().take(MAX_LISTED).map(|l| listener_label(cluster, l)).collect();
     let more = if listeners.len() > MAX_LISTED { " and more" } else { "" };
-    let hint = match labels.is_empty() {
-        true => "no listener is configured".to_owned(),
-        false => {
-            format!("give VIP:PORT after the client; the listeners are {}{more}", labels.join(", "))
-        }
+    let hint = if labels.is_empty() {
+        "no listener is configured".to_owned()
+    } else {
+        format!("give VIP:PORT after the client; the listeners are {}{more}", labels.join(", "))
     };
     bad_request(message, hint)
 }
@@ -132,7 +131,7 @@ pub async fn start_capture(
     let mut requests = Vec::new();
     for member in &selected {
         let start = Inspect::StartCapture { id, spec: spec.clone() };
-        requests.push(inspect::request(&api.inspector, &cluster, member, start));
+        requests.push(inspect::request(&api.inspector, member, start));
     }
     let mut started = CaptureStarted { id, directors: Vec::new(), missing: Vec::new() };
     for (member, response) in selected.iter().zip(futures_util::future::join_all(requests).await) {
@@ -162,7 +161,7 @@ pub async fn read_capture(
         request.map_err(|e| bad_request(e.body_text(), ""))?;
     let (cluster, _) = require_forwarding(&api)?;
     let read = Inspect::ReadCapture { id, step };
-    match inspect::request(&api.inspector, &cluster, member(&cluster, &director)?, read).await {
+    match inspect::request(&api.inspector, member(&cluster, &director)?, read).await {
         Ok(Response::Captured(batch)) => Ok(Json(batch)),
         Ok(_) => Err(ApiError::new(ErrorCode::Internal, UNEXPECTED_RESPONSE, "")),
         Err(cause) => Err(ApiError::new(ErrorCode::Precondition, cause, "")),

@@ -15,7 +15,7 @@ use super::error::ApiError;
 fn level(node: &Node, cluster: &ClusterState, member: &Member) -> u16 {
     match node.summaries.get(member.id) {
         _ if node.me() == Some(member.id) => KEY_LEVEL,
-        Some(summary) => summary.key_level.unwrap_or(summary.reads.0),
+        Some(summary) => summary.key_level.unwrap_or_default(),
         // A member that does not report supports at least the keys of the cluster's format.
         None => cluster.format.0,
     }
@@ -52,24 +52,6 @@ pub(super) fn require_of_proxies(
     let Some(message) = unsupported_by_proxies(spec, &levels) else { return Ok(()) };
     let hint = "upgrade or remove the proxies that are named; nothing was changed";
     Err(ApiError::new(ErrorCode::Precondition, message, hint))
-}
-
-/// Fails if a proxy has reported a key level below `level`, which `feature` needs.
-pub(super) fn require_level_of_proxies(
-    reports: &Registry,
-    cluster: &ClusterState,
-    level: u16,
-    feature: &str,
-) -> Result<(), ApiError> {
-    let is_older =
-        |name: &&String| reports.get(name).latest().is_some_and(|report| report.key_level < level);
-    let Some(name) = cluster.proxies.enrolled.keys().find(is_older) else { return Ok(()) };
-    let hint = "upgrade or remove that proxy; nothing was changed";
-    Err(ApiError::new(
-        ErrorCode::Precondition,
-        format!("{feature} is not supported by proxy {name}"),
-        hint,
-    ))
 }
 
 /// Describes a key that some proxies do not support. `levels` holds each proxy's name and key level.

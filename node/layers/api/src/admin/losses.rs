@@ -6,7 +6,7 @@ use holdfast_admin::ErrorCode;
 use holdfast_node_backends::health::aggregate::{Finding, HealthVersion};
 use holdfast_node_http::site_certificates::coverage;
 use holdfast_schema::cluster::{Backend, ClusterState, name_list};
-use holdfast_schema::config::{ClusterSpec, ListenerSpec};
+use holdfast_schema::config::{ClusterSpec, ListenerSpec, SiteListener};
 
 use super::error::ApiError;
 
@@ -19,6 +19,7 @@ pub fn find(
 ) -> Vec<String> {
     let mut losses = plain_http(&old.spec, &new.spec);
     losses.extend(forgotten_writers(old, new, health));
+    losses.extend(uncertified_sites(&old.spec, new, now_s));
     // A renamed listener keeps its clients, so its old version is found by address, ports and protocol.
     let front = |listener: &ListenerSpec| (listener.front(), listener.transport());
     let removed = old.listeners.iter().filter(|(name, _)| !new.listeners.contains_key(*name));
@@ -44,6 +45,25 @@ pub fn find(
         }
     }
     losses
+}
+
+/// Finds the sites that keep a name but lose its certificate.
+fn uncertified_sites(old: &ClusterSpec, new: &ClusterState, now_s: i64) -> Vec<String> {
+    let [before, after] = [old, &new.spec].map(ClusterSpec::site_listeners);
+    let before: HashMap<String, _> = before.iter().map(|site| (site.label(), site)).collect();
+    let describe = |site: &SiteListener| {
+        let was = before.get(&site.label()).filter(|was| was.spec != site.spec)?;
+        let mut names = coverage::lost_names(new, [&was.spec, &site.spec], now_s);
+        let parent = |host: &str| host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
+        let is_served = |host: &String, name: &String| {
+            host.is_empty() || host == name || parent(host).as_ref() == Some(name)
+        };
+        names.retain(|name| site.hosts.iter().any(|host| is_served(host, name)));
+        let list = name_list(names.iter().map(String::as_str));
+        (!names.is_empty())
+            .then(|| format!("site {} would have no issued certificate for {list}", site.site))
+    };
+    after.iter().filter_map(describe).collect()
 }
 
 /// A renamed backend or group gets a new ID, and so loses its place as the writer or as a former one.

@@ -10,7 +10,6 @@ use holdfast_admin::{DataInterface, Machine, MachineEntry, MachineList};
 use holdfast_node_cluster::Node;
 use holdfast_node_os::clock::{mono_ms, unix_ms};
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::format::Format;
 
 use super::peers::{Request, Response};
 use crate::features::Api;
@@ -29,11 +28,9 @@ pub async fn list(State(api): State<Api>) -> Json<MachineList> {
     };
     let mut list = MachineList { machines: vec![own], missing: Vec::new() };
     let Some(cluster) = node.cluster() else { return Json(list) };
-    let supported = cluster.format >= Format::SIXTH;
     let others = cluster.members.values().filter(|member| Some(member.id) != node.me());
-    let queries: Vec<_> = others
-        .map(|member| query(node, member.id, member.name.clone(), supported && !member.down))
-        .collect();
+    let queries: Vec<_> =
+        others.map(|member| query(node, member.id, member.name.clone(), !member.down)).collect();
     for result in join_all(queries).await {
         match result {
             Ok(entry) => list.machines.push(entry),
@@ -82,9 +79,12 @@ pub fn describe(node: &Node) -> Machine {
         peers: node.spec.announce.iter().flat_map(|announce| announce.peers.clone()).collect(),
         loopbacks: addresses("lo").into_iter().filter(|ip| !ip.is_loopback()).collect(),
         unix_ms: unix_ms(),
-        admin_address: node.spec.admin_address.map(|address| match address.ip().is_unspecified() {
-            true => (node.spec.peer_address.ip(), address.port()).into(),
-            false => address,
+        admin_address: node.spec.admin_address.map(|address| {
+            if address.ip().is_unspecified() {
+                (node.spec.peer_address.ip(), address.port()).into()
+            } else {
+                address
+            }
         }),
     }
 }

@@ -16,7 +16,9 @@ mod drains;
 pub mod error;
 mod explain_request;
 mod exposure;
+pub mod findings;
 mod forecast;
+mod gate;
 pub mod guard;
 mod history;
 mod input;
@@ -44,6 +46,7 @@ mod tokens;
 mod trial;
 mod tunnel_mtu;
 mod validation;
+mod verdicts;
 mod way_back;
 
 pub use cluster::MAX_TOKEN_LIFETIME_S;

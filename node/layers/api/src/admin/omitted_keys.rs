@@ -11,8 +11,9 @@ use holdfast_admin::{ConfigChange, ErrorCode, ItemChange};
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::keys::{KEY_LEVEL, Key};
 use holdfast_schema::config::{
-    BackendSpec, ClusterSpec, GroupSpec, Keys, ListenerSpec, RuleSpec, Settings,
+    BackendSpec, ClusterSpec, GroupSpec, Keys, ListenerSpec, RuleSpec, Settings, SiteSpec,
 };
+use holdfast_schema::prefix::PrefixList;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -59,7 +60,9 @@ impl Completer {
         let Some(level) = self.client_level.filter(|_| rules != current) else { return Ok(()) };
         let mut visible = current.clone();
         for key in RuleSpec::section().keys().filter(|key| key.since > level) {
-            visible.iter_mut().for_each(|rule| _ = rule.set(key.name, None));
+            for rule in visible.iter_mut() {
+                _ = rule.set(key.name, None);
+            }
         }
         if visible == *rules {
             rules.clone_from(current);
@@ -135,7 +138,16 @@ fn present_keys(bytes: &[u8], key_level: Option<u16>) -> Result<Value, ApiError>
 
 /// Converts IPv4-mapped prefixes in the access lists to IPv4 prefixes, because no packet has an IPv4-mapped source.
 pub(super) fn unmap_prefixes(listener: &mut ListenerSpec) {
-    for list in [&mut listener.options.allow, &mut listener.options.deny] {
+    unmap([&mut listener.options.allow, &mut listener.options.deny]);
+}
+
+/// Like [`unmap_prefixes`], for a site.
+pub(super) fn unmap_site_prefixes(site: &mut SiteSpec) {
+    unmap([&mut site.allow, &mut site.deny]);
+}
+
+fn unmap(lists: [&mut PrefixList; 2]) {
+    for list in lists {
         *list = list.iter().map(|prefix| prefix.unmapped()).collect::<Vec<_>>().into();
     }
 }
@@ -205,6 +217,7 @@ impl SubmittedChange {
     pub fn complete(self, cluster: &ClusterState) -> Result<ConfigChange, ApiError> {
         let SubmittedChange { mut change, json } = self;
         change.spec.listeners.iter_mut().for_each(unmap_prefixes);
+        change.spec.sites.iter_mut().for_each(unmap_site_prefixes);
         if change.key_level >= Some(KEY_LEVEL) {
             return Ok(change);
         }
@@ -218,6 +231,10 @@ impl SubmittedChange {
         let names_owners = json["spec"].get("owners").is_some() || !change.spec.owners.is_empty();
         if !names_owners && change.key_level < Some(ClusterSpec::OWNERS_SINCE) {
             change.spec.owners.clone_from(&cluster.spec.owners);
+        }
+        let names_sites = json["spec"].get("sites").is_some() || !change.spec.sites.is_empty();
+        if !names_sites {
+            change.spec.sites.clone_from(&cluster.spec.sites);
         }
         let names_copies = json["spec"].get("session_copies").is_some()
             || !change.spec.session_copies.is_default();
@@ -248,7 +265,7 @@ mod tests {
 
     use super::*;
 
-    /// The listener keys that release 0.1.0 (commit `9c75bef`) supports.
+    /// The listener keys of key level 1.
     const FIRST_RELEASE_KEYS: [&str; 10] = [
         "name",
         "vip",
@@ -318,7 +335,7 @@ mod tests {
         Ok(change.spec.listeners[0].clone())
     }
 
-    /// Returns the cluster's listener as a client of release 0.1.0 would write it back.
+    /// Returns the cluster's listener as a client of key level 1 would write it back.
     fn first_release_listener(cluster: &ClusterState) -> Value {
         let mut listener = serde_json::to_value(&cluster.spec.listeners[0]).unwrap();
         listener

@@ -7,8 +7,8 @@ use axum::body::Bytes;
 use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::extract::{Path, State};
 use holdfast_admin::{
-    ChangeResponse, ErrorCode, OwnerDocument, OwnerList, ServiceChange, ServiceDocument,
-    ServiceRemoval, ServiceRequest,
+    ChangeResponse, ErrorCode, Finding, FindingKind, OwnerDocument, OwnerList, ServiceChange,
+    ServiceDocument, ServiceRemoval, ServiceRequest,
 };
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, Service, ServiceCommand, ServiceName,
@@ -154,9 +154,10 @@ pub async fn remove_service(
     quorum::require(&api.node).await?;
     let cluster = latest(&api).await?;
     cluster.services.get(&name).ok_or_else(|| services::unknown(&name))?;
-    let message = match caller.dry_run {
-        true => format!("the cluster would remove service {name}"),
-        false => format!("removed service {name}; its connections drain"),
+    let message = if caller.dry_run {
+        format!("the cluster would remove service {name}")
+    } else {
+        format!("removed service {name}; its connections drain")
     };
     let command = ServiceCommand::Delete(name, removal.expected_generation);
     let made =
@@ -198,12 +199,11 @@ fn require_subnets(old: &ClusterSpec, new: &ClusterSpec) -> Result<(), ApiError>
 
 /// Warns if an owner has no `backend-subnets`, if a service exceeds its owner's permissions, or if an owner's last
 /// token has expired or will expire soon.
-pub(super) fn warnings(cluster: &ClusterState, now_s: u64) -> Vec<String> {
+pub(super) fn warnings(cluster: &ClusterState, now_s: u64) -> Vec<Finding> {
     let ungranted = first_of(checks::outside_grants(cluster, &cluster.spec));
     let ungranted = ungranted.map(|problem| {
-        format!(
-            "{problem}: correct the grant with `holdfast owner`, or run `holdfast service remove`"
-        )
+        let remedy = "correct the grant with `holdfast owner`, or run `holdfast service remove`";
+        FindingKind::Configuration.warning("owners", problem, remedy)
     });
     let expiring = cluster.owner_names().into_iter().filter_map(|owner| {
         let tokens = cluster.access.values().filter(|grant| grant.owner.as_deref() == Some(owner));
@@ -213,14 +213,22 @@ pub(super) fn warnings(cluster: &ClusterState, now_s: u64) -> Vec<String> {
             days @ ..=EXPIRY_WARNING_DAYS => format!("expires within {days} d"),
             _ => return None,
         };
-        Some(format!(
-            "the last token of owner {owner} {state}: create one with `holdfast token add NAME --role owner --owner {owner}`"
+        Some(FindingKind::Configuration.warning(
+            format!("owner {owner}"),
+            format!("the last token of owner {owner} {state}"),
+            format!("create one with `holdfast token add NAME --role owner --owner {owner}`"),
         ))
     });
     let unlimited = cluster.spec.owners.iter().filter(|owner| owner.backend_subnets.is_empty());
-    let unlimited = first_of(unlimited.map(|owner| format!("owner {}", owner.name))).map(|owners| {
-        format!("{owners} can publish any address: run `holdfast owner set NAME --backend-subnets PREFIX,...`")
-    });
+    let unlimited =
+        first_of(unlimited.map(|owner| format!("owner {}", owner.name))).map(|owners| {
+            let remedy = "run `holdfast owner set NAME --backend-subnets PREFIX,...`";
+            FindingKind::Configuration.warning(
+                "owners",
+                format!("{owners} can publish any address"),
+                remedy,
+            )
+        });
     ungranted.into_iter().chain(unlimited).chain(expiring).collect()
 }
 

@@ -7,8 +7,8 @@ use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use holdfast_admin::{
-    ChangeResponse, DEFAULT_DRAIN_DEADLINE_MS, DrainRequest, DrainStatus, ErrorCode, ForceRequest,
-    NodeAddRequest, NodeAdded, ProxyCondition, ProxyList, ProxyStatus,
+    ChangeResponse, DrainRequest, DrainStatus, ErrorCode, ForceRequest, NodeAddRequest, NodeAdded,
+    ProxyCondition, ProxyList, ProxyStatus,
 };
 use holdfast_node_cluster::Node;
 use holdfast_node_http::proxies::status;
@@ -19,6 +19,7 @@ use holdfast_schema::cluster::{
     ClusterState, ControlCommand, JoinSlot, Member, MemberState, PROXY_GROUP, ProxyCommand,
     ProxyDrain,
 };
+use holdfast_schema::proxy::DrainOrder;
 use holdfast_schema::proxy::{DirectorContact, ProxyToken, Secret};
 use holdfast_state_store::control::proxies::{last_serving, unknown};
 use holdfast_state_store::pki::{hex, sha256};
@@ -143,7 +144,7 @@ pub async fn drain(
     // Repeating the request to watch a drain does not change its deadline.
     let running = cluster.proxies.enrolled.get(&name).and_then(|proxy| proxy.drain);
     let deadline_ms = deadline_ms.or(running.map(|drain| drain.timeout_ms));
-    let timeout_ms = deadline_ms.unwrap_or(DEFAULT_DRAIN_DEADLINE_MS);
+    let timeout_ms = deadline_ms.unwrap_or(DrainOrder::NO_DEADLINE);
     let drain = Some(ProxyDrain { timeout_ms, with_director: false });
     if drain != running {
         set_drain(node, &name, drain, force).await?;
@@ -242,15 +243,20 @@ pub(super) fn require_others_than(api: &Api, director: &Member) -> Result<(), Ap
     })
 }
 
-/// Drains the proxies on a director's machine, unless they are already being drained.
+/// Drains the proxies on a director's machine. A drain that has begun with the director's gets a new deadline.
 pub(super) async fn drain_with(
     api: &Api,
     director: &Member,
     request: &DrainRequest,
 ) -> Result<(), ApiError> {
-    let timeout_ms = request.deadline_ms.unwrap_or(DEFAULT_DRAIN_DEADLINE_MS);
+    let timeout_ms = request.deadline_ms.unwrap_or(DrainOrder::NO_DEADLINE);
     let drain = Some(ProxyDrain { timeout_ms, with_director: true });
-    for name in on_machine(&*state(&api.node)?, director, |drain| drain.is_none()) {
+    let is_due = |running: Option<ProxyDrain>| {
+        running.is_none_or(|old| {
+            old.with_director && request.deadline_ms.is_some() && running != drain
+        })
+    };
+    for name in on_machine(&*state(&api.node)?, director, is_due) {
         set_drain(&api.node, &name, drain, request.force.clone()).await?;
     }
     Ok(())
@@ -272,21 +278,21 @@ pub(super) async fn undrain_with(api: &Api, director: &Member) -> Result<Vec<Str
 
 /// Keeps a director's drain in progress until the proxies on its machine are drained too.
 pub(super) fn include(mut drain: DrainStatus, proxies: &[ProxyStatus]) -> DrainStatus {
-    let remaining = proxies.iter().filter(|proxy| {
-        proxy.director.as_ref() == Some(&drain.name) && proxy.state != ProxyCondition::Drained
-    });
-    let note =
-        |ProxyStatus { name, state, connections, .. }: &ProxyStatus| match (state, connections) {
-            (ProxyCondition::Draining, Some(open)) => {
-                format!("proxy {name} has {open} connections")
+    if drain.state != MemberState::Drained {
+        return drain;
+    }
+    for proxy in proxies.iter().filter(|proxy| proxy.director.as_ref() == Some(&drain.name)) {
+        if proxy.state != ProxyCondition::Drained {
+            drain.state = MemberState::Draining;
+            drain.step = "proxy".to_owned();
+        }
+        match proxy.state {
+            ProxyCondition::Drained if proxy.closed_by_drain == 0 => {}
+            ProxyCondition::Drained | ProxyCondition::Draining => {
+                drain.notes.push(proxy.drain_progress())
             }
-            (ProxyCondition::Draining, None) => format!("proxy {name} does not report"),
-            _ => format!("proxy {name} is not being drained"),
-        };
-    let notes: Vec<String> = remaining.map(note).collect();
-    if drain.state == MemberState::Drained && !notes.is_empty() {
-        (drain.state, drain.step) = (MemberState::Draining, "proxy".to_owned());
-        drain.notes.extend(notes);
+            _ => drain.notes.push(format!("proxy {} is not being drained", proxy.name)),
+        }
     }
     drain
 }
@@ -315,7 +321,10 @@ mod tests {
         };
         let waiting = with("d1", ProxyCondition::Draining);
         assert_eq!(waiting.state, MemberState::Draining);
-        assert_eq!(waiting.notes, ["proxy p1 has 84 connections"]);
+        assert_eq!(
+            waiting.notes,
+            ["proxy p1 has 84 connections: waiting for 0 transfers, closing 0 streams, 0 closed"]
+        );
         assert_eq!(with("d1", ProxyCondition::Serving).state, MemberState::Draining);
         assert_eq!(with("d1", ProxyCondition::Drained), drained);
         assert_eq!(with("d2", ProxyCondition::Serving), drained);

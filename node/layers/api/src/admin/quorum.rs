@@ -71,13 +71,13 @@ pub fn is_current(node: &Node) -> bool {
     leader.is_some_and(is_up) && check_majority(node).is_ok()
 }
 
-/// The advice for the operator while the voting director of a pair is down.
-const PAIR_HINT: &str = "start the other director, or run `holdfast cluster take-over` on this one";
-
-/// The warning for a pair whose voting director is down.
-pub fn pair_warning(node: &Node) -> Option<String> {
-    (is_pair(node) && check_majority(node).is_err())
-        .then(|| format!("the configuration cannot be changed: {PAIR_HINT}"))
+/// The remedy for a lost majority.
+pub fn remedy(is_pair: bool) -> &'static str {
+    if is_pair {
+        "start the other director, or run `holdfast cluster take-over` on this one"
+    } else {
+        "bring a majority of the voters up again; if they never come back: `holdfast cluster recover`"
+    }
 }
 
 fn is_pair(node: &Node) -> bool {
@@ -85,16 +85,7 @@ fn is_pair(node: &Node) -> bool {
 }
 
 fn refusal(reason: &str, is_pair: bool) -> ApiError {
-    ApiError::new(
-        ErrorCode::Unavailable,
-        format!("nothing was changed: {reason}"),
-        match is_pair {
-            true => PAIR_HINT,
-            false => {
-                "bring a majority of the voters up again; if they never come back: `holdfast cluster recover`"
-            }
-        },
-    )
+    ApiError::new(ErrorCode::Unavailable, format!("nothing was changed: {reason}"), remedy(is_pair))
 }
 
 fn check_majority(node: &Node) -> Result<(), String> {

@@ -17,9 +17,9 @@ use tokio::net::UnixListener;
 use super::caller::Origin;
 use super::error::ApiError;
 use super::{
-    backup, certificates, cluster, config, directors, discovery, explain_request, forecast, guard,
-    history, input, inspect, items, machines, owners, persistence, proxies, recovery, sessions,
-    status, stolen, tokens, validation,
+    backup, certificates, cluster, config, directors, discovery, explain_request, forecast, gate,
+    guard, history, input, inspect, items, machines, owners, persistence, proxies, recovery,
+    sessions, status, stolen, tokens, validation,
 };
 use crate::features::Api;
 
@@ -44,6 +44,10 @@ fn handler(route: Route) -> MethodRouter<Api> {
         Route::Rollback => on(method, history::roll_back),
         Route::Confirm => on(method, history::confirm),
         Route::CompareConfig => on(method, config::compare),
+        Route::Sites => on(method, items::sites::list),
+        Route::Site => on(method, items::sites::read),
+        Route::PutSite => on(method, items::sites::put),
+        Route::RemoveSite => on(method, items::sites::remove),
         Route::Listeners => on(method, items::listeners),
         Route::Groups => on(method, items::groups),
         Route::Backends => on(method, items::backends),
@@ -113,6 +117,9 @@ pub(super) fn router(api: Api) -> Router {
             handler(route).route_layer(DefaultBodyLimit::disable());
         if validation::is_needed(route) {
             handler = handler.route_layer(from_fn_with_state(turns.clone(), validation::take_turn));
+        }
+        if gate::applies_to(route) {
+            handler = handler.route_layer(from_fn_with_state(api.clone(), gate::require_open));
         }
         router = router.route(route.path(), handler.route_layer(guard(Some(route))));
     }

@@ -3,11 +3,14 @@
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
-use holdfast_admin::{Outage, OutageKind, ServiceProblem};
+use holdfast_admin::{Finding, FindingKind, Served, ServiceProblem, Severity};
 use holdfast_node_backends::health::target::Listeners;
+use holdfast_node_routing::outages::report::Merged;
+use holdfast_node_routing::outages::verdict::Subject;
 use holdfast_schema::cluster::{Backend, ClusterState, Group, Service, ServiceName};
 use holdfast_schema::session::ForwardingMode;
 
+use super::verdicts::Delivery;
 use crate::features::Api;
 
 /// The number of backends per group that a dry run checks.
@@ -38,39 +41,18 @@ fn unhealthy(listener: &str, first: Option<&&Backend>, reason: Option<&String>) 
     ServiceProblem { listener: Some(listener.to_owned()), message }
 }
 
-/// Describes an outage that affects a service. The outage's own text may name other services, so it is not passed on.
-fn effect(outage: &Outage, name: &ServiceName, service: &Service) -> Option<ServiceProblem> {
-    let kind = *OutageKind::ALL.iter().find(|kind| kind.label() == outage.kind)?;
-    let names_vip = || {
-        let mut words = outage.message.split([' ', ',', ';']);
-        words.any(|word| {
-            [word, word.trim_end_matches(':')]
-                .iter()
-                .any(|w| w.parse().is_ok_and(|ip| service.vips.contains(&ip)))
-        })
-    };
-    let cause = match kind {
-        OutageKind::AddressConflict if names_vip() => "another host answers for the address",
-        OutageKind::Lan if names_vip() => "the directors cannot hold the address on their LAN",
-        // Also match a message with the word "more", because its list of addresses is truncated and may omit the
-        // service's VIP.
-        OutageKind::VipUndelivered if names_vip() || outage.message.contains(" more") => {
-            "the routers do not deliver some VIPs"
-        }
-        OutageKind::BgpDown => "a director has no BGP session",
-        OutageKind::LipUndelivered
-            if service.spec.listeners.iter().any(|l| l.mode == ForwardingMode::FullNat) =>
-        {
+/// Describes a fault that affects a service. A finding's own text may name other services, so it is not passed on.
+fn effect(finding: &Finding, service: &Service) -> Option<String> {
+    let has_full_nat = || service.spec.listeners.iter().any(|l| l.mode == ForwardingMode::FullNat);
+    let cause = match finding.kind {
+        _ if finding.severity != Severity::Problem => return None,
+        FindingKind::BgpDown => "a director has no BGP session",
+        FindingKind::LipUndelivered if has_full_nat() => {
             "the routers do not deliver replies to the LIPs"
-        }
-        OutageKind::ListenerUnanswered
-            if outage.message.contains(&format!(" {}", name.qualify(""))) =>
-        {
-            "the backends pass their checks, but connections are refused or get no answer"
         }
         _ => return None,
     };
-    Some(ServiceProblem { listener: None, message: cause.to_owned() })
+    Some(cause.to_owned())
 }
 
 /// Returns the current problems of an owner's services, keyed by service name.
@@ -79,8 +61,15 @@ pub(super) fn observed(
     cluster: &ClusterState,
     owner: &str,
 ) -> BTreeMap<String, ServiceProblem> {
-    let (health, local, outages) =
-        (api.health.current(), api.health.runner.local(), api.outages.merged(cluster).outages);
+    let (health, local) = (api.health.current(), api.health.runner.local());
+    let Merged { findings, undelivered, .. } = api.outages.merged(cluster);
+    let delivery = Delivery::new(api, undelivered);
+    let judgements = api.outages.judgements();
+    let has_failing_clients = |name: String| {
+        let judged = judgements.get(&Subject::Connections(cluster.listeners.get(&name)?.id))?;
+        let cause = "the backends pass their checks, but connections are refused or get no answer";
+        (judged.state != Served::Served).then(|| cause.to_owned())
+    };
     let is_healthy = |backend: &&Backend| health.healthy.get(&backend.id) == Some(&true);
     let problem = |(name, service): (&ServiceName, &Service)| {
         let mut listeners = candidates(cluster, name, service)
@@ -92,10 +81,17 @@ pub(super) fn observed(
                 backends.first().and_then(|first| local.get(&first.id)?.reason.as_ref()),
             )
         });
-        Some((
-            name.name.clone(),
-            failing.or_else(|| outages.iter().find_map(|outage| effect(outage, name, service)))?,
-        ))
+        let observed = || {
+            let mut listeners = service.spec.listeners.iter();
+            let message = (service
+                .vips
+                .iter()
+                .find_map(|vip| Some(delivery.obstacle(*vip)?.explanation)))
+            .or_else(|| findings.iter().find_map(|finding| effect(finding, service)))
+            .or_else(|| listeners.find_map(|l| has_failing_clients(name.qualify(&l.name))))?;
+            Some(ServiceProblem { listener: None, message })
+        };
+        Some((name.name.clone(), failing.or_else(observed)?))
     };
     cluster.services.of(owner).filter_map(problem).collect()
 }

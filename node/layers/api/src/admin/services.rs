@@ -74,6 +74,26 @@ impl Tally {
     }
 }
 
+fn tallies(backends: &[BackendStatus]) -> HashMap<&str, Tally> {
+    let mut tallies: HashMap<&str, Tally> = HashMap::new();
+    for backend in backends {
+        tallies.entry(&backend.group).or_default().add(backend);
+    }
+    tallies
+}
+
+/// The groups in which no backend accepts new connections, each with the reason.
+pub fn group_problems<'c>(
+    cluster: &'c ClusterState,
+    backends: &[BackendStatus],
+) -> HashMap<&'c str, String> {
+    let mut tallies = tallies(backends);
+    let problem = |name: &'c String| {
+        Some((&**name, tallies.remove(&**name).unwrap_or_default().problem(name)?))
+    };
+    cluster.groups.keys().filter_map(problem).collect()
+}
+
 /// Derives each listener's status from the backends of its group. `transitions` names the groups that stay on their
 /// backup backends until their `failback-delay` has passed.
 pub fn listeners(
@@ -81,10 +101,7 @@ pub fn listeners(
     backends: &[BackendStatus],
     transitions: &Transitions,
 ) -> Vec<ListenerStatus> {
-    let mut tallies: HashMap<&str, Tally> = HashMap::new();
-    for backend in backends {
-        tallies.entry(&backend.group).or_default().add(backend);
-    }
+    let tallies = tallies(backends);
     let empty = Tally::default();
     let tally = |group: &str| tallies.get(group).unwrap_or(&empty);
     let serving_tier = |name: &str| {
@@ -96,9 +113,10 @@ pub fn listeners(
             .unwrap_or_default()
     };
     let serving = |group: &str| serving_tier(group).1;
+    let sites = cluster.spec.site_listeners();
     let status = |listener: &ListenerSpec| {
         let proxied = Some(listener.protocol).filter(|protocol| protocol.is_proxied());
-        let groups = used_groups(listener);
+        let groups: Vec<&str> = sites.with(listener).flat_map(used_groups).collect();
         let no_proxy = proxied.and_then(|_| tally(PROXY_GROUP).proxy_problem());
         let fewest = groups.iter().map(|group| serving(group)).min().filter(|_| no_proxy.is_none());
         ListenerStatus {

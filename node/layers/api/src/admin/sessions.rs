@@ -95,7 +95,8 @@ fn add_proxied(
     all: &[ProxyStatus],
 ) {
     let group = backend.split_once('/').map_or(backend, |(group, _)| group);
-    let is_used = cluster.proxied_listeners().any(|listener| listener.groups().contains(&group));
+    let is_used =
+        cluster.spec.listeners_of(group).iter().any(|listener| listener.protocol.is_proxied());
     let mut proxied: u64 = 0;
     for proxy in all {
         let name = format!("proxy {}", proxy.name);

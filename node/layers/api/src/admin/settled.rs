@@ -6,47 +6,171 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use holdfast_admin::{Announcement, BackendStatus, NodeStatus, PlannedStatus, RaftGroupStatus};
+use holdfast_admin::{
+    Announcement, BackendStatus, Finding, FindingKind, NodeStatus, PlannedStatus, RaftGroupStatus,
+    Severity, Unprotected,
+};
 use holdfast_node_cluster::summary::{Summary, announcement_problem};
-use holdfast_schema::cluster::{MemberState, PlannedKind};
+use holdfast_node_cluster::unsettled::Unsettled;
+use holdfast_schema::cluster::{DirectorId, MemberState, PlannedKind};
+use holdfast_schema::protection::{Coverage, Shortfall};
 use holdfast_state_store::control::odd_voter_count;
 
-/// Returns the reasons why the cluster has not settled, with causes before their consequences. The list is empty if the
-/// cluster has settled. `summary_of` returns the status that a director last broadcast. If each shard is stored on a
-/// subset of the directors, this function does not check the shards' replicas.
-pub fn unsettled_reasons(
-    nodes: &[NodeStatus],
-    summary_of: impl Fn(&NodeStatus) -> Option<Arc<Summary>>,
-    (groups, is_placed): (&[RaftGroupStatus], bool),
-    planned: &[PlannedStatus],
-    backends: &[BackendStatus],
-) -> Vec<String> {
-    let down = nodes.iter().filter(|n| !n.up).map(|n| format!("{} is down", n.name));
-    let mut reasons: Vec<String> = down.collect();
-    reasons.extend(
-        nodes.iter().filter(|n| n.up).filter_map(|n| director_problem(n, summary_of(n).as_deref())),
-    );
-    reasons.extend(raft_problems(nodes, groups, is_placed));
-    reasons.extend(describe_planned_changes(nodes, planned));
-    // A backend of unknown health has a reason only if it cannot be checked. Waiting would not change that.
-    match backends.iter().filter(|b| b.healthy.is_none() && b.reason.is_none()).count() {
-        0 => {}
-        1 => reasons.push("1 backend has not been checked yet".to_owned()),
-        n => reasons.push(format!("{n} backends have not been checked yet")),
-    }
-    reasons
+/// The members and their Raft groups, as one director sees them.
+#[derive(Clone, Copy)]
+pub struct Members<'a> {
+    /// The directors.
+    pub nodes: &'a [NodeStatus],
+    /// The member that only votes.
+    pub tie_breaker: Option<&'a NodeStatus>,
+    /// The members whose first heartbeat is still expected, because they or this director have just started.
+    pub awaited: &'a [DirectorId],
+    /// The summaries that the directors last broadcast.
+    pub summaries: &'a BTreeMap<DirectorId, Arc<Summary>>,
+    /// The Raft groups, beginning with the control group.
+    pub groups: &'a [RaftGroupStatus],
+    /// Whether each shard is stored on a subset of the directors. The shards' replicas are then not checked here.
+    pub is_placed: bool,
+    /// The planned changes.
+    pub planned: &'a [PlannedStatus],
+    /// The remedy for a lost majority.
+    pub majority_remedy: &'static str,
 }
 
-/// The reasons why a control group with a tie-breaker has not settled.
-pub fn tie_breaker_problems(
-    directors: &[NodeStatus],
-    tie_breaker: &NodeStatus,
-    control: &RaftGroupStatus,
-) -> Vec<String> {
-    let members =
-        [directors, &[NodeStatus { state: MemberState::Active, ..tie_breaker.clone() }]].concat();
-    let down = (!tie_breaker.up).then(|| format!("the tie-breaker {} is down", tie_breaker.name));
-    down.into_iter().chain(raft_problems(&members, std::slice::from_ref(control), false)).collect()
+impl Members<'_> {
+    /// Returns the reasons why the members have not settled.
+    pub fn unsettled(&self, backends: &[BackendStatus]) -> Unsettled {
+        let mut found = Unsettled::default();
+        for node @ NodeStatus { name, .. } in self.nodes.iter().filter(|n| !n.up) {
+            if node.state == MemberState::Drained {
+                found.step(format!("{name} is down while drained"));
+            } else if !self.is_lost(node) {
+                found.step(format!("{name} has not responded yet"));
+            } else {
+                let remedy = format!(
+                    "run `systemctl status holdfastd` on its machine; if the machine is lost, run `holdfast node remove {name}`"
+                );
+                found.fault(FindingKind::DirectorDown.problem(
+                    name,
+                    format!("{name} is down"),
+                    remedy,
+                ));
+            }
+        }
+        match self.tie_breaker.filter(|n| !n.up) {
+            Some(node) if self.is_lost(node) => found.fault(FindingKind::DirectorDown.problem(
+                &node.name,
+                format!("the tie-breaker {} is down", node.name),
+                "start it, and allow UDP between it and the directors",
+            )),
+            Some(node) => {
+                found.step(format!("the tie-breaker {} has not responded yet", node.name))
+            }
+            None => {}
+        }
+        for node in self.nodes.iter().filter(|n| n.up) {
+            let summary = self.summary(node);
+            let mut findings = summary.iter().flat_map(|s| &s.diagnosis).flat_map(|d| &d.findings);
+            let has_problem = findings.any(|finding| finding.severity == Severity::Problem);
+            if let Some(reason) = director_problem(node, summary) {
+                found.step_unless(has_problem && node.state == MemberState::Active, reason);
+            }
+        }
+        self.check_groups(&mut found);
+        for change in describe_planned_changes(self.nodes, self.planned) {
+            found.step(change);
+        }
+        // A backend of unknown health has a reason only if it cannot be checked. Waiting would not change that.
+        match backends.iter().filter(|b| b.healthy.is_none() && b.reason.is_none()).count() {
+            0 => {}
+            1 => found.step("1 backend has not been checked yet".to_owned()),
+            n => found.step(format!("{n} backends have not been checked yet")),
+        }
+        found
+    }
+
+    /// Whether a member is down although it was not drained.
+    pub fn has_failed(&self) -> bool {
+        self.nodes.iter().chain(self.tie_breaker).any(|node| self.is_lost(node))
+    }
+
+    fn is_lost(&self, node: &NodeStatus) -> bool {
+        // A tie-breaker is always in the state `Drained`.
+        let is_drained = node.state == MemberState::Drained && self.tie_breaker != Some(node);
+        !node.up && !is_drained && !self.awaited.contains(&DirectorId(node.id))
+    }
+
+    fn summary(&self, node: &NodeStatus) -> Option<&Summary> {
+        self.summaries.get(&DirectorId(node.id)).map(|summary| &**summary)
+    }
+
+    fn check_groups(&self, found: &mut Unsettled) {
+        let (control, others) =
+            self.groups.split_at(self.groups.len().min(self.tie_breaker.iter().len()));
+        let mut problems = raft_problems(self.nodes, others, self.is_placed);
+        if let Some(tie_breaker) = self.tie_breaker {
+            let voter = NodeStatus { state: MemberState::Active, ..tie_breaker.clone() };
+            problems.extend(raft_problems(&[self.nodes, &[voter]].concat(), control, false));
+        }
+        // An election is no fault, and neither is a single director's ignorance of its result.
+        let elections_fail = self.nodes.iter().filter(|n| n.up).all(|node| {
+            self.summary(node).and_then(|s| s.diagnosis.as_ref()).is_some_and(|d| d.lacks_leader)
+        });
+        for (lack, text) in problems {
+            match lack {
+                Lack::Majority if self.awaited.is_empty() => found.fault(FindingKind::NoMajority.problem("", text, self.majority_remedy)),
+                Lack::Leader if elections_fail => found.fault(FindingKind::NoMajority.problem(
+                    "",
+                    text,
+                    "check the voters' disks and the links between them; `holdfast cluster recover` shows which respond",
+                )),
+                _ => found.step_unless(self.has_failed(), text),
+            }
+        }
+    }
+
+    /// Adds the failures among the `unprotected` connections to `found`, and returns the other entries as notes.
+    pub fn check_protection(
+        &self,
+        unprotected: &[Unprotected],
+        found: &mut Unsettled,
+    ) -> Vec<Finding> {
+        let mut notes = Vec::new();
+        for entry in unprotected {
+            let (message, remedy) = (entry.to_string(), &entry.remedy);
+            if !entry.is_failure {
+                notes.push(FindingKind::Unprotected.note(&entry.reason, message, remedy));
+            } else if self.is_planned(entry) {
+                found.step(message);
+            } else {
+                found.fault(FindingKind::Unprotected.problem("", message, remedy));
+            }
+        }
+        notes
+    }
+
+    /// Whether a drain, a join or a start explains why connections lack their second copy.
+    fn is_planned(&self, entry: &Unprotected) -> bool {
+        if self.nodes.iter().any(|node| self.is_lost(node)) {
+            return false;
+        }
+        let is_copying = entry.reason == Shortfall::Copying.label();
+        if !self.awaited.is_empty() || is_copying && !self.planned.is_empty() {
+            return true;
+        }
+        let is_returning = |name: &String| {
+            self.planned.iter().any(|p| p.director == *name && p.kind == PlannedKind::Undrain)
+        };
+        let active =
+            self.nodes.iter().filter(|n| n.state == MemberState::Active && !is_returning(&n.name));
+        let active = active.count();
+        // Two active directors can keep each other's copies, although perhaps not in another failure domain.
+        let lacks_only_domain =
+            self.nodes.iter().filter(|n| entry.directors.contains(&n.name)).all(|n| {
+                n.protection.is_some_and(|protection| protection.coverage != Coverage::Nothing)
+            });
+        active < self.nodes.len() && (active < 2 || lacks_only_domain)
+    }
 }
 
 /// Describes each director's planned changes. Directors that are down are skipped, because their planned changes will
@@ -64,9 +188,10 @@ fn describe_planned_changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> 
     }
     let describe = |(name, kinds): (&str, Vec<&str>)| {
         let is_drained = nodes.iter().any(|n| n.name == name && n.state == MemberState::Drained);
-        match is_drained && kinds == ["drain"] {
-            true => format!("a planned change of {name} ends within 10 s (the drain is complete)"),
-            false => format!("a planned change of {name} is in progress ({})", kinds.join(", ")),
+        if is_drained && kinds == ["drain"] {
+            format!("a planned change of {name} ends within 10 s (the drain is complete)")
+        } else {
+            format!("a planned change of {name} is in progress ({})", kinds.join(", "))
         }
     };
     by_director.into_iter().map(describe).collect()
@@ -96,9 +221,21 @@ fn director_problem(node: &NodeStatus, summary: Option<&Summary>) -> Option<Stri
     behind.then(|| format!("{name} has not caught up"))
 }
 
+/// What a Raft group lacks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Lack {
+    Majority,
+    Leader,
+    Replica,
+}
+
 /// Describes the problems of the Raft groups. A problem that affects several groups, as most do, is reported only once.
-fn raft_problems(nodes: &[NodeStatus], groups: &[RaftGroupStatus], is_placed: bool) -> Vec<String> {
-    let mut found: Vec<(String, Vec<&str>)> = Vec::new();
+fn raft_problems(
+    nodes: &[NodeStatus],
+    groups: &[RaftGroupStatus],
+    is_placed: bool,
+) -> Vec<(Lack, String)> {
+    let mut found: Vec<((Lack, String), Vec<&str>)> = Vec::new();
     for (index, group) in groups.iter().enumerate() {
         for problem in group_problems(nodes, group, is_placed && index > 0) {
             match found.iter_mut().find(|(known, _)| *known == problem) {
@@ -107,7 +244,7 @@ fn raft_problems(nodes: &[NodeStatus], groups: &[RaftGroupStatus], is_placed: bo
             }
         }
     }
-    let describe = |(problem, affected): (String, Vec<&str>)| match affected.as_slice() {
+    let describe = |problem: String, affected: Vec<&str>| match affected.as_slice() {
         [one] => format!("{one}: {problem}"),
         all if all.len() == groups.len() => format!("all Raft groups: {problem}"),
         [first, ..] if is_placed => {
@@ -118,16 +255,23 @@ fn raft_problems(nodes: &[NodeStatus], groups: &[RaftGroupStatus], is_placed: bo
         }
         [] => problem,
     };
-    found.into_iter().map(describe).collect()
+    found
+        .into_iter()
+        .map(|((lack, problem), affected)| (lack, describe(problem, affected)))
+        .collect()
 }
 
-fn group_problems(nodes: &[NodeStatus], group: &RaftGroupStatus, is_placed: bool) -> Vec<String> {
+fn group_problems(
+    nodes: &[NodeStatus],
+    group: &RaftGroupStatus,
+    is_placed: bool,
+) -> Vec<(Lack, String)> {
     let mut found = Vec::new();
     let voters = group.voters.len();
     let up = |name: &String| nodes.iter().all(|n| n.name != *name || n.up);
     match require_majority(group.voters.iter().map(|name| (name.as_str(), up(name)))) {
-        Err(reason) => found.push(reason),
-        Ok(()) if group.leader.is_none() => found.push("no leader".to_owned()),
+        Err(reason) => found.push((Lack::Majority, reason)),
+        Ok(()) if group.leader.is_none() => found.push((Lack::Leader, "no leader".to_owned())),
         Ok(()) => {}
     }
     if is_placed {
@@ -137,14 +281,14 @@ fn group_problems(nodes: &[NodeStatus], group: &RaftGroupStatus, is_placed: bool
     let serving = nodes.iter().filter(|n| n.up && n.state != MemberState::Drained).count();
     let (min_voters, max_voters) = (odd_voter_count(serving), odd_voter_count(nodes.len()));
     if voters < min_voters || voters > max_voters || voters.is_multiple_of(2) {
-        found.push(format!("{voters} of {min_voters} voters are in place"));
+        found.push((Lack::Replica, format!("{voters} of {min_voters} voters are in place")));
     }
     let missing = nodes
         .iter()
         .filter(|n| !group.voters.contains(&n.name) && !group.learners.contains(&n.name))
         .count();
     if missing > 0 {
-        found.push(format!("{missing} of {} replicas are missing", nodes.len()));
+        found.push((Lack::Replica, format!("{missing} of {} replicas are missing", nodes.len())));
     }
     found
 }
@@ -163,11 +307,15 @@ pub fn require_majority<'n>(voters: impl Iterator<Item = (&'n str, bool)>) -> Re
 
 #[cfg(test)]
 mod tests {
+    use holdfast_node_cluster::summary::Diagnosis;
+    use holdfast_schema::protection::Protection;
+
     use super::*;
 
     fn node(name: &str) -> NodeStatus {
         NodeStatus {
             revision: None,
+            version: None,
             id: 1,
             name: name.to_owned(),
             address: "192.0.2.1:1".parse().unwrap(),
@@ -198,9 +346,140 @@ mod tests {
         }
     }
 
+    fn examine(
+        nodes: &[NodeStatus],
+        groups: &[RaftGroupStatus],
+        summary: Summary,
+        unprotected: &[Unprotected],
+    ) -> Unsettled {
+        let summaries = &[(DirectorId(1), Arc::new(summary))].into();
+        let members = Members {
+            nodes,
+            tie_breaker: None,
+            awaited: &[],
+            summaries,
+            groups,
+            is_placed: false,
+            planned: &[],
+            majority_remedy: "",
+        };
+        let mut found = members.unsettled(&[]);
+        members.check_protection(unprotected, &mut found);
+        found
+    }
+
+    fn serving() -> Summary {
+        Summary { announces: true, caught_up: true, ..Summary::default() }
+    }
+
     fn check(nodes: &[NodeStatus], groups: &[RaftGroupStatus]) -> Vec<String> {
-        let summary = Summary { announces: true, caught_up: true, ..Summary::default() };
-        unsettled_reasons(nodes, |_| Some(Arc::new(summary.clone())), (groups, false), &[], &[])
+        examine(nodes, groups, serving(), &[]).reasons
+    }
+
+    fn kinds(found: &Unsettled) -> Vec<FindingKind> {
+        found.faults.iter().map(|finding| finding.kind).collect()
+    }
+
+    /// The faults when the first director has no witness, and the last has this state.
+    fn without_witness(
+        size: usize,
+        coverage: Coverage,
+        state: MemberState,
+        up: bool,
+    ) -> Vec<FindingKind> {
+        let mut nodes = Vec::from_iter(["a", "b", "c"][..size].iter().map(|name| node(name)));
+        let shortfall = Some(Shortfall::Silent);
+        nodes[0].protection = Some(Protection { coverage, shortfall, is_isolated: false });
+        nodes[size - 1] = NodeStatus { state, up, ..nodes[size - 1].clone() };
+        let entry =
+            Unprotected { is_failure: true, directors: vec!["a".to_owned()], ..Default::default() };
+        let found = examine(&nodes, &[], serving(), &[entry]);
+        assert_eq!(found.steps.len() + found.faults.len(), found.reasons.len());
+        assert!(!found.reasons.is_empty());
+        kinds(&found)
+    }
+
+    #[test]
+    fn planned_loss_of_protection_is_no_finding() {
+        use MemberState::{Drained, Draining, Joining};
+        for (state, up) in [(Drained, false), (Drained, true), (Draining, true), (Joining, true)] {
+            assert_eq!(without_witness(2, Coverage::Nothing, state, up), [], "{state:?}");
+        }
+        assert_eq!(without_witness(3, Coverage::Director, Drained, false), []);
+    }
+
+    #[test]
+    fn unplanned_loss_of_protection_is_a_problem() {
+        use FindingKind::{DirectorDown, Unprotected};
+        use MemberState::{Active, Drained, Draining};
+        assert_eq!(
+            without_witness(2, Coverage::Nothing, Active, false),
+            [DirectorDown, Unprotected]
+        );
+        assert_eq!(
+            without_witness(2, Coverage::Nothing, Draining, false),
+            [DirectorDown, Unprotected]
+        );
+        assert_eq!(without_witness(2, Coverage::Nothing, Active, true), [Unprotected]);
+        assert_eq!(without_witness(3, Coverage::Nothing, Drained, false), [Unprotected]);
+    }
+
+    #[test]
+    fn majority_is_lost_even_if_the_missing_voters_are_drained() {
+        let off = |name| NodeStatus { state: MemberState::Drained, up: false, ..node(name) };
+        let groups = [group(&["a", "b", "c"], &[])];
+        let faults = |nodes: &[NodeStatus]| kinds(&examine(nodes, &groups, serving(), &[]));
+        assert_eq!(faults(&[node("a"), node("b"), off("c")]), []);
+        assert_eq!(faults(&[node("a"), off("b"), off("c")]), [FindingKind::NoMajority]);
+    }
+
+    #[test]
+    fn starting_director_waits_for_first_heartbeats() {
+        let nodes = &[node("a"), NodeStatus { id: 2, up: false, ..node("b") }];
+        let (summaries, groups) = (&BTreeMap::new(), &[group(&["b"], &["a"])]);
+        let awaited = &[DirectorId(2)];
+        let starting = Members {
+            nodes,
+            tie_breaker: None,
+            awaited,
+            summaries,
+            groups,
+            is_placed: false,
+            planned: &[],
+            majority_remedy: "",
+        };
+        assert_eq!(kinds(&starting.unsettled(&[])), []);
+        let running = Members { awaited: &[], ..starting };
+        assert_eq!(
+            kinds(&running.unsettled(&[])),
+            [FindingKind::DirectorDown, FindingKind::NoMajority]
+        );
+    }
+
+    #[test]
+    fn tie_breaker_that_is_down_is_a_problem() {
+        let tie_breaker = NodeStatus { state: MemberState::Drained, up: false, ..node("t") };
+        let members = Members {
+            nodes: &[],
+            tie_breaker: Some(&tie_breaker),
+            awaited: &[],
+            summaries: &BTreeMap::new(),
+            groups: &[],
+            is_placed: false,
+            planned: &[],
+            majority_remedy: "",
+        };
+        assert_eq!(kinds(&members.unsettled(&[])), [FindingKind::DirectorDown]);
+    }
+
+    #[test]
+    fn only_a_lasting_election_is_a_fault() {
+        let groups = [RaftGroupStatus { leader: None, ..group(&["a"], &[]) }];
+        for (lacks_leader, expected) in [(false, &[][..]), (true, &[FindingKind::NoMajority])] {
+            let diagnosis = Some(Diagnosis { lacks_leader, ..Diagnosis::default() });
+            let found = examine(&[node("a")], &groups, Summary { diagnosis, ..serving() }, &[]);
+            assert_eq!(kinds(&found), expected);
+        }
     }
 
     #[test]
@@ -209,7 +488,7 @@ mod tests {
         let groups = [RaftGroupStatus { name: "control".to_owned(), ..shard.clone() }, shard];
         assert_eq!(
             raft_problems(&["a", "b", "c", "d"].map(node), &groups, true),
-            ["control: 1 of 4 replicas are missing"]
+            [(Lack::Replica, "control: 1 of 4 replicas are missing".to_owned())]
         );
     }
 
@@ -245,14 +524,7 @@ mod tests {
         nodes[1].ready = None;
         assert_eq!(check(&nodes, &complete_groups), ["b is not ready"]);
         let summary = Summary { not_ready: vec!["no rule".to_owned()], ..Summary::default() };
-        let reasons = unsettled_reasons(
-            &nodes[1..2],
-            |_| Some(Arc::new(summary.clone())),
-            (&[], false),
-            &[],
-            &[],
-        );
-        assert_eq!(reasons, ["b is not ready: no rule"]);
+        assert_eq!(examine(&nodes[1..2], &[], summary, &[]).steps, ["b is not ready: no rule"]);
         nodes[1].ready = Some(true);
         assert_eq!(
             check(&nodes, &[group(&["a"], &["b", "c"])]),
@@ -296,10 +568,14 @@ mod tests {
         nodes[2].up = false;
         assert_eq!(check(&nodes, &groups), ["c is down"]);
         nodes[1].up = false;
-        groups.iter_mut().for_each(|g| g.leader = None);
+        for g in groups.iter_mut() {
+            g.leader = None;
+        }
         let no_majority = "all Raft groups: no majority: 1 of 3 voters up; b, c down";
         assert_eq!(check(&nodes, &groups), ["b is down", "c is down", no_majority]);
-        nodes.iter_mut().for_each(|n| n.up = true);
+        for n in nodes.iter_mut() {
+            n.up = true;
+        }
         groups[0].leader = Some("a".to_owned());
         groups[16].leader = Some("a".to_owned());
         assert_eq!(check(&nodes, &groups), ["15 Raft groups (shard-1 to shard-15): no leader"]);

@@ -6,27 +6,23 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use holdfast_admin::{
-    BackendStatus, ClusterStatus, DatabaseRole, NodeStatus, Outage, PlannedStatus, RaftGroupStatus,
-    Status, TablesStatus,
+    BackendStatus, ClusterStatus, DatabaseRole, Finding, FindingKind, NodeStatus, Obstacle, Outage,
+    PlannedStatus, RaftGroupStatus, Severity, Status, TablesStatus,
 };
-use holdfast_node_backends::health::aggregate::Finding;
-use holdfast_node_cluster::Node;
+use holdfast_common::text::printable;
+use holdfast_node_backends::health::aggregate;
 use holdfast_node_cluster::certificates;
 use holdfast_node_cluster::placement;
 use holdfast_node_cluster::summary::Summary;
 use holdfast_node_http::proxies::Unusable;
 use holdfast_node_http::site_certificates::{applied, coverage, now_s};
-use holdfast_node_routing::announce::state::AnnouncerStatus;
 use holdfast_node_routing::outages::syn_floods::Syns;
 use holdfast_node_traffic::lan;
-use holdfast_schema::cluster::{ClusterState, DirectorId, PROXY_GROUP};
-use holdfast_schema::config::HealthCheck;
-use holdfast_schema::format::Format;
+use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState, PROXY_GROUP};
 use holdfast_state_store::Phase;
 
-use super::config;
-use super::services;
-use super::settled::{tie_breaker_problems, unsettled_reasons};
+use super::settled::Members;
+use super::{findings, quorum, services, verdicts};
 use crate::features::Api;
 
 /// `GET /v1/status`
@@ -41,53 +37,6 @@ pub fn build_status(api: &Api) -> Status {
         Phase::Waiting => "waiting",
         Phase::Member => "member",
     };
-    let mut warnings = Vec::new();
-    warnings.extend(api.node.store.damage());
-    let data_dir = &api.node.spec.data_dir;
-    warnings
-        .extend(holdfast_node_os::disk::Disk::of(data_dir).and_then(|disk| disk.warning(data_dir)));
-    warnings.extend(holdfast_node_cluster::take_over::warnings(&api.node));
-    warnings.extend(failing_links(&api.node));
-    warnings.extend(api.node.store.running_former_members().iter().map(|former| {
-        format!(
-            "{} was removed from the cluster, but is still running or has just stopped (last at {}): disable its daemon, and empty its data directory",
-            former.name, former.address
-        )
-    }));
-    // Omit `pair_warning`, which advises a take-over, if this director is cut off from the LAN. The other director may
-    // then only appear to be down.
-    if !api.lan.as_ref().is_some_and(|lan| lan.view().is_detached()) {
-        warnings.extend(super::quorum::pair_warning(&api.node));
-    }
-    warnings.extend(api.lan.iter().flat_map(|lan| lan::report::unreachable_directors(lan)));
-    warnings.extend(api.node.cluster().and_then(|cluster| lan::report::unknown_holders(&cluster)));
-    warnings.extend(crate::notifications::warning(&api.node.spec));
-    if let Some(bird) = &api.announcer.bird
-        && let Err(error) = &*bird.latest()
-    {
-        warnings.push(error.to_string());
-    }
-    warnings.extend(additional_warnings(&announced));
-    let table = api.forwarder.get().map(|forwarder| forwarder.sessions().stats());
-    warnings.extend(
-        table.and_then(|t| half_open_warning(t.half_open, t.max_half_open, t.half_open_evicted)),
-    );
-    warnings
-        .extend(api.node.cluster().iter().flat_map(|c| config::tunnel_mtu_problems(api, &c.spec)));
-    warnings.extend(
-        api.node
-            .cluster()
-            .iter()
-            .flat_map(|c| holdfast_node_backends::discovery::report::warnings(c)),
-    );
-    warnings.extend(holdfast_node_http::site_certificates::report::warnings(&api.node));
-    warnings.extend(api.proxies.problems());
-    warnings.extend(
-        api.node
-            .cluster()
-            .iter()
-            .flat_map(|c| super::owners::warnings(c, holdfast_node_os::clock::unix_ms() / 1_000)),
-    );
     let eviction_reason = api.node.store.eviction_reason();
     let not_ready = match api.node.store.phase() {
         Phase::Waiting => {
@@ -106,31 +55,42 @@ pub fn build_status(api: &Api) -> Status {
             }))
             .map_or_else(|| announced.not_ready.clone(), |reason| vec![reason]),
     };
+    let mut list = findings::List::default();
     let cluster = api.node.cluster().map(|cluster| {
-        let found = api.outages.merged(&cluster);
-        warnings.extend(found.outages.iter().map(Outage::to_string).chain(found.warnings));
-        let mut status = cluster_status(api, &cluster, found.outages, found.syns);
-        status.routers = found.routers;
-        warnings.extend(several_writers(&cluster, &status.backends));
-        warnings.extend(exposed_passwords(&cluster));
-        match eviction_reason {
-            None => status,
-            Some(reason) => last_known_status(status, &cluster, reason),
+        let merged = api.outages.merged(&cluster);
+        let mut status = cluster_status(api, &cluster, merged.syns, &mut list);
+        status.routers = merged.routers;
+        if let Some(reason) = eviction_reason.clone() {
+            let remedy = "disable its daemon, and empty its data directory";
+            list = findings::List::default();
+            list.add([FindingKind::Removed.problem(&api.node.spec.id, &reason, remedy)]);
+            return last_known_status(status, &cluster, reason);
         }
+        list.add_cluster(api, &cluster, &status);
+        let delivery = verdicts::Delivery::new(api, merged.undelivered);
+        status.outages = Some(merged.findings.iter().filter_map(Outage::of).collect());
+        list.add(merged.findings);
+        list.add(verdicts::judge(api, &cluster, &delivery, &mut status));
+        status
     });
-    warnings.extend(
-        cluster
-            .iter()
-            .flat_map(|c| &c.pending)
-            .filter_map(holdfast_node_cluster::confirmation::warning),
-    );
-    warnings.extend(cluster.iter().flat_map(|c| certificates::warnings(&c.certificates)));
+    if cluster.is_none() {
+        list.add(api.node.summaries.diagnosis.load().findings.iter().cloned());
+    }
+    let findings = list.finish();
+    let unsettled = cluster.as_ref().map_or(&[][..], |cluster| &cluster.unsettled);
+    let warnings = findings.iter().filter(|finding| {
+        finding.severity != Severity::Note
+            && !matches!(finding.kind, FindingKind::Degraded | FindingKind::Down)
+            && !unsettled.contains(&finding.message)
+    });
+    let warnings = warnings.map(Finding::to_string).collect();
     Status {
         director: api.node.spec.id.clone(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         phase: phase.to_owned(),
         cluster,
         not_ready,
+        obstacle: eviction_reason.map(|_| Obstacle::Removed).or(announced.obstacle),
         tables: api.forwarder.get().map(|forwarder| {
             let tables = forwarder.tables();
             let (revision, health_version) = (tables.revision, tables.health_version);
@@ -146,88 +106,9 @@ pub fn build_status(api: &Api) -> Status {
         fast_lane: api.forwarder.get().map(|forwarder| forwarder.fast_lane()),
         leading_drop: api.outages.leading_drop(),
         lan: api.lan.as_deref().map(lan::report::status),
+        findings,
         warnings,
     }
-}
-
-fn several_writers(cluster: &ClusterState, backends: &[BackendStatus]) -> Vec<String> {
-    let groups =
-        cluster.groups.iter().filter(|(_, g)| g.spec.single_active && g.spec.has_one_writer());
-    let describe = |(group, _): (&String, _)| {
-        let writers = backends.iter().filter(|b| {
-            b.group == *group
-                && b.healthy == Some(true)
-                && b.role == Some(DatabaseRole::Writer)
-                && !b.draining
-        });
-        let writers = Vec::from_iter(writers.map(|backend| backend.name.as_str()));
-        (writers.len() > 1).then(|| format!(
-            "several servers of group {group} accept writes ({}): stop or drain all but one, or set `multi-writer` if they replicate to each other",
-            writers.join(", ")
-        ))
-    };
-    groups.filter_map(describe).collect()
-}
-
-/// Names the groups whose checks send a password to any server that requests it, although they could avoid that.
-fn exposed_passwords(cluster: &ClusterState) -> Option<String> {
-    let is_exposed = |check: &HealthCheck| {
-        check.unverified_password && check.ca.is_none()
-            || check.withholds_password() && cluster.format < Format::TWELFTH
-    };
-    let groups = cluster.spec.groups.iter().filter(|group| {
-        let mut overriding = group.backends.iter().filter(|backend| !backend.health.is_empty());
-        is_exposed(&group.health.check)
-            || overriding.any(|backend| is_exposed(&group.health_of(backend).check))
-    });
-    let names = Vec::from_iter(groups.map(|group| group.name.as_str()));
-    let remedy = if cluster.format < Format::TWELFTH {
-        "set health `ca`"
-    } else {
-        "set health `ca`, or remove `unverified-password` if the servers use challenges"
-    };
-    (!names.is_empty()).then(|| {
-        format!(
-            "the check of group {} gives its password to unverified servers: {remedy}",
-            names.join(", ")
-        )
-    })
-}
-
-fn failing_links(node: &Node) -> Vec<String> {
-    let Some(cluster) = node.cluster() else { return Vec::new() };
-    let effect =
-        if cluster.is_bare_pair() { "" } else { ", so other members relay their messages" };
-    let describe = |(from, to)| {
-        let (from, to) = (cluster.control_member(from)?, cluster.control_member(to)?);
-        Some(format!(
-            "{} cannot reach {}{effect}: allow UDP from {} to {}",
-            from.name, to.name, from.address, to.address
-        ))
-    };
-    node.store.failing_links().into_iter().filter_map(describe).collect()
-}
-
-/// Returns a warning if many sessions are half-open, which indicates a SYN flood or unresponsive backends.
-fn half_open_warning(half_open: u32, capacity: u32, evicted: u64) -> Option<String> {
-    // With few backends, the source ports towards the backends run out long before a large session table is full.
-    // Evictions therefore cause a warning even if the table has room.
-    let crowded = evicted > 0 && half_open >= 10_000;
-    (crowded || half_open >= capacity.div_ceil(2)).then(|| {
-        format!(
-            "{half_open} of at most {capacity} half-open sessions: the cause is a SYN flood or unresponsive backends; \
-             when table space or ports run out, new sessions replace the oldest sessions that no client has confirmed"
-        )
-    })
-}
-
-/// Returns the warnings that are not already among the reasons why the director is not ready. These warnings are the
-/// faults that do not make the director withdraw its routes, and the progress notes of a running drain.
-fn additional_warnings(announced: &AnnouncerStatus) -> Vec<String> {
-    let local =
-        announced.local_problems.iter().filter(|l| !announced.not_ready.contains(l)).cloned();
-    let drain = announced.drain.iter().flat_map(|(_, notes)| notes);
-    local.chain(drain.map(|note| format!("drain: {note}"))).collect()
 }
 
 /// Adjusts the cluster status if this director was removed from the cluster. Its peers no longer communicate with it,
@@ -239,14 +120,16 @@ fn last_known_status(
 ) -> ClusterStatus {
     let down = |id| cluster.members.get(&DirectorId(id)).is_some_and(|m| m.down);
     let nodes = status.nodes.into_iter().map(|n| NodeStatus { up: !down(n.id), ..n }).collect();
-    ClusterStatus { nodes, settled: false, unsettled: vec![reason], ..status }
+    let (unsettled, in_progress) = (vec![reason], Vec::new());
+    ClusterStatus { nodes, settled: false, unsettled, in_progress, ..status }
 }
 
+/// Builds the cluster's status without its verdicts. Adds the findings about the members to `list`.
 fn cluster_status(
     api: &Api,
     cluster: &ClusterState,
-    outages: Vec<Outage>,
     mut syns: Syns,
+    list: &mut findings::List,
 ) -> ClusterStatus {
     let name = |id: &DirectorId| {
         cluster.control_member(*id).map_or_else(|| format!("director {id}"), |m| m.name.clone())
@@ -284,6 +167,7 @@ fn cluster_status(
                 ready: summary.map(|s| s.ready),
                 announcement: summary.and_then(|s| s.announcement),
                 revision: summary.map(|s| s.revision),
+                version: summary.map(|s| printable(s.version())),
                 incarnation: member.incarnation,
                 lips: cluster.lips_of(member.id).map(|lip| lip.to_string()).collect(),
                 sessions: summary.map(|s| s.owned),
@@ -305,10 +189,11 @@ fn cluster_status(
     let health = api.health.current();
     let mut listeners = services::listeners(cluster, &backends, &health.transitions);
     let (shortfalls, stored) = (unusable.shortfalls(cluster, &health), applied(&api.node).ok());
+    let sites = cluster.spec.site_listeners();
     for (status, listener) in listeners.iter_mut().zip(cluster.listeners.values()) {
         status.syns = syns.remove(&listener.id);
         let listener = cluster.as_written(listener);
-        if let Some(shortfall) = shortfalls.of(listener) {
+        for shortfall in sites.with(listener).filter_map(|listener| shortfalls.of(listener)) {
             status.backends = status.backends.min(shortfall.usable);
             status.problem = status.problem.take().or_else(|| shortfall.problem.clone());
         }
@@ -323,39 +208,73 @@ fn cluster_status(
                 group.backends.values().any(|b| Some(b.id) == active && b.spec.backup);
         }
         if let (None, Some(stored)) = (&status.problem, &stored) {
-            status.problem = coverage::listener_problem(stored, listener, now_s());
+            let of_site = |site: &holdfast_schema::config::SiteListener| {
+                Some(format!(
+                    "site {}: {}",
+                    site.site,
+                    coverage::listener_problem(stored, &site.spec, now_s())?
+                ))
+            };
+            status.problem = coverage::listener_problem(stored, listener, now_s())
+                .or_else(|| sites.of(&listener.name).iter().find_map(of_site));
         }
     }
     backends.retain(|backend| backend.group != PROXY_GROUP);
     listeners.retain(|listener| !cluster.services.is_deleted(&listener.name));
-    let summary_of = |n: &NodeStatus| summaries.get(&DirectorId(n.id)).cloned();
-    let (control, others) = groups.split_at(groups.len().min(tie_breaker.iter().len()));
-    let mut reasons =
-        unsettled_reasons(&nodes, summary_of, (others, cluster.is_placed()), &planned, &backends);
-    reasons.extend(
-        tie_breaker
-            .iter()
-            .zip(control)
-            .flat_map(|(t, control)| tie_breaker_problems(&nodes, t, control)),
-    );
-    let placement = (cluster.format >= Format::NINTH).then(|| placement::status(cluster, &raft));
-    reasons.extend(placement.iter().flat_map(|status| placement::unsettled(cluster, status)));
+    // A leader would declare a member down that stays silent. Without a leader, the wait ends after an election's time.
+    let may_wait = !api.node.summaries.diagnosis.load().lacks_leader;
+    let is_awaited =
+        |id: &DirectorId| may_wait && cluster.members.get(id).map_or(leader.is_none(), |m| !m.down);
+    let unheard = peers.iter().filter(|peer| peer.heartbeat_age_ms.is_none()).map(|peer| peer.id);
+    let members = Members {
+        awaited: &Vec::from_iter(unheard.filter(is_awaited)),
+        nodes: &nodes,
+        tie_breaker: tie_breaker.as_ref(),
+        summaries: &summaries,
+        groups: &groups,
+        is_placed: cluster.is_placed(),
+        planned: &planned,
+        // Advise no take-over if this director is cut off from the LAN. The other may then only appear to be down.
+        majority_remedy: if api.lan.as_ref().is_some_and(|lan| lan.view().is_detached()) {
+            "reconnect this director to the LAN"
+        } else {
+            quorum::remedy(cluster.is_bare_pair())
+        },
+    };
+    let mut unsettled = members.unsettled(&backends);
+    let placement = placement::status(cluster, &raft);
+    for reason in placement::unsettled(cluster, &placement) {
+        unsettled.step_unless(members.has_failed(), reason);
+    }
     for n in &nodes {
-        if let Some(summary) = summary_of(n).filter(|s| n.up && s.revision != cluster.revision) {
-            reasons.push(format!(
-                "{} still uses configuration revision {}, not {}",
-                n.name, summary.revision, cluster.revision
+        if let Some(revision) = n.revision.filter(|revision| *revision != cluster.revision) {
+            unsettled.step(format!(
+                "{} still uses configuration revision {revision}, not {}",
+                n.name, cluster.revision
             ));
         }
     }
-    reasons.extend(holdfast_node_http::proxies::status::unsettled(&proxies, cluster.revision));
-    reasons.extend(api.lan.as_deref().map(lan::report::unsettled).unwrap_or_default());
-    reasons.extend(differing_tables(&api.node, &nodes, &summaries));
+    for step in holdfast_node_http::proxies::status::unsettled(&proxies, cluster.revision) {
+        unsettled.step(step);
+    }
+    if let Some(lan) = &api.lan {
+        lan::report::unsettled(lan, &mut unsettled);
+    }
+    if let Some(finding) = differing_tables(&nodes, &summaries) {
+        unsettled.fault(finding);
+    }
     if raft.iter().any(|g| g.joint) {
-        reasons.push("a change of voters is in progress".to_owned());
+        unsettled.step("a change of voters is in progress".to_owned());
     }
     let unprotected = api.outages.unprotected(cluster);
-    reasons.extend(unprotected.iter().filter(|entry| entry.is_failure).map(ToString::to_string));
+    list.add(members.check_protection(&unprotected, &mut unsettled));
+    if !cannot_judge_peers(api, &members) {
+        list.add(unsettled.faults);
+    }
+    for node in nodes.iter().filter(|node| node.up) {
+        let diagnosis = summaries.get(&DirectorId(node.id)).and_then(|s| s.diagnosis.as_ref());
+        list.add(diagnosis.into_iter().flat_map(|d| d.findings.iter().cloned()));
+    }
     ClusterStatus {
         id: cluster.cluster_id.clone(),
         format: Some(holdfast_node_cluster::format::status(&api.node, &api.format_hold, cluster)),
@@ -367,53 +286,62 @@ fn cluster_status(
         leader,
         nodes,
         groups,
-        placement,
+        placement: Some(placement),
         planned,
         backends,
         proxies,
         listeners: Some(listeners),
-        outages: Some(outages),
+        outages: Some(Vec::new()),
         unprotected,
         routers: Vec::new(),
         http: api.proxies.reports.traffic(),
         tie_breaker,
-        settled: reasons.is_empty(),
-        unsettled: reasons,
+        settled: unsettled.reasons.is_empty(),
+        verdicts: Vec::new(),
+        in_progress: unsettled.steps,
+        unsettled: unsettled.reasons,
     }
 }
 
-/// Describes the directors whose forwarding tables differ from this director's tables, although both were built from
-/// the same configuration revision, health version and discovered backends. Such a difference indicates a bug or a
-/// memory error.
+/// Whether this director misses its peers only because of its own state: its store does not run, or it is drained and
+/// disconnected. The others would report a real loss. A pair has no third member to do that.
+fn cannot_judge_peers(api: &Api, members: &Members<'_>) -> bool {
+    let mut up = members.nodes.iter().chain(members.tie_breaker).filter(|node| node.up);
+    let is_drained_and_alone =
+        up.next().is_some_and(|own| own.state == MemberState::Drained) && up.next().is_none();
+    api.node.store.offline_cause().is_some()
+        || is_drained_and_alone && members.nodes.len() + members.tie_breaker.iter().len() > 2
+}
+
+/// Finds two directors whose forwarding tables differ, although both were built from the same configuration revision,
+/// health version and discovered backends. Such a difference indicates a bug or a memory error.
 fn differing_tables(
-    node: &Node,
     nodes: &[NodeStatus],
     summaries: &BTreeMap<DirectorId, Arc<Summary>>,
-) -> Vec<String> {
-    let Some(own_summary) = node.me().and_then(|me| summaries.get(&me)) else { return Vec::new() };
-    let differs = |n: &&NodeStatus| {
-        summaries.get(&DirectorId(n.id)).is_some_and(|s| {
-            (s.revision, s.health_version) == (own_summary.revision, own_summary.health_version)
-                && s.discovery_version == own_summary.discovery_version
-                && s.table_hash != own_summary.table_hash
+) -> Option<Finding> {
+    let mut first_built = BTreeMap::new();
+    nodes.iter().filter(|node| node.up).find_map(|node| {
+        let s = summaries.get(&DirectorId(node.id))?;
+        let inputs = (s.revision, s.health_version, s.discovery_version);
+        let (first, hash) = *first_built.entry(inputs).or_insert((&node.name, s.table_hash));
+        (hash != s.table_hash && s.table_hash != 0 && hash != 0).then(|| {
+            FindingKind::Configuration.problem(
+                "forwarding tables",
+                format!("{first} and {} have different forwarding tables at revision {}", node.name, s.revision),
+                "save `holdfast support-bundle` for a bug report, and then drain and restart one of them",
+            )
         })
-    };
-    let describe = |n: &NodeStatus| {
-        format!(
-            "{} and this director have different forwarding tables at revision {}",
-            n.name, own_summary.revision
-        )
-    };
-    nodes.iter().filter(|n| n.up).filter(differs).map(describe).collect()
+    })
 }
 
 /// The latest summary of each member, including this director.
 fn summaries(api: &Api, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Summary>> {
     let mut summaries = BTreeMap::new();
     for id in cluster.members.keys() {
-        let summary = match api.node.me() == Some(*id) {
-            true => Some(Arc::new(api.summary.build())),
-            false => api.node.summaries.get(*id),
+        let summary = if api.node.me() == Some(*id) {
+            Some(Arc::new(api.summary.build()))
+        } else {
+            api.node.summaries.get(*id)
         };
         summaries.extend(summary.map(|s| (*id, s)));
     }
@@ -444,7 +372,7 @@ fn backends(
             let fails_locally = leaderless && local.is_some_and(|l| l.healthy == Some(false));
             let passes = cluster_health.get(&backend.id).map(|healthy| *healthy && !fails_locally);
             // A leader of release 0.6.0 publishes no standbys.
-            let is_standby = version.has(backend.id, Finding::Standby)
+            let is_standby = version.has(backend.id, aggregate::Finding::Standby)
                 || passes == Some(false) && role == Some(DatabaseRole::Standby);
             let healthy = passes.map(|passes| passes || is_standby);
             let reason = if !version.withheld.contains(&backend.id) {
@@ -475,37 +403,4 @@ fn backends(
         }
     }
     rows
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fault_on_serving_director_is_a_warning() {
-        let mut announced = AnnouncerStatus {
-            local_problems: vec!["the rule is missing".to_owned()],
-            drain: Some(("vips-worse", vec!["no other director can serve".to_owned()])),
-            ..AnnouncerStatus::default()
-        };
-        assert_eq!(
-            additional_warnings(&announced),
-            ["the rule is missing", "drain: no other director can serve"]
-        );
-        announced.not_ready = announced.local_problems.clone();
-        announced.drain = None;
-        assert!(additional_warnings(&announced).is_empty(), "a fault is reported only once");
-    }
-
-    #[test]
-    fn many_half_open_sessions_are_a_warning() {
-        assert_eq!(half_open_warning(49, 100, 7), None);
-        assert_eq!(half_open_warning(90_000, 250_000, 0), None);
-        assert!(half_open_warning(90_000, 250_000, 7).is_some());
-        assert!(
-            half_open_warning(50, 100, 0)
-                .unwrap()
-                .starts_with("50 of at most 100 half-open sessions")
-        );
-    }
 }

@@ -5,20 +5,19 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, State};
 use holdfast_admin::{ErrorCode, StolenMachine, redact};
-use holdfast_node_cluster::format;
 use holdfast_node_http::proxies::behind;
 use holdfast_node_http::site_certificates::{applied, keys, reseal::reseal};
 use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::{
     CertificateContent, ClusterSecret, ClusterState, ControlCommand, ExtensionCommand,
 };
-use holdfast_schema::format::Format;
 use holdfast_schema::join_token::ANY_NAME;
 use holdfast_state_store::keyring::StorageKey;
 
+use super::caller::Caller;
 use super::cluster::{self, COMMAND_TIMEOUT};
 use super::error::{ApiError, into_revision};
-use super::{proxies, quorum};
+use super::{audit, proxies, quorum};
 use crate::features::Api;
 
 /// How long the proxies get to stop verifying PROXY headers with the old key.
@@ -27,6 +26,7 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(5);
 /// `POST /v1/nodes/NAME/stolen`
 pub async fn remove(
     State(api): State<Api>,
+    caller: Caller,
     Path(name): Path<String>,
 ) -> Result<Json<StolenMachine>, ApiError> {
     if name == api.node.spec.id {
@@ -35,14 +35,14 @@ pub async fn remove(
     }
     quorum::require(&api.node).await?;
     // The work must finish even if the client disconnects, as it does when its own token is removed.
-    let done = tokio::spawn(revoke(api, name)).await;
+    let done = tokio::spawn(revoke(api, caller, name)).await;
     Ok(Json(done.map_err(|error| {
         ApiError::new(ErrorCode::Internal, error.to_string(), "repeat the command")
     })??))
 }
 
 /// Every step can be repeated, and so can the whole after a failure.
-async fn revoke(api: Api, name: String) -> Result<StolenMachine, ApiError> {
+async fn revoke(api: Api, caller: Caller, name: String) -> Result<StolenMachine, ApiError> {
     let (node, before) = (&api.node, applied(&api.node)?);
     let is_former = before.extensions.former.iter().any(|former| former.name == name);
     let mut removed_proxies = Vec::new();
@@ -53,9 +53,10 @@ async fn revoke(api: Api, name: String) -> Result<StolenMachine, ApiError> {
             into_revision(
                 node.store.remove(member.id, Some(reason.to_owned()), COMMAND_TIMEOUT).await?,
             )?;
+            let text = format!("director {name} is removed, because {reason}");
+            audit::publish(&api, &caller, text, None).await;
         }
-        // A removal before format 11 leaves no record.
-        Err(_) if is_former || before.format < Format::ELEVENTH => {}
+        Err(_) if is_former => {}
         Err(unknown) => return Err(unknown),
     }
     let unconfirmed = replace_secrets(&api).await.map_err(|mut error| {
@@ -84,7 +85,6 @@ async fn replace_secrets(api: &Api) -> Result<Vec<String>, ApiError> {
             node.store.control(ControlCommand::Extension(command), COMMAND_TIMEOUT).await?,
         )
     };
-    format::require(node, &api.format_hold, Format::ELEVENTH, "replacing the secrets").await?;
     let key = keys::distribute(node, &*applied(node)?, StorageKey::generate()).await?;
     commit(ExtensionCommand::SuspendHeaderMac).await?;
     node.store.catch_up(COMMAND_TIMEOUT).await;

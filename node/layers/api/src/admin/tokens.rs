@@ -8,21 +8,19 @@ use axum::extract::{Path, State};
 use holdfast_admin::{
     ChangeResponse, ErrorCode, Identity, Role, TokenAdded, TokenList, TokenRequest,
 };
-use holdfast_node_cluster::format;
 use holdfast_node_os::clock::unix_ms;
 use holdfast_schema::access_token::{AccessToken, MAX_ADDRESSES, check_address};
 use holdfast_schema::cluster::{
     AccessCommand, ClusterState, ControlCommand, Grant, MAX_TOKEN_GROUPS,
 };
 use holdfast_schema::config::{check_name, list_existing};
-use holdfast_schema::format::Format;
 use holdfast_state_store::StoreError;
 use holdfast_state_store::pki::admin::authority_fingerprint;
 
 use super::caller::Caller;
 use super::cluster::{COMMAND_TIMEOUT, body};
 use super::error::{ApiError, into_revision};
-use super::{config, machines, owners, quorum};
+use super::{machines, owners, quorum};
 use crate::features::Api;
 
 /// The longest lifetime of a token that expires.
@@ -52,17 +50,9 @@ pub async fn add(
 ) -> Result<Json<TokenAdded>, ApiError> {
     let (request, cluster) = (body(request)?, api.node.cluster().ok_or(StoreError::NotMember)?);
     validate(&request, &cluster)?;
-    if cluster.format < Format::SEVENTH {
-        let waits_for = format::status(&api.node, &api.format_hold, &cluster).waits_for;
-        let mut error = config::format_too_old_error(Format::SEVENTH, cluster.format, &waits_for);
-        error.0.message = error.0.message.replace("this configuration", "a token");
-        return Err(error);
-    }
     let TokenRequest { name, role, groups, owner, expires_in_s, addresses } = request;
-    let (addresses, missing) = match addresses.is_empty() {
-        true => admin_addresses(&api).await,
-        false => (addresses, Vec::new()),
-    };
+    let (addresses, missing) =
+        if addresses.is_empty() { admin_addresses(&api).await } else { (addresses, Vec::new()) };
     let authority = authority_fingerprint(&cluster.ca_certificate)
         .map_err(|e| ApiError::new(ErrorCode::Internal, e.to_string(), ""))?;
     let token = AccessToken { name: name.clone(), secret: rand::random(), authority, addresses };

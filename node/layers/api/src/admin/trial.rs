@@ -30,12 +30,11 @@ pub fn with_header(before: &Target, after: &Target) -> Option<Trial> {
 pub fn tls_group(cluster: &ClusterState, old: &Group, new: &Group) -> Option<Group> {
     let spec = &new.spec;
     let sends_requests = |listener: &ListenerSpec| {
-        listener.protocol != ListenerProtocol::Tls
-            && listener.groups().contains(&spec.name.as_str())
+        matches!(listener.protocol, ListenerProtocol::Http | ListenerProtocol::Https)
     };
     if !spec.backend_tls
         || TLS_KEYS.iter().all(|key| spec.same(&old.spec, key))
-        || !cluster.proxied_listeners().any(sends_requests)
+        || !cluster.spec.listeners_of(&spec.name).into_iter().any(sends_requests)
     {
         return None;
     }

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     fn upgraded() -> ClusterState {
-        ClusterState { format: Format::ELEVENTH, ..with_proxies() }
+        ClusterState { format: Format::OLDEST_SERVED, ..with_proxies() }
     }
 
     #[test]
@@ -93,8 +93,8 @@ mod tests {
         let old = upgraded().spec;
         let mut new = old.clone();
         new.groups[0].unknown.insert("zone".to_owned(), Value::text("a"));
-        assert!(newer_key(Format::ELEVENTH, &old, &new).unwrap().contains("`zone`"));
-        assert_eq!(newer_key(Format::ELEVENTH, &new, &new), None);
+        assert!(newer_key(Format::OLDEST_SERVED, &old, &new).unwrap().contains("`zone`"));
+        assert_eq!(newer_key(Format::OLDEST_SERVED, &new, &new), None);
         assert_eq!(newer_key(Format::NEWEST, &old, &new), None);
     }
 

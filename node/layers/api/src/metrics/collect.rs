@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use holdfast_admin::{Announcement, Outage, OutageKind};
+use holdfast_admin::{Announcement, Status};
 use holdfast_director::core::{CoreConfig, Count, DropReason};
 use holdfast_director::session::PROBES_PER_SECOND;
 use holdfast_node_backends::health::aggregate::HealthVersion;
@@ -21,12 +21,15 @@ use super::scrape::Scrape;
 use crate::features::Api;
 use crate::requests::MAX_CONCURRENT_REQUESTS;
 
-/// Collects the current values of all metrics of this director.
-pub fn scrape(api: &Api) -> Scrape {
+/// Returns the current values of all metrics of this director, in Prometheus's text format.
+pub fn text(api: &Api, status: &Status) -> String {
     let mut out = Scrape::new(names::all());
     out.flag("holdfast_build_info", &[env!("CARGO_PKG_VERSION")], true);
+    super::verdicts::collect(status, &mut out);
     announcements(api, &mut out);
-    outages(api, &mut out);
+    for (name, link) in &api.node.network.borrow().links {
+        out.count("holdfast_interface_mtu_bytes", &[name], u64::from(link.mtu));
+    }
     own_counters(api, &mut out);
     limits(&api.node, &mut out);
     if let Some(forwarder) = api.forwarder.get() {
@@ -38,7 +41,7 @@ pub fn scrape(api: &Api) -> Scrape {
     }
     cluster(api, &mut out);
     if let (Some(forwarder), Some(cluster)) = (api.forwarder.get(), api.node.cluster()) {
-        per_service::collect(&cluster, &forwarder.sessions().counter_values(), &mut out);
+        per_service::collect(&cluster, &forwarder.sessions().counters().values(), &mut out);
     }
     let pending = api.node.cluster().and_then(|cluster| {
         holdfast_node_cluster::confirmation::status(&api.confirmation, &cluster)
@@ -52,7 +55,7 @@ pub fn scrape(api: &Api) -> Scrape {
     super::lan::collect(api, &mut out);
     super::proxies::collect(api, &mut out);
     store(&api.node, &mut out);
-    out
+    out.text()
 }
 
 fn announcements(api: &Api, out: &mut Scrape) {
@@ -81,31 +84,6 @@ fn announcements(api: &Api, out: &mut Scrape) {
     }
 }
 
-fn outages(api: &Api, out: &mut Scrape) {
-    for (name, link) in &api.node.network.borrow().links {
-        out.count("holdfast_interface_mtu_bytes", &[name], u64::from(link.mtu));
-    }
-    let Some(cluster) = api.node.cluster() else { return };
-    let found = api.outages.merged(&cluster);
-    for &(kind, _) in OutageKind::LABELS {
-        let own =
-            |outage: &&Outage| outage.kind == kind && outage.directors.contains(&api.node.spec.id);
-        out.count("holdfast_outages", &[kind], found.outages.iter().filter(own).count() as u64);
-    }
-    for router in found.routers.iter().filter(|router| router.director == api.node.spec.id) {
-        let labels = [
-            &*router.name.clone().unwrap_or_else(|| router.address.to_string()),
-            &router.interface,
-        ];
-        let is_up = router.established && ![router.bfd_up, router.delivers].contains(&Some(false));
-        out.flag("holdfast_router_up", &labels, is_up);
-        out.put("holdfast_router_sent_ratio", &labels, f64::from(router.sent_percent) / 100.0);
-    }
-    for (name, listener) in &cluster.listeners {
-        out.flag("holdfast_listener_unanswered", &[name], found.unanswered.contains(&listener.id));
-    }
-}
-
 fn own_counters(api: &Api, out: &mut Scrape) {
     let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     let (counters, forwarder) = (&api.sessions.counters, api.forwarder.get());
@@ -131,6 +109,11 @@ fn own_counters(api: &Api, out: &mut Scrape) {
     for (result, count) in crate::notifications::RESULTS.into_iter().zip(&api.notifications) {
         out.count("holdfast_notifications_total", &[result], get(count));
     }
+    for (reason, lines) in api.sessions.dropped_log_lines() {
+        out.count("holdfast_access_log_dropped_lines_total", &[reason.label()], lines);
+    }
+    let skipped = forwarder.map_or(0, |forwarder| forwarder.sessions().access_log().skipped());
+    out.count("holdfast_access_log_skipped_attempts_total", &[], skipped);
     out.count("holdfast_admin_requests_total", &[], get(&api.requests.received));
     out.count("holdfast_admin_under_way", &[], api.requests.in_progress());
     out.count("holdfast_admin_busy_total", &[], get(&api.requests.busy));
@@ -305,7 +288,7 @@ fn tables(forwarder: &Forwarder, out: &mut Scrape) {
     out.count("holdfast_table_hash", &[], tables.hash & 0xffff_ffff_ffff);
     out.count("holdfast_config_revision", &[], tables.revision);
     out.count("holdfast_health_version", &[], tables.health_version);
-    let ports = tables.ports_free(|reply| forwarder.sessions().class_live(reply));
+    let ports = tables.ports_free(|reply| forwarder.sessions().room().class_live(reply));
     out.count("holdfast_local_ports", &["total"], ports.total);
     out.count("holdfast_local_ports", &["free"], ports.free);
     out.count("holdfast_local_ports", &["least_free_in_a_class"], ports.min_per_class);
@@ -380,15 +363,17 @@ fn backends_of(
         }
         available.insert(group.as_str(), eligible);
     }
+    let sites = cluster.spec.site_listeners();
     for (name, listener) in &cluster.listeners {
+        let served = || sites.with(cluster.as_written(listener));
         let count = |group: &str| available.get(group).copied().unwrap_or(0);
         // A listener that proxies serve needs a proxy, and a backend in each of its groups.
-        let groups = holdfast_node_http::proxies::used_groups(cluster.as_written(listener));
+        let groups = served().flat_map(holdfast_node_http::proxies::used_groups);
         let backends = match count(&listener.spec.group) {
             0 => 0,
-            next_hops => groups.into_iter().map(count).min().unwrap_or(next_hops),
+            next_hops => groups.map(count).min().unwrap_or(next_hops),
         };
-        let usable = shortfalls.of(cluster.as_written(listener)).map(|s| u64::from(s.usable));
+        let usable = served().filter_map(|l| shortfalls.of(l)).map(|s| u64::from(s.usable)).min();
         out.count("holdfast_listener_backends", &[name], backends.min(usable.unwrap_or(backends)));
     }
 }

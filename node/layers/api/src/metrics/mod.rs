@@ -18,3 +18,4 @@ mod scheduling;
 pub mod scrape;
 mod site_certificates;
 mod syn_floods;
+mod verdicts;

@@ -15,6 +15,12 @@ macro_rules! definitions {
 
 definitions! {
     gauge "holdfast_build_info" [version] "Always 1; the version of holdfastd.";
+    gauge "holdfast_served" [listener, site]
+        "The verdict on a listener or a site, for the whole cluster: 1 served, 0.5 degraded, 0 down. One of the two \
+         labels is empty.";
+    gauge "holdfast_problem" [kind, subject, severity]
+        "1 for each finding in the cluster whose severity is `problem` or `warning`. `holdfast status` gives the \
+         message and the remedy.";
     gauge "holdfast_ready" [] "Whether this director is ready to attract traffic.";
     gauge "holdfast_local_problems" []
         "Number of problems on this machine. They prevent a director from becoming ready, but do not withdraw the \
@@ -22,6 +28,11 @@ definitions! {
     gauge "holdfast_disk_free_bytes" [] "Free space for the data directory; 0 if its file system is read-only.";
     counter "holdfast_notifications_total" [result]
         "Notifications for `notify-program` and `notify-url`: delivered, failed, or dropped because the queue was full.";
+    counter "holdfast_access_log_dropped_lines_total" [reason]
+        "Lines that are missing from the access logs of `tcp` and `udp` listeners: queue_full (the disk or the journal \
+         was too slow), write_failed.";
+    counter "holdfast_access_log_skipped_attempts_total" []
+        "Failed attempts and flows of a flood that were not logged, because they exceeded ten a second.";
     gauge "holdfast_drained" []
         "Whether this director is drained or draining. Such a director is not expected to be ready.";
     gauge "holdfast_cluster_info" [cluster_id]
@@ -41,7 +52,7 @@ definitions! {
          listener_unanswered, bfd_down, source_filter, flood, lan, address_conflict, peer_address, storage. \
          `holdfast status` gives cause and remedy.";
     gauge "holdfast_listener_unanswered" [listener]
-        "1 if connections through the listener get no answer from a healthy backend, on any director.";
+        "1 if the listener is degraded or down, and backends leave some of its connections unanswered.";
     gauge "holdfast_lan_attached" [] "In LAN mode, 1 if the director receives from the LAN and may hold addresses.";
     gauge "holdfast_lan_peers" [] "Directors with which this director exchanges heartbeats on the LAN.";
     gauge "holdfast_lan_address_held" [address, kind] "1 if this director answers for the VIP or LIP on the LAN.";
@@ -64,8 +75,8 @@ definitions! {
     counter "holdfast_guard_releases_total" [reason]
         "Times the guard released the routes, by reason. `command` is an orderly stop. The others should be \
          investigated: `control-silent`, `worker-silent`, `guard-failed`. `stalled` stays 0; see \
-         `holdfast_stalls_total`. `daemon-died` stays 0, because the counter is lost with the daemon; the alert \
-         `HoldfastRestarted` reports crashes.";
+         `holdfast_stalls_total`. `daemon-died` stays 0, because the counter is lost with the daemon; a finding of \
+         the kind `restarted` reports crashes.";
     counter "holdfast_stalls_total" [] "Times the control loop detected that it had stalled for more than 300 ms.";
     counter "holdfast_packets_total" [direction]
         "Packets: received for VIPs and LIPs, forwarded to backends, forwarded to clients.";
@@ -111,8 +122,9 @@ definitions! {
          their witnesses.";
     gauge "holdfast_unprotected" [reason]
         "1 if some new connections are unprotected for this reason, so that one failure can break them. Failures: silent, \
-         refused, recovering. The cluster's layout: old_format, sole_director, sole_domain, distance. Settings: no_wait, \
-         never_replicated, cookies_always. Floods: syn_flood, flood, copies_evicted.";
+         refused, copying. The cluster's layout: old_format, sole_director, sole_domain. Settings: no_wait, \
+         never_replicated, cookies_always. Floods: syn_flood, flood, copies_evicted. The network: stateful_filter, \
+         stateful_route.";
     gauge "holdfast_sessions_unprotected" []
         "Open sessions that began on this director without a second copy, and are not replicated yet. Sessions that are \
          never replicated do not count.";
@@ -147,8 +159,8 @@ definitions! {
         "Events in the session table. `taken_over`: sessions that only the previous daemon process had. `gave_way`: \
          half-open sessions evicted by newer ones because there were too many. For open TCP sessions that were idle \
          for their whole timeout: `expired` (such sessions), `vetoed` (expiry was cancelled because the connection \
-         was alive), `ends_given_up` (endpoints that answered no probe), `ends_unprobed` (endpoints not probed for \
-         lack of table space or probe budget).";
+         was alive), `ends_given_up` (endpoints that answered no probe), `ends_unprobed` (endpoints whose probes \
+         were cut short for lack of table space or local ports).";
     counter "holdfast_probes_total" [to]
         "Probes sent to the endpoints of expired TCP sessions: client, backend, or refused (a worker's queue was \
          full). An idle endpoint that replies receives a reset, which is counted in holdfast_answered_packets_total \
@@ -255,6 +267,12 @@ definitions! {
          directors plus the replicated sessions is the cluster's total.";
     counter "holdfast_backend_sessions_opened_total" [group, backend]
         "Sessions of this backend that this director opened.";
+    counter "holdfast_backend_connects_total" [group, backend]
+        "TCP connections of this director that the backend accepted with a SYN-ACK. Not counted with direct server \
+         return.";
+    counter "holdfast_backend_connect_seconds_total" [group, backend]
+        "Total time from the first SYN to the SYN-ACK of the connections in holdfast_backend_connects_total. It \
+         includes the wait for the session's second copy, and is accurate to about 5 ms for each connection.";
     counter "holdfast_backend_packets_total" [group, backend, from]
         "Packets of this backend that this director forwarded, by sender: client, backend.";
     counter "holdfast_backend_bytes_total" [group, backend, from]

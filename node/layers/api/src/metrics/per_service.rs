@@ -45,8 +45,7 @@ const BACKEND: Names = Names {
     failures: Failure::BACKEND_FAILURES,
 };
 
-/// Adds the metrics of every configured listener and backend. Counters that are zero are included, so that Prometheus
-/// can compute a rate from their first increase.
+/// Adds the metrics of every configured listener and backend.
 pub fn collect(
     cluster: &ClusterState,
     (counted, others): &(Vec<PairTotals>, Totals),
@@ -65,7 +64,7 @@ pub fn collect(
     let backends = sums(counted, |counted| counted.backend);
     for (group, g) in &cluster.groups {
         for (name, backend) in &g.backends {
-            collect_one(&BACKEND, &[group, name], backends.get(&backend.id), scrape);
+            collect_backend(group, name, backends.get(&backend.id), scrape);
         }
     }
     let packets = others.forwarded(false).0 + others.forwarded(true).0;
@@ -83,6 +82,23 @@ fn sums<K: Eq + Hash>(
         }
     }
     all
+}
+
+/// Adds a backend's metrics. Prometheus misses the first value of a counter that appears late, so an unused backend
+/// still has the counters that show whether its first connections fail.
+fn collect_backend(group: &str, name: &str, sums: Option<&Totals>, scrape: &mut Scrape) {
+    let labels = [group, name];
+    let Some(sums) = sums else {
+        scrape.count(BACKEND.opened, &labels, 0);
+        for reason in [Failure::Unanswered, Failure::Refused] {
+            scrape.count(BACKEND.failed, &[group, name, reason.label()], 0);
+        }
+        return;
+    };
+    collect_one(&BACKEND, &labels, Some(sums), scrape);
+    let (connects, time_ms) = sums.connect_time();
+    scrape.count("holdfast_backend_connects_total", &labels, connects);
+    scrape.put("holdfast_backend_connect_seconds_total", &labels, time_ms as f64 / 1e3);
 }
 
 fn collect_paths(listener: &str, sums: Option<&Totals>, scrape: &mut Scrape) {
@@ -126,7 +142,7 @@ mod tests {
         let mut scrape = Scrape::new(names::all());
         collect_one(&LISTENER, &["web"], None, &mut scrape);
         collect_paths("web", None, &mut scrape);
-        collect_one(&BACKEND, &["pages", "b1"], None, &mut scrape);
+        collect_backend("pages", "b1", Some(&Totals::default()), &mut scrape);
         let text = scrape.text();
         let elsewhere = [
             "holdfast_backend_healthy",
@@ -149,5 +165,12 @@ mod tests {
         }
         let failures = text.lines().filter(|line| line.contains("reason=")).count();
         assert_eq!(failures, Failure::ALL.len() + Failure::BACKEND_FAILURES.len());
+    }
+
+    #[test]
+    fn unused_backend_has_three_series() {
+        let mut scrape = Scrape::new(names::all());
+        collect_backend("pages", "b1", None, &mut scrape);
+        assert_eq!(scrape.text().matches("backend=\"b1\"").count(), 3);
     }
 }

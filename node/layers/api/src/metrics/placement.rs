@@ -26,7 +26,9 @@ pub(super) fn collect(api: &Api, out: &mut Scrape) {
     for (group_name, group) in &cluster.groups {
         for (name, backend) in &group.backends {
             let Some(sessions) = load.backend_share(backend.id) else { return };
-            out.count("holdfast_share_backend_sessions", &[group_name, name], sessions.into());
+            if sessions > 0 {
+                out.count("holdfast_share_backend_sessions", &[group_name, name], sessions.into());
+            }
         }
     }
 }

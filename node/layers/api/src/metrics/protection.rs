@@ -18,7 +18,8 @@ pub fn collect(api: &Api, out: &mut Scrape) {
         );
     }
     out.flag("holdfast_isolated", &[], api.node.store.protection().is_some_and(|p| p.is_isolated));
-    let sessions = api.forwarder.get().map_or(0, |forwarder| forwarder.sessions().unprotected());
+    let sessions =
+        api.forwarder.get().map_or(0, |forwarder| forwarder.sessions().commits().unprotected());
     out.count("holdfast_sessions_unprotected", &[], sessions);
 }
 

@@ -71,15 +71,3 @@ impl Answer {
         Answer { error: Some(error), ..Answer::default() }
     }
 }
-
-/// Limits the length of a text that may come from a server, and escapes its control characters.
-pub fn printable(text: &str, max_chars: usize) -> String {
-    let mut shown = String::new();
-    for c in text.chars().take(max_chars) {
-        match c {
-            ' '..='~' => shown.push(c),
-            _ => shown.extend(c.escape_default()),
-        }
-    }
-    if text.chars().nth(max_chars).is_some() { shown + "..." } else { shown }
-}

@@ -8,6 +8,8 @@ use anyhow::{Context, anyhow, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
+use holdfast_common::text::abridged;
+use holdfast_config::{TextError, decode_lossy};
 use holdfast_schema::config::{DiscoverySpec, EtcdEndpoint, limits, parse_endpoint};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::TokioIo;
@@ -16,11 +18,11 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto};
 
-use super::answer::{Answer, Entry, printable};
+use super::answer::{Answer, Entry};
 use super::file;
 
 /// The time limit for one endpoint. A member that has lost its majority accepts a request, but does not answer it.
@@ -67,12 +69,10 @@ async fn connector(folder: &Path, source: &DiscoverySpec) -> anyhow::Result<Opti
     for certificate in certificates(folder, ca_file).await? {
         roots.add(certificate).with_context(|| format!("{ca_file} has an invalid certificate"))?;
     }
-    let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots);
+    let builder = holdfast_common::tls::client_builder().with_root_certificates(roots);
     let config = match (&source.certificate_file, &source.key_file) {
         (Some(certificate_file), Some(key_file)) => {
-            let pem = file::read(folder, key_file).await.map_err(anyhow::Error::msg)?;
+            let pem = read_pem(folder, key_file).await?;
             let key = PrivateKeyDer::from_pem_slice(&pem)
                 .map_err(|_| anyhow!("{key_file} has no PEM private key"))?;
             builder
@@ -84,8 +84,15 @@ async fn connector(folder: &Path, source: &DiscoverySpec) -> anyhow::Result<Opti
     Ok(Some(TlsConnector::from(Arc::new(config))))
 }
 
+async fn read_pem(folder: &Path, name: &str) -> anyhow::Result<Vec<u8>> {
+    let bytes = file::read(folder, name).await.map_err(anyhow::Error::msg)?;
+    let text =
+        decode_lossy(&bytes).map_err(|e| anyhow!("{}; {}", e.in_file(name), TextError::HINT))?;
+    Ok(text.into())
+}
+
 async fn certificates(folder: &Path, name: &str) -> anyhow::Result<Vec<CertificateDer<'static>>> {
-    let pem = file::read(folder, name).await.map_err(anyhow::Error::msg)?;
+    let pem = read_pem(folder, name).await?;
     // The parser's error is dropped, because it may quote the file.
     let all =
         CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>().unwrap_or_default();
@@ -145,7 +152,7 @@ fn refusal(body: &str) -> String {
     if ["CommonName of client", "user name is empty"].iter().any(|text| body.contains(text)) {
         return "etcd's authentication is enabled, which discovery does not support".to_owned();
     }
-    printable(body.trim(), 100)
+    abridged(body.trim(), 100)
 }
 
 async fn exchange(
@@ -176,7 +183,7 @@ fn to_answer(range: &Range, port: Option<u16>) -> Result<Answer, String> {
     for KeyValue { key, value } in &range.kvs {
         match parse_value(text(value).trim(), port) {
             Ok(entry) => answer.entries.push(entry),
-            Err(cause) => answer.invalid.push(format!("key {} {cause}", printable(&text(key), 80))),
+            Err(cause) => answer.invalid.push(format!("key {} {cause}", abridged(&text(key), 80))),
         }
     }
     Ok(answer)

@@ -90,7 +90,7 @@ impl WatchedFile {
 /// truncated. An error never quotes the line, because the folder also holds private keys.
 fn parse(text: &str, port: Option<u16>) -> Result<Vec<Entry>, String> {
     let mut entries = Vec::new();
-    for (number, line) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
+    for (number, line) in (1..).zip(text.lines()) {
         let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
         let Some(address) = words.next() else { continue };
         let address = parse_endpoint(address).map_err(|_| {
@@ -132,7 +132,7 @@ mod tests {
             entry("10.0.0.2:80", None),
             entry("[2001:db8::1]:82", Some(0)),
         ];
-        assert_eq!(parse(text, Some(80)).unwrap(), expected);
+        assert_eq!(parse(&decode(text.into()).unwrap(), Some(80)).unwrap(), expected);
     }
 
     #[test]

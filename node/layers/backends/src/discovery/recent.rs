@@ -101,9 +101,10 @@ impl Recent {
         });
         self.signs = if any_returned && any_left { self.signs.saturating_add(1) } else { 0 };
         let needed_signs = if self.sampling > 0 { 1 } else { MIN_SIGNS };
-        self.sampling = match self.signs >= needed_signs {
-            true => SAMPLING_ANSWERS,
-            false => self.sampling.saturating_sub(1),
+        self.sampling = if self.signs >= needed_signs {
+            SAMPLING_ANSWERS
+        } else {
+            self.sampling.saturating_sub(1)
         };
         let samples = self.sampling > 0;
         let mut kept = Vec::new();
@@ -200,8 +201,7 @@ mod tests {
     fn random_samples_yield_a_stable_set() {
         for (size, all) in [(19, 40), (8, 40), (4, 6), (2, 3)] {
             let (mut recent, mut rng) = (Recent::new([]), StdRng::seed_from_u64(1));
-            let mut sample =
-                |all: u8| complete(&mut recent, (0..all).choose_multiple(&mut rng, size)).0;
+            let mut sample = |all: u8| complete(&mut recent, (0..all).sample(&mut rng, size)).0;
             let counts: Vec<usize> = (0..1_000).map(|_| sample(all)).collect();
             assert!(
                 counts[50..].iter().all(|count| *count == usize::from(all)),

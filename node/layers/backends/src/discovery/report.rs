@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use holdfast_admin::SourceStatus;
+use holdfast_admin::{Finding, FindingKind, SourceStatus};
 use holdfast_schema::cluster::{ClusterState, SourceState};
 use holdfast_schema::config::ClusterSpec;
 
@@ -43,21 +43,35 @@ pub fn sources(cluster: &ClusterState) -> Vec<SourceStatus> {
 }
 
 /// The warnings for `holdfast status`.
-pub fn warnings(cluster: &ClusterState) -> Vec<String> {
+pub fn warnings(cluster: &ClusterState) -> Vec<Finding> {
     let mut warnings = Vec::new();
-    for SourceStatus { group, name, error, left_out, left_out_reasons, .. } in sources(cluster) {
-        if let Some(error) = error {
-            let state = if error.starts_with(EMPTY) {
-                "is empty"
-            } else {
-                "is failing and keeps its backends"
-            };
-            warnings.push(format!("discovery source {group}/{name} {state}: {error}"));
-        }
-        if let Some(first) = left_out_reasons.first() {
-            warnings.push(format!(
-                "discovery source {group}/{name} has left-out results ({left_out}): {first}"
+    for source in sources(cluster) {
+        let subject = format!("discovery source {}/{}", source.group, source.name);
+        let mut warn = |fault: String, remedy: &str| {
+            warnings.push(FindingKind::Discovery.warning(
+                &subject,
+                format!("{subject} {fault}"),
+                remedy,
             ));
+        };
+        match &source.error {
+            Some(error) if source.state == "empty" => {
+                warn(
+                    format!("is empty: {error}"),
+                    "register backends with the source, or remove it",
+                );
+            }
+            Some(error) => warn(
+                format!("is failing and keeps its backends: {error}"),
+                "repair the source, or the leader's access to it",
+            ),
+            None => {}
+        }
+        if let Some(first) = source.left_out_reasons.first() {
+            warn(
+                format!("has left-out results ({}): {first}", source.left_out),
+                "correct the results that `holdfast discovery list` names",
+            );
         }
     }
     warnings
@@ -95,7 +109,8 @@ mod tests {
             "discovery source web/a has left-out results (1): 10.0.0.9:80 is a declared backend",
             "discovery source web/b is failing and keeps its backends: timeout",
         ];
-        assert_eq!(warnings(&leader.record.cluster), expected);
+        let found = warnings(&leader.record.cluster);
+        assert_eq!(Vec::from_iter(found.iter().map(|finding| &finding.message)), expected);
     }
 
     #[test]

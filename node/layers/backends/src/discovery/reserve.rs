@@ -9,7 +9,7 @@ use holdfast_schema::format::Format;
 
 /// The backends that have been unlisted since before the daemon started.
 ///
-/// In format 11, a release without a default `remove-after` may have left them there, and they may be all that serves
+/// Release 0.6.0, which has no default `remove-after`, may have left them there, and they may be all that serves
 /// their group. The default therefore spares them until the format switches. `status` names their source as empty.
 #[derive(Default)]
 pub struct Reserve {

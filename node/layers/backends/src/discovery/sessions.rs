@@ -39,7 +39,6 @@ pub enum Response {
     /// The backends that have no open sessions.
     IdleBackends(BTreeSet<BackendId>),
     /// Like `IdleBackends`, but the answer does not cover the listed shards, because the sender does not store them.
-    /// This response needs format 9.
     IdleExceptIn(BTreeSet<BackendId>, Vec<ShardId>),
 }
 
@@ -70,9 +69,10 @@ pub(super) fn vanished(cluster: &ClusterState) -> BTreeSet<BackendId> {
 /// reset, because the backend may keep sending after the client's FIN. After the drain's deadline (`is_overdue`), a
 /// session counts only if it is established and neither side has closed or reset it.
 fn needs_backend(mode: ForwardingMode, flags: SessionFlags, is_overdue: bool) -> bool {
-    match is_overdue {
-        true => flags.established() && !flags.ending(),
-        false => !flags.closing() || (mode.is_direct() && !flags.has(SessionFlags::RESET)),
+    if is_overdue {
+        flags.established() && !flags.ending()
+    } else {
+        !flags.closing() || (mode.is_direct() && !flags.has(SessionFlags::RESET))
     }
 }
 
@@ -90,7 +90,7 @@ pub fn respond(discovery: &Discovery, request: Request) -> Response {
         backends = &backends - &discovery.proxies.busy_backends();
         let (candidates, tables, now_ms) =
             (backends.clone(), forwarder.map(|f| f.tables()), mono_ms());
-        table.for_each_of(
+        table.inspection().for_each_of(
             now_ms,
             |_, backend| candidates.contains(&backend),
             |record| {
@@ -103,9 +103,10 @@ pub fn respond(discovery: &Discovery, request: Request) -> Response {
             },
         );
     });
-    match lacking.is_empty() {
-        true => Response::IdleBackends(backends),
-        false => Response::IdleExceptIn(backends, lacking),
+    if lacking.is_empty() {
+        Response::IdleBackends(backends)
+    } else {
+        Response::IdleExceptIn(backends, lacking)
     }
 }
 

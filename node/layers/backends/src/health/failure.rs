@@ -3,7 +3,7 @@
 use std::io;
 
 /// The maximum length of a reason, in characters.
-const MAX_REASON_CHARS: usize = 300;
+pub const MAX_REASON_CHARS: usize = 300;
 
 /// The maximum number of bytes of a backend's reply that a reason quotes.
 const MAX_QUOTED_BYTES: usize = 120;
@@ -80,16 +80,6 @@ pub fn quote(reply: &[u8]) -> String {
     format!("\"{text}\"{}", if rest.is_empty() { "" } else { "..." })
 }
 
-/// Escapes all characters that are not printable, and shortens the text to `MAX_REASON_CHARS`.
-pub fn printable(text: &str) -> String {
-    let mut escaped = text.chars().flat_map(|c| {
-        let is_kept = matches!(c, '"' | '\'' | '\\');
-        c.escape_debug().skip(usize::from(is_kept))
-    });
-    let shown: String = escaped.by_ref().take(MAX_REASON_CHARS).collect();
-    if escaped.next().is_some() { shown + "..." } else { shown }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -106,9 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn reasons_are_printable_and_bounded() {
-        assert_eq!(printable("a\x1b[2J\n\u{202e}é \"b\" \\"), r#"a\u{1b}[2J\n\u{202e}é "b" \"#);
-        assert_eq!(printable(&"\0".repeat(10_000)).len(), MAX_REASON_CHARS + 3);
+    fn quotes_are_printable_and_bounded() {
         assert_eq!(quote(b"it's\xff\x1b\r\n"), r#""it's\xff\x1b""#);
         assert_eq!(quote(&[b'x'; 10_000]).len(), MAX_QUOTED_BYTES + 5);
     }

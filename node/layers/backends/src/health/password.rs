@@ -63,14 +63,12 @@ fn read_file(folder: &Path, path: &Path) -> io::Result<Password> {
     Ok(Password { text: parse(bytes).map_err(io::Error::other)?, modified: metadata.modified()? })
 }
 
-/// Removes a byte order mark and trailing newlines. Spaces are part of the password.
+/// Decodes the file, and removes trailing newlines. Spaces are part of the password.
 fn parse(bytes: Vec<u8>) -> Result<String, String> {
     let text = decode(bytes).map_err(|_| format!("it is not UTF-8 text; {}", TextError::HINT))?;
-    match text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']) {
+    match text.trim_end_matches(['\r', '\n']) {
         "" => Err("it is empty".to_owned()),
-        line if line.contains(['\r', '\n', '\0']) => {
-            Err("it has more than one line, or a NUL character".to_owned())
-        }
+        line if line.contains(['\r', '\n']) => Err("it has more than one line".to_owned()),
         line => Ok(line.to_owned()),
     }
 }

@@ -219,7 +219,7 @@ pub async fn check_translated(
     timeout: Duration,
 ) -> Option<Result<(), Failure>> {
     let ip = service.vip;
-    let route = sender.forwarder.get()?.tables().route_to(&ip.into());
+    let route = sender.forwarder.get()?.tables().routes().route_to(&ip.into());
     let is_on_director = || {
         let is_host = |m: &Member| m.address.ip() == ip || m.connected.contains(&Prefix::host(ip));
         sender.node.cluster().is_some_and(|cluster| cluster.members.values().any(is_host))

@@ -40,14 +40,6 @@ const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long health changes are collected before they are reported. A failing rack can cause thousands of changes.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
-/// How long a newly started leader waits for the other directors to report which backends are active. Until
-/// then, it makes no selection for a group that has no known active backend. From format 10 on, the cluster state
-/// stores the active backends, so the leader does not wait.
-const LEARN_ACTIVE_MS: u64 = 3_000;
-
-/// The lowest `KEY_LEVEL` (the version of the set of configuration keys) at which directors apply SRV priorities.
-const SRV_RANKS_LEVEL: u16 = 6;
-
 /// The broadcasts about health.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -77,7 +69,6 @@ pub struct Health {
     /// For each group, the backend that any director has most recently claimed as active. A restarted leader keeps
     /// these backends active.
     pub(crate) claimed: Mutex<BTreeMap<GroupId, BackendId>>,
-    started_ms: u64,
 }
 
 /// The VIPs that have a healthy backend, and the inputs from which they were computed.
@@ -114,7 +105,6 @@ impl Health {
             served: Mutex::default(),
             srv_ranks: Mutex::default(),
             claimed: Mutex::default(),
-            started_ms: mono_ms(),
         }
     }
 
@@ -358,7 +348,7 @@ impl Health {
     /// derived.
     fn unstored_choices(&self, term: u64, state: &ClusterState) -> Option<Choices> {
         let (current, stored) = (self.current(), &state.extensions.choices);
-        let may_store = state.format >= Format::TENTH && current.version >> 32 == term;
+        let may_store = current.version >> 32 == term;
         let mut new = current.transitions.choices(stored.version);
         if state.format < Format::TWELFTH {
             new.fenced.clear();
@@ -433,10 +423,7 @@ impl Health {
         let (new, old) = (self.srv_ranks.lock(), &current.transitions.srv_ranks);
         // Publish no ranks while any director is too old to apply them, because that director would choose different
         // backends from the others.
-        let mut summaries = state.members.keys().filter_map(|id| self.node.summaries.get(*id));
-        if new.is_empty() && old.is_empty()
-            || summaries.any(|s| s.key_level < Some(SRV_RANKS_LEVEL))
-        {
+        if new.is_empty() && old.is_empty() {
             return BTreeMap::new();
         }
         let backups =
@@ -451,13 +438,9 @@ impl Health {
         let stored = state.extensions.choices.active.get(&group.id);
         let stored = stored.filter(|id| !current.transitions.fenced.contains(id));
         let holder = stored.or(current.transitions.active.get(&group.id)).copied().or(claimed);
-        let is_fixed = match holder {
-            // Keep the active backend while the two directors of a pair cannot reach each other. Each director can then
-            // keep its current lease, but cannot obtain a lease for another backend.
-            Some(_) => self.is_split_pair(state),
-            None if state.format >= Format::TENTH => false,
-            None => state.members.len() > 1 && mono_ms() < self.started_ms + LEARN_ACTIVE_MS,
-        };
+        // Keep the active backend while the two directors of a pair cannot reach each other. Each director can then
+        // keep its current lease, but cannot obtain a lease for another backend.
+        let is_fixed = holder.is_some() && self.is_split_pair(state);
         Seat { holder, is_fixed: is_fixed && group.spec.single_active }
     }
 

@@ -94,6 +94,7 @@ pub fn have_same_targets(old: &ClusterState, new: &ClusterState) -> bool {
                 || old.backends.values().zip(new.backends.values()).all(is_same_backend))
     };
     old.spec.listeners == new.spec.listeners
+        && old.spec.sites == new.spec.sites
         && old.format == new.format
         && old.listeners == new.listeners
         && old.certificates.version == new.certificates.version
@@ -104,6 +105,8 @@ pub fn have_same_targets(old: &ClusterState, new: &ClusterState) -> bool {
 /// A cluster's listeners and CAs, indexed so that deriving all targets takes linear time.
 pub struct Listeners<'c> {
     by_group: HashMap<&'c str, Vec<&'c ListenerSpec>>,
+    /// The host name of the first site that each group serves.
+    site_hosts: HashMap<&'c str, &'c str>,
     single_ports: SinglePorts,
     authorities: HashMap<&'c str, Arc<Authority>>,
     certificates: &'c Certificates,
@@ -118,17 +121,21 @@ impl<'c> Listeners<'c> {
         for spec in specs() {
             by_group.entry(&spec.group).or_default().push(spec);
         }
-        for spec in cluster.proxied_listeners() {
-            for group in spec.groups() {
+        for (group, spec) in cluster.spec.group_uses() {
+            if spec.protocol.is_proxied() {
                 by_group.entry(group).or_default().push(spec);
             }
         }
+        let sites = cluster.spec.sites.iter().rev();
+        let site_hosts =
+            sites.filter_map(|site| Some((site.group.as_deref()?, site.checked_host()?)));
         let authorities = cluster.certificates.items.iter().filter_map(|(name, stored)| {
             let CertificateContent::Authority(chain) = &stored.content else { return None };
             Some((name.as_str(), Arc::new(Authority::new(&chain.pem))))
         });
         Listeners {
             by_group,
+            site_hosts: site_hosts.collect(),
             authorities: authorities.collect(),
             certificates: &cluster.certificates,
             format: cluster.format,
@@ -138,10 +145,12 @@ impl<'c> Listeners<'c> {
 
     /// Prepares to derive the targets of the group with this name.
     pub fn group<'g>(&'g self, name: &'g str, group: &'g Group) -> GroupTargets<'g> {
+        let site_host = self.site_hosts.get(name).copied();
         GroupTargets {
             name,
             group,
-            health: Arc::new(group.spec.health.clone()),
+            site_host,
+            health: with_host(group.spec.health.clone(), site_host),
             dialogue: Dialogue::default(),
             listeners: self.by_group.get(name).map_or(&[], Vec::as_slice),
             single_ports: &self.single_ports,
@@ -156,10 +165,20 @@ impl<'c> Listeners<'c> {
     }
 }
 
+/// Makes an HTTP check send its site's name, unless the check has a `host`. Servers often refuse other names.
+fn with_host(mut health: HealthSpec, site_host: Option<&str>) -> Arc<HealthSpec> {
+    let check = &mut health.check;
+    if check.host.is_none() && matches!(check.kind, CheckType::Http | CheckType::Https) {
+        check.host = site_host.map(str::to_owned);
+    }
+    Arc::new(health)
+}
+
 /// Derives the targets of one group. Results that depend on all of the group's listeners are cached.
 pub struct GroupTargets<'g> {
     name: &'g str,
     group: &'g Group,
+    site_host: Option<&'g str>,
     health: Arc<HealthSpec>,
     dialogue: Dialogue,
     listeners: &'g [&'g ListenerSpec],
@@ -176,9 +195,10 @@ pub struct GroupTargets<'g> {
 impl GroupTargets<'_> {
     /// The target of one of the group's backends, or `None` if the backend has no check of its own.
     pub fn target(&mut self, backend: &BackendSpec) -> Option<Target> {
-        let (health, dialogue) = match backend.health.is_empty() {
-            true => (self.health.clone(), self.dialogue.clone()),
-            false => (Arc::new(self.group.spec.health_of(backend)), Dialogue::default()),
+        let (health, dialogue) = if backend.health.is_empty() {
+            (self.health.clone(), self.dialogue.clone())
+        } else {
+            (with_host(self.group.spec.health_of(backend), self.site_host), Dialogue::default())
         };
         let check = &health.check;
         if check.kind == CheckType::None || check.track.is_some() {
@@ -195,7 +215,7 @@ impl GroupTargets<'_> {
             CheckProxyHeader::Auto if connects_to_backend => self.auto_header(own_port, port),
             CheckProxyHeader::Auto | CheckProxyHeader::None => HeaderPolicy::Never,
         };
-        let open_port = Some(port).filter(|_| connects_to_backend && own_port.is_none());
+        let open_port = (connects_to_backend && own_port.is_none()).then_some(port);
         let services = self.services.entry(open_port).or_insert_with(|| {
             reach::services(self.listeners, self.single_ports, open_port).into()
         });
@@ -243,7 +263,7 @@ impl GroupTargets<'_> {
         if own_port.is_some_and(|own_port| own_port != checked_port) {
             return HeaderPolicy::Never;
         }
-        let port = Some(checked_port).filter(|_| own_port.is_none());
+        let port = own_port.is_none().then_some(checked_port);
         let version =
             self.headers.entry(port).or_insert_with(|| proxy::version_at(self.listeners, port));
         version.map_or(HeaderPolicy::Never, HeaderPolicy::Expected)

@@ -12,7 +12,6 @@ use holdfast_node_cluster::node::Call;
 use holdfast_node_os::clock::mono_ms;
 use holdfast_node_traffic::forward::ForwarderCell;
 use holdfast_schema::cluster::{Backend, BackendId, ClusterState, DirectorId, Group, GroupId};
-use holdfast_schema::format::Format;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -122,11 +121,7 @@ impl SingleActive {
             let (now_ms, mut pause) = (mono_ms(), None);
             let is_current = node.store.has_current_cluster();
             if let Some((cluster, me)) = node.cluster().zip(node.me()) {
-                let health = self.health.current();
-                let active = match cluster.format >= Format::TENTH {
-                    true => &cluster.extensions.choices.active,
-                    false => &health.transitions.active,
-                };
+                let active = &cluster.extensions.choices.active;
                 let (incarnation, active) =
                     (node.store.incarnation(), is_current.then_some(active));
                 let state = &mut *self.state.lock();

@@ -96,9 +96,9 @@ impl World {
         for _ in 0..duration_ms / STEP_MS {
             self.now_ms += STEP_MS;
             (0..self.directors.len()).for_each(|index| self.step(index));
-            std::mem::take(&mut self.messages)
-                .into_iter()
-                .for_each(|message| self.deliver(message));
+            for message in std::mem::take(&mut self.messages) {
+                self.deliver(message);
+            }
             let used: BTreeSet<u32> = self.forwarding().into_iter().filter(|b| *b > 0).collect();
             assert!(used.len() <= 1, "{used:?} are in use at {} ms", self.now_ms);
         }

@@ -8,7 +8,7 @@ pub mod timer;
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_admin::PendingStatus;
+use holdfast_admin::{Finding, FindingKind, PendingStatus};
 use holdfast_node_os::clock::{mono_ms, unix_ms};
 use holdfast_schema::cluster::{
     Author, Cause, ClusterState, ControlCommand, ControlOutcome, NewRevision, PendingChange,
@@ -51,13 +51,21 @@ pub fn status(timer: &Confirmation, cluster: &ClusterState) -> Option<PendingSta
     })
 }
 
-/// The warning for a rollback that is overdue.
-pub fn warning(pending: &PendingStatus) -> Option<String> {
-    let (revision, problem) = (pending.revision, pending.problem.as_ref()?);
-    Some(format!(
-        "revision {revision} was not confirmed, but its rollback is overdue: {problem}; remove that cause, or keep the \
-         change with `holdfast config confirm`"
-    ))
+/// Describes the pending change. It is a problem if its rollback is overdue.
+pub fn finding(pending: &PendingStatus) -> Finding {
+    let PendingStatus { revision, rolls_back_to: to, .. } = pending;
+    match &pending.problem {
+        None => FindingKind::Configuration.note(
+            "pending change",
+            format!("revision {revision} awaits confirmation, and will be rolled back to {to} without it"),
+            "keep the change with `holdfast config confirm`",
+        ),
+        Some(problem) => FindingKind::Configuration.problem(
+            "pending change",
+            format!("revision {revision} was not confirmed, but its rollback is overdue: {problem}"),
+            "remove that cause, or keep the change with `holdfast config confirm`",
+        ),
+    }
 }
 
 /// Runs the countdown of each pending change.

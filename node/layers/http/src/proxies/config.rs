@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use holdfast_node_backends::health::aggregate::HealthVersion;
 use holdfast_schema::availability::RAMP_STEPS;
 use holdfast_schema::cluster::{Backend, BackendId, ClusterState, Group, PROXY_GROUP};
-use holdfast_schema::config::{ClusterSpec, GroupSpec, ListenerSpec, UsedKey};
+use holdfast_schema::config::{ClusterSpec, GroupSpec, ListenerSpec, SiteSpec, UsedKey};
+use holdfast_schema::format::Format;
 use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, ProxyGroup, Reserve};
 
 /// The configuration, without the certificates and secrets that must be decrypted.
@@ -14,12 +15,25 @@ pub fn derive(cluster: &ClusterState, health: &HealthVersion) -> ProxyConfig {
     let proxies = cluster.groups.get(PROXY_GROUP).into_iter().flat_map(|g| g.backends.values());
     let proxies = proxies.filter(|proxy| proxy.is_available(&healthy)).count().max(1) as u32;
     let groups = group_names(&cluster.spec).into_iter().filter_map(|name| {
-        Some((name.to_owned(), group(cluster.groups.get(name)?, health, proxies)))
+        let mut group = group(cluster.groups.get(name)?, health, proxies);
+        // The switch to format 12 sets `backend-unverified` in the stored groups, which may depend on it.
+        group.trusts_system_cas &= cluster.format >= Format::TWELFTH;
+        Some((name.to_owned(), group))
     });
+    let sites = cluster.spec.site_listeners();
+    let declared = |listener: &ListenerSpec| {
+        let mut copy = without_access_lists(listener);
+        if listener.exposes_site(sites.of(&listener.name)) {
+            copy.group.clear();
+        }
+        copy
+    };
+    let listeners = cluster.proxied_listeners().map(declared).collect();
     ProxyConfig {
         revision: cluster.revision,
         lips: cluster.spec.lip_pool.clone(),
-        listeners: cluster.proxied_listeners().map(without_access_lists).collect(),
+        listeners,
+        sites: sites.into_vec(),
         groups: groups.collect(),
         header_key: cluster.required_header_key(),
         ..ProxyConfig::default()
@@ -29,7 +43,10 @@ pub fn derive(cluster: &ClusterState, health: &HealthVersion) -> ProxyConfig {
 /// The names of the groups that the proxies need.
 pub fn group_names(spec: &ClusterSpec) -> BTreeSet<&str> {
     let proxied = spec.listeners.iter().filter(|listener| listener.protocol.is_proxied());
-    proxied.flat_map(ListenerSpec::groups).collect()
+    proxied
+        .flat_map(ListenerSpec::groups)
+        .chain(spec.sites.iter().flat_map(SiteSpec::groups))
+        .collect()
 }
 
 /// The groups to which a listener sends traffic. A group that appears only in splits, with weight 0, receives none.
@@ -44,6 +61,37 @@ pub fn used_groups(listener: &ListenerSpec) -> Vec<&str> {
             })
     };
     listener.groups().into_iter().filter(receives).collect()
+}
+
+/// A proxy's share of a backend's `max-connections`. Each proxy admits at least one request.
+fn share(limit: u32, proxies: u32) -> u32 {
+    (limit / proxies).max(1)
+}
+
+/// Explains each new `max-connections` that the proxies cannot divide evenly.
+pub fn uneven_limits(cluster: &ClusterState, old: &ClusterSpec, new: &ClusterSpec) -> Vec<String> {
+    let proxies = cluster.proxies.enrolled.len().max(1) as u32;
+    let uneven = |spec: &ClusterSpec| {
+        let names = group_names(spec);
+        let mut found = BTreeSet::new();
+        for group in spec.groups.iter().filter(|group| names.contains(group.name.as_str())) {
+            let declared = group.backends.iter().map(|backend| backend.max_connections);
+            let limits =
+                declared.chain(group.discovery.iter().map(|source| source.max_connections));
+            let limits = limits.flatten().filter(|limit| limit % proxies != 0);
+            found.extend(limits.map(|limit| (group.name.clone(), limit)));
+        }
+        found
+    };
+    let describe = |(group, limit): &(String, u32)| {
+        let each = share(*limit, proxies);
+        format!(
+            "`max-connections` of {limit} in group {group} admits {} requests, because each of the {proxies} proxies \
+             counts alone and admits {each}; use a multiple of {proxies}",
+            each * proxies
+        )
+    };
+    uneven(new).difference(&uneven(old)).map(describe).collect()
 }
 
 /// The newest key above `level` in the part of the configuration that proxies receive.
@@ -67,6 +115,7 @@ pub fn unsupported_key(spec: &ClusterSpec, level: u16) -> Option<UsedKey> {
     let part = ClusterSpec {
         listeners: listeners.map(without_access_lists).collect(),
         groups: groups.map(proxied_keys).collect(),
+        sites: spec.sites.clone(),
         ..ClusterSpec::default()
     };
     part.keys_above(level).into_iter().min_by_key(|key| std::cmp::Reverse(key.since))
@@ -115,7 +164,7 @@ pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup 
             address: spec.address,
             weight: if serves { weight } else { 0 },
             keeps_clients: serves,
-            max_requests: spec.max_connections.map(|limit| (limit / proxies).max(1)),
+            max_requests: spec.max_connections.map(|limit| share(limit, proxies)),
             reserve: place(backend)
                 .map(|own| Reserve { rank: places.range(..=own).count() as u32, weight }),
         }
@@ -124,10 +173,11 @@ pub fn group(group: &Group, health: &HealthVersion, proxies: u32) -> ProxyGroup 
         protocol: group.spec.backend_protocol,
         tls: group.spec.backend_tls,
         ca: group.spec.backend_ca.clone(),
+        trusts_system_cas: group.spec.trusts_system_cas(),
         server_name: group.spec.backend_server_name.clone(),
         sends_host: group.spec.sends_host_as_server_name(),
         keep_alive_ms: group.spec.backend_keep_alive_ms,
-        queue_timeout_ms: group.spec.queue_timeout_ms,
+        queue_timeout_ms: Some(group.spec.queue_timeout_ms()),
         max_queued: group.spec.max_queued,
         certificate: group.spec.backend_certificate.clone(),
         tls_version: group.spec.backend_tls_version,

@@ -45,6 +45,12 @@ impl Demand {
     fn of(report: &ProxyReport) -> Demand {
         Demand { wants_config: report.wants_config, key_level: report.key_level }
     }
+
+    /// Gives the order a deadline for a proxy of release 0.6.0, which would otherwise keep its endless streams.
+    fn supported(self, order: DrainOrder) -> DrainOrder {
+        let needs_deadline = order.timeout_ms == DrainOrder::NO_DEADLINE && self.key_level < 9;
+        if needs_deadline { DrainOrder { timeout_ms: DrainOrder::STREAM_TIME_MS } } else { order }
+    }
 }
 
 /// Serves a connection until it ends. The `permit` is held until the client is known to be a proxy.
@@ -155,11 +161,7 @@ async fn receive(
                     proxies.node.notify();
                 }
             }
-            ProxyMessage::Traffic(traffic) => {
-                if proxies.reports.record_traffic(id, traffic) {
-                    proxies.node.notify();
-                }
-            }
+            ProxyMessage::Traffic(traffic) => proxies.reports.record_traffic(id, traffic),
             ProxyMessage::Charges(charges) => {
                 proxies.relay.send(Some(id), &DirectorMessage::Charges(charges))
             }
@@ -206,7 +208,9 @@ async fn send(
             has_leader: proxies.node.has_leader(),
             has_config: config.is_some(),
             directors: cluster.director_contacts(),
-            drain: drain_order(proxies, &snapshot, name, proxy),
+            drain: drain_order(proxies, &snapshot, name, proxy)
+                .map(|order| demand.supported(order)),
+            siblings: proxies.reports.siblings(name, id),
         };
         write(writer, &line(&DirectorMessage::Heartbeat(heartbeat))?).await?;
         let config = config.filter(|_| demand.wants_config);

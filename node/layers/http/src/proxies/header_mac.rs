@@ -1,4 +1,4 @@
-//! Makes proxies require a MAC in PROXY headers, two minutes after the switch to format 11 or a change of the key.
+//! Makes proxies require a MAC in PROXY headers, two minutes after its key was introduced or changed.
 //!
 //! A session keeps the header with which it opened, so the leader waits for the handshakes that were in progress. It
 //! does not wait for a director that is silent or lags, because clients could forge headers for as long as that lasts.

@@ -16,7 +16,7 @@ pub mod status;
 mod unusable;
 
 pub use config::derive;
-pub use config::{group_names, unsupported_key, used_groups};
+pub use config::{group_names, uneven_limits, unsupported_key, used_groups};
 pub use server::run;
 pub use status::behind;
 pub use unusable::{Shortfalls, Unusable};

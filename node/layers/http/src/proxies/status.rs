@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use holdfast_admin::{ProxyCondition, ProxyStatus};
+use holdfast_admin::{Finding, FindingKind, ProxyCondition, ProxyStatus};
 use holdfast_node_backends::proxy_reports::Known;
 use holdfast_node_os::clock::{mono_ms, unix_ms};
 use holdfast_schema::cluster::{BackendId, ClusterState, PROXY_GROUP, Proxy};
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::proxy::ProxyState;
+use holdfast_schema::proxy::{ProxyReport, ProxyState};
 
 use super::Proxies;
 use super::unsupported_key;
@@ -52,6 +52,32 @@ pub fn all(proxies: &Proxies, cluster: &ClusterState) -> Vec<ProxyStatus> {
     enrolled.chain(waiting).collect()
 }
 
+/// Reports the proxies' problems, and the proxy without which a cluster of several directors would serve no HTTP.
+pub fn findings(proxies: &[ProxyStatus], cluster: &ClusterState) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for ProxyStatus { name, problems, .. } in proxies {
+        found.extend(problems.iter().map(|problem| {
+            FindingKind::Proxy.warning(
+                format!("proxy {name}"),
+                format!("proxy {name}: {problem}"),
+                "see `holdfast proxy list`, and `journalctl -u holdfast-proxy` on its machine",
+            )
+        }));
+    }
+    let serving = Vec::from_iter(proxies.iter().filter(|proxy| proxy.state.receives_connections()));
+    if let [ProxyStatus { name, .. }] = serving[..]
+        && cluster.members.len() > 1
+        && cluster.spec.listeners.iter().any(|listener| listener.protocol.is_proxied())
+    {
+        found.push(FindingKind::Proxy.note(
+            format!("proxy {name}"),
+            format!("only proxy {name} serves, so HTTP and HTTPS would fail with its machine"),
+            "undrain or start another proxy, or run `holdfast setup --proxy` on another director",
+        ));
+    }
+    found
+}
+
 /// The proxies that receive new connections, but have not reported that they have applied this state.
 pub fn behind(proxies: &Proxies, cluster: &ClusterState) -> Vec<String> {
     let is_behind = |proxy: &ProxyStatus| {
@@ -81,9 +107,10 @@ fn condition(proxy: &Proxy, known: &Known, healthy: Option<bool>, now_ms: u64) -
     let processes = known.processes();
     if proxy.drain.is_some() {
         // A proxy that answers checks but does not report may still have connections.
-        let is_drained = match processes.is_empty() {
-            true => healthy == Some(false),
-            false => processes.iter().all(|p| p.connections == 0 && p.state != ProxyState::Serving),
+        let is_drained = if processes.is_empty() {
+            healthy == Some(false)
+        } else {
+            processes.iter().all(|p| p.connections == 0 && p.state != ProxyState::Serving)
         };
         return if is_drained { ProxyCondition::Drained } else { ProxyCondition::Draining };
     }
@@ -139,14 +166,20 @@ fn describe(
     });
     let errors = current.into_iter().flat_map(|report| report.errors.clone());
     let director = cluster.members.values().find(|member| proxy.shares_machine_with(member));
+    let sum = |count: fn(&ProxyReport) -> u64| {
+        processes.iter().map(|p| count(p)).fold(0, u64::saturating_add)
+    };
     ProxyStatus {
         name: name.clone(),
         address: Some(proxy.address),
         director: director.map(|member| member.name.clone()),
         state,
         version: known.latest().map(|report| report.version.clone()),
-        revision: processes.iter().map(|process| process.revision).min(),
+        revision: current.map(|process| process.revision),
         connections: processes.iter().map(|p| p.connections).reduce(u64::saturating_add),
+        transfers: sum(|process| process.transfers),
+        streams: sum(|process| process.streams),
+        closed_by_drain: sum(|process| process.closed_by_drain),
         requests,
         problems: unsupported.into_iter().chain(errors).collect(),
     }
@@ -215,10 +248,10 @@ mod tests {
         let names = [(BackendId(7), "web/a".to_owned())].into();
         let proxy = cluster.proxies.enrolled.iter().next().unwrap();
         let status = describe(&cluster, proxy, Serving, &known([report(8), report(9)]), &names);
-        assert_eq!((status.revision, status.connections), (Some(8), Some(4)));
+        assert_eq!((status.revision, status.connections), (Some(9), Some(4)));
         assert_eq!(status.requests["web/a"], 6);
         assert!(status.problems[0].contains("listener \"site\""), "{:?}", status.problems);
-        assert_eq!(unsettled(std::slice::from_ref(&status), 8).count(), 0);
-        assert_eq!(unsettled(&[status], 9).count(), 1);
+        assert_eq!(unsettled(std::slice::from_ref(&status), 9).count(), 0);
+        assert_eq!(unsettled(&[status], 10).count(), 1);
     }
 }

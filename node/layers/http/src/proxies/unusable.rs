@@ -205,7 +205,9 @@ mod tests {
     #[test]
     fn backend_status_names_proxies_and_cause() {
         let registry = Registry::default();
-        ["p1", "p2"].into_iter().for_each(|proxy| report(&registry, proxy, [BackendId(7)]));
+        for proxy in ["p1", "p2"] {
+            report(&registry, proxy, [BackendId(7)]);
+        }
         let annotated = |id, healthy| {
             let mut status = BackendStatus {
                 group: "web".into(),

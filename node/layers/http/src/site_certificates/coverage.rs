@@ -27,11 +27,16 @@ fn planned_names(content: &CertificateContent) -> Option<&[String]> {
     }
 }
 
-/// Returns a warning for each listener that lacks a certificate for a host in its rules.
+/// Returns a warning for each listener or site that lacks a certificate for one of its hosts.
 pub fn warnings(cluster: &ClusterState) -> impl Iterator<Item = String> {
-    cluster.spec.listeners.iter().filter_map(|listener| {
-        Coverage::of(listener, |name| current_names(content(cluster, name)?)).warning(listener)
-    })
+    let coverage = |listener: &ListenerSpec| {
+        Coverage::of(listener, |name| current_names(content(cluster, name)?))
+    };
+    let sites = cluster.spec.site_listeners();
+    let of_sites: BTreeSet<_> =
+        sites.iter().filter_map(|site| coverage(&site.spec).site_warning(site)).collect();
+    let listeners = cluster.spec.listeners.iter();
+    listeners.filter_map(move |listener| coverage(listener).warning(listener)).chain(of_sites)
 }
 
 /// If no client could verify the certificate of an `https` listener, returns the reason.
@@ -83,7 +88,10 @@ pub fn losses(
         })
     };
     let (mut names, mut users) = (BTreeSet::new(), Vec::new());
-    for listener in &cluster.spec.listeners {
+    let sites = cluster.spec.site_listeners();
+    let of_sites = sites.iter().map(|site| (format!("site {}", site.site), &site.spec));
+    let declared = cluster.spec.listeners.iter().map(|l| (format!("listener {}", l.name), l));
+    for (user, listener) in declared.chain(of_sites) {
         let own = |names| Coverage::of(listener, |other| if other == name { names } else { None });
         let served = own(Some(&chain.names[..]));
         if served.names().next().is_none() {
@@ -93,21 +101,23 @@ pub fn losses(
         // by this change.
         let intended = own(planned_names(old));
         let after = [current_names, planned_names].map(|names_of| {
-            Coverage::of(listener, |other| match other == name {
-                true => Some(new_names),
-                false => names_of(substitute(other)?),
+            Coverage::of(listener, |other| {
+                if other == name { Some(new_names) } else { names_of(substitute(other)?) }
             })
         });
         let is_lost = |host: &&str| intended.covers(host) && !after.iter().all(|a| a.covers(host));
         let lost: Vec<String> = served.names().filter(is_lost).map(str::to_owned).collect();
         if !lost.is_empty() {
             names.extend(lost);
-            users.push(listener.name.as_str());
+            users.push(user);
         }
     }
     (!users.is_empty()).then(|| {
         let names = name_list(names.iter().map(String::as_str));
-        format!("listener {} would lose the certificate for {names}", name_list(users))
+        format!(
+            "{} would lose the certificate for {names}",
+            name_list(users.iter().map(String::as_str))
+        )
     })
 }
 

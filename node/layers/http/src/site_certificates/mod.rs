@@ -27,7 +27,6 @@ use holdfast_state_store::StoreError;
 
 pub use super::proxies::secrets::{PRIVATE_KEY, PROXY_SECRET};
 use holdfast_node_cluster::Node;
-use holdfast_node_cluster::text::printable;
 use holdfast_node_os::clock::unix_ms;
 
 /// The `purpose` argument that the keyring needs to encrypt and decrypt the key of an external account binding.

@@ -1,9 +1,10 @@
 //! Describes the stored certificates for `holdfast certificate list` and `holdfast status`.
 
-use holdfast_admin::{AcmeStatus, StoredCertificate};
+use holdfast_admin::{AcmeStatus, Finding, FindingKind, Severity, StoredCertificate};
 use holdfast_node_cluster::Node;
 use holdfast_schema::cluster::{
-    AcmeCertificate, CertificateContent, Chain, ClusterState, StorageKeyId, certificate_uses,
+    AcmeCertificate, CertificateContent, Chain, ClusterState, MemberState, StorageKeyId,
+    certificate_uses,
 };
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -15,7 +16,7 @@ use super::{acme, coverage, keys, now_s};
 const DAY_S: i64 = 86_400;
 
 /// A certificate is *expiring* in the last quarter of its lifetime, but for at most this many seconds. ACME renews a
-/// certificate before that. The alert `HoldfastSiteCertificateExpires` has the same rule.
+/// certificate before that.
 const EXPIRING_S: i64 = 21 * DAY_S;
 
 /// The facts about this director and this moment that a description depends on.
@@ -49,7 +50,9 @@ pub fn list(cluster: &ClusterState, at: &Circumstances) -> Vec<StoredCertificate
         let users = uses.iter().filter(|place| place.certificate == name);
         let mut described =
             describe(name, &item.content, users.map(ToString::to_string).collect(), at);
-        described.problems.extend(missing_issuer(cluster, name, &item.content));
+        described
+            .problems
+            .extend(missing_issuer(cluster, name, &item.content).map(|f| f.to_string()));
         described
     });
     described.collect()
@@ -59,7 +62,7 @@ fn missing_issuer(
     cluster: &ClusterState,
     name: &str,
     content: &CertificateContent,
-) -> Option<String> {
+) -> Option<Finding> {
     let chain = Some(&content.keyed_chain()?.chain).filter(|chain| !chain.names.is_empty())?;
     (issuers::gap(chain, &cluster.certificates)? == Gap::Probable)
         .then(|| issuers::warning(name, chain))
@@ -114,33 +117,57 @@ fn describe(
             failures: acme.failures,
             error: acme.error.clone(),
         }),
-        problems: problems(name, content, at),
+        problems: (problems(name, content, at).iter().map(Finding::to_string))
+            .chain(
+                unreadable_keys(name, content, &at.missing_keys)
+                    .map(|key| format!("this director cannot decrypt {key}")),
+            )
+            .collect(),
     }
 }
 
-fn problems(name: &str, content: &CertificateContent, at: &Circumstances) -> Vec<String> {
+fn warning(name: &str, message: String, remedy: impl Into<String>) -> Finding {
+    FindingKind::Certificate.warning(format!("certificate {name}"), message, remedy)
+}
+
+fn problems(name: &str, content: &CertificateContent, at: &Circumstances) -> Vec<Finding> {
     let mut problems = Vec::new();
     if let Some(chain) = content.chain().filter(|chain| is_expiring(chain, at.now_s)) {
-        let verb = if chain.expires_s <= at.now_s { "expired" } else { "expires" };
+        let (verb, severity) = if chain.expires_s <= at.now_s {
+            ("expired", Severity::Problem)
+        } else {
+            ("expires", Severity::Warning)
+        };
         let remedy = match content.acme() {
-            Some(_) => "ACME has not renewed it".to_owned(),
+            Some(_) => {
+                "ACME has not renewed it; `holdfast certificate list` shows the reason".to_owned()
+            }
             None if has_lists(chain) => format!(
                 "run `holdfast certificate replace {name}` with a current revocation list; an expired list refuses all certificates"
             ),
             None => format!("run `holdfast certificate replace {name}`"),
         };
-        problems
-            .push(format!("certificate {name} {verb} at {}: {remedy}", timestamp(chain.expires_s)));
+        let message = format!("certificate {name} {verb} at {}", timestamp(chain.expires_s));
+        problems.push(Finding { severity, ..warning(name, message, remedy) });
     }
-    if content.keyed_chain().is_some_and(|keyed| at.missing_keys.contains(&keyed.key.key)) {
-        problems
-            .push(format!("this director cannot decrypt the private key of certificate {name}"));
-    }
-    if content.dns_key().is_some_and(|sealed| at.missing_keys.contains(&sealed.key)) {
-        problems.push(format!("this director cannot decrypt the TSIG key of certificate {name}"));
-    }
-    problems.extend(content.acme().and_then(|acme| acme_problem(name, acme, at)));
+    let failure = content.acme().and_then(|acme| acme_problem(name, acme, at));
+    let remedy = "remove that cause; the order is repeated automatically";
+    problems.extend(failure.map(|message| warning(name, message, remedy)));
     problems
+}
+
+/// Names the keys of a certificate that this director cannot decrypt.
+fn unreadable_keys(
+    name: &str,
+    content: &CertificateContent,
+    missing: &[StorageKeyId],
+) -> impl Iterator<Item = String> {
+    let keys = [
+        ("private", content.keyed_chain().is_some_and(|keyed| missing.contains(&keyed.key.key))),
+        ("TSIG", content.dns_key().is_some_and(|sealed| missing.contains(&sealed.key))),
+    ];
+    let keys = keys.into_iter().filter(|(_, is_unreadable)| *is_unreadable);
+    keys.map(move |(kind, _)| format!("the {kind} key of certificate {name}"))
 }
 
 fn acme_problem(name: &str, acme: &AcmeCertificate, at: &Circumstances) -> Option<String> {
@@ -159,31 +186,40 @@ fn acme_problem(name: &str, acme: &AcmeCertificate, at: &Circumstances) -> Optio
     ))
 }
 
-/// The warnings for `holdfast status`.
-pub fn warnings(node: &Node) -> Vec<String> {
+/// Reports the faults of the stored certificates.
+pub fn findings(node: &Node) -> Vec<Finding> {
     let Ok(cluster) = super::applied(node) else { return Vec::new() };
     let at = Circumstances::of(node, &cluster);
-    let mut warnings: Vec<String> =
-        list(&cluster, &at).into_iter().flat_map(|item| item.problems).collect();
-    warnings.extend(coverage::warnings(&cluster));
-    for member in cluster.members.values() {
-        let lacks = match node.me() == Some(member.id) {
-            true => !at.missing_keys.is_empty(),
-            false => node.summaries.get(member.id).is_some_and(|s| s.lacks_storage_key),
-        };
-        if lacks {
-            warnings.push(format!(
-                "director {} lacks a storage key and cannot configure proxies: it requests the key from the other \
-                 directors; if none has it, replace the certificates that it cannot decrypt",
-                member.name
-            ));
-        }
+    let mut found = Vec::new();
+    for (name, item) in &cluster.certificates.items {
+        found.extend(problems(name, &item.content, &at));
+        found.extend(missing_issuer(&cluster, name, &item.content));
     }
+    let remedy =
+        "replace a certificate with `holdfast certificate replace`, or add one to the listener";
+    found.extend(
+        coverage::warnings(&cluster).map(|text| FindingKind::Certificate.warning("", text, remedy)),
+    );
     if !cluster.proxies.is_empty() && cluster.certificates.proxy_secret.is_none() {
-        warnings.push(
-            "proxies receive no configuration until the leader has created their secret: see the leader's log"
-                .to_owned(),
-        );
+        found.push(FindingKind::Proxy.warning(
+            "",
+            "proxies receive no configuration until the leader has created their secret",
+            "see the leader's log",
+        ));
     }
-    warnings
+    found
+}
+
+/// Reports that this director lacks a storage key. A joining director has yet to receive the keys.
+pub fn missing_key(node: &Node, cluster: &ClusterState) -> Option<Finding> {
+    let member = cluster.members.get(&node.me()?).filter(|m| m.state != MemberState::Joining)?;
+    let missing = Some(keys::missing(node)).filter(|missing| !missing.is_empty())?;
+    let items = cluster.certificates.items.iter();
+    let keys = items.flat_map(|(name, item)| unreadable_keys(name, &item.content, &missing));
+    let effects = String::from_iter(keys.map(|key| format!("; it cannot decrypt {key}")));
+    Some(FindingKind::Certificate.warning(
+        &member.name,
+        format!("director {} lacks a storage key and cannot configure proxies{effects}", member.name),
+        "it requests the key from the other directors; if none has it, replace the certificates that it cannot decrypt",
+    ))
 }

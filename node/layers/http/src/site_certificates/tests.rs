@@ -136,7 +136,9 @@ fn acme_state_and_failure_are_reported() {
         (acme.issued, acme.next_attempt_s) = (Some(keyed(&key, 90)), 60 * DAY_S);
     };
     assert_eq!(described(acme(|_| {}), 1, None), ("pending".into(), String::new()));
-    assert_eq!(described(acme(|_| {}), 1, Some("x")).1, "certificate site cannot be ordered: x");
+    let remedy = "; remedy: remove that cause; the order is repeated automatically";
+    let unordered = format!("certificate site cannot be ordered: x{remedy}");
+    assert_eq!(described(acme(|_| {}), 1, Some("x")).1, unordered);
     assert_eq!(described(acme(issued), 59, Some("x")), ("valid".into(), String::new()));
     assert_eq!(described(acme(issued), 60, None), ("renewing".into(), String::new()));
     let failed = acme(|acme| {
@@ -144,7 +146,7 @@ fn acme_state_and_failure_are_reported() {
         (acme.failures, acme.error) = (2, Some("refused".into()));
     });
     let expected = "attempt 2 to obtain certificate site failed, and the next is at 1970-03-02T00:00:00Z: refused";
-    assert_eq!(described(failed, 59, None), ("failing".into(), expected.into()));
+    assert_eq!(described(failed, 59, None), ("failing".into(), format!("{expected}{remedy}")));
 }
 
 #[test]

@@ -64,9 +64,10 @@ impl Parser {
             return Ok(None);
         }
         let (code, rest) = line.split_at_checked(4).ok_or_else(|| malformed(line))?;
-        let code: u16 = match code.bytes().all(|b| b.is_ascii_digit()) {
-            true => code.parse().map_err(|_| malformed(line))?,
-            false => return Err(malformed(line)),
+        let code: u16 = if code.bytes().all(|b| b.is_ascii_digit()) {
+            code.parse().map_err(|_| malformed(line))?
+        } else {
+            return Err(malformed(line));
         };
         let last = match rest.bytes().next() {
             Some(b'-') => false,

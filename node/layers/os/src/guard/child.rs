@@ -314,9 +314,10 @@ impl Guard {
         state.exiting = state.child.take().filter(|_| !exited);
         self.pid.store(0, Ordering::Relaxed);
         // A guard that exited without recording a reason was killed, and the device disappeared with it.
-        let reason = match released {
-            true => ReleaseReason::from_word(self.page.reason.load(Ordering::Relaxed)),
-            false => ReleaseReason::GuardFailed,
+        let reason = if released {
+            ReleaseReason::from_word(self.page.reason.load(Ordering::Relaxed))
+        } else {
+            ReleaseReason::GuardFailed
         };
         self.page.state.store(GuardState::Released as u64, Ordering::Release);
         *state.releases.entry(reason).or_default() += 1;

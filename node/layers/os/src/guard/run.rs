@@ -17,7 +17,7 @@ use socket2::Socket;
 
 use super::ReleaseReason;
 use super::tun::Tun;
-use super::watch::{POLL_NS, Watch};
+use super::watch::Watch;
 use crate::clock::mono_ns;
 use crate::interface::{Interface, packet_socket};
 use crate::shm::{Command, GuardState, SharedPage};
@@ -227,15 +227,11 @@ fn watch(
     timeout_ms: u64,
 ) -> (ReleaseReason, usize) {
     let mut watch = Watch::new(timeout_ms * 1_000_000, mono_ns());
-    // Detect whether the daemon wakes the guard through standard input when it has a command. The daemon of release
-    // 0.3.0 does not: it passes /dev/null, so the read returns end of file.
-    let signals = nix::unistd::read(stdin, &mut [0; 8]) != Ok(0);
-    // The first check runs at once, because the read above may have consumed the signal for a command.
     let mut sleep_ns = 0;
     loop {
         let mut fds = [pid_fd, stdin.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
         let timeout = Some(Duration::from_nanos(sleep_ns).into());
-        match ppoll(&mut fds[..1 + usize::from(signals)], timeout, None) {
+        match ppoll(&mut fds, timeout, None) {
             Ok(_) if fds[0].any() != Some(false) => return (ReleaseReason::DaemonDied, 0),
             Ok(0) | Err(nix::errno::Errno::EINTR) => {}
             Ok(_) => _ = nix::unistd::read(stdin, &mut [0; 8]),
@@ -244,12 +240,11 @@ fn watch(
         match page.current_command() {
             Command::Hold => {}
             Command::Release => return (ReleaseReason::Command, 0),
-            Command::Stalled => return (ReleaseReason::Stalled, 0),
         }
         let now = mono_ns();
         page.guard_heartbeat_ns.store(now, Ordering::Relaxed);
         let silent = watch.check(now, |slot| page.heartbeat(slot).load(Ordering::Relaxed));
-        sleep_ns = if signals { watch.sleep_ns() } else { POLL_NS };
+        sleep_ns = watch.sleep_ns();
         let is_replaceable = page.alone.load(Ordering::Relaxed) == 0
             && now >= page.last_until_ns.load(Ordering::Relaxed);
         match silent.filter(|_| is_replaceable) {

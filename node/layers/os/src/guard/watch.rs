@@ -4,7 +4,7 @@
 use crate::shm::SLOTS;
 
 /// The interval between checks while a heartbeat is late.
-pub const POLL_NS: u64 = 5_000_000;
+const POLL_NS: u64 = 5_000_000;
 
 /// A check that is later than this indicates that the whole machine was paused. The daemon cannot write
 /// heartbeats during such a pause, so the pause adds only `PAUSE_NS` to a heartbeat's age.
@@ -112,10 +112,8 @@ mod tests {
             let every = interval(timeout_ms).as_nanos() as u64;
             for start in (100..400).map(|ms| ms * MS) {
                 let end = start + u64::from(timeout_ms) * MS;
-                let heartbeat = |now: u64, _| match now < end {
-                    true => now.min(start) / every * every,
-                    false => now,
-                };
+                let heartbeat =
+                    |now: u64, _| if now < end { now.min(start) / every * every } else { now };
                 let mut watch = Watch::new(deadline_ms(timeout_ms) * MS, 0);
                 assert_eq!(run(&mut watch, end, heartbeat).1, None, "{timeout_ms} {start}");
             }

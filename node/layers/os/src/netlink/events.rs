@@ -6,7 +6,6 @@ use std::io;
 use rtnetlink::MulticastGroup as Group;
 use rtnetlink::packet_core::{NLM_F_REPLACE, NetlinkBuffer, NetlinkMessage, NetlinkPayload};
 use rtnetlink::packet_route::{AddressFamily, RouteNetlinkMessage as Message};
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
 
 use super::fib::Edit;
@@ -56,8 +55,8 @@ pub(super) struct Events(TokioSocket);
 
 impl Events {
     pub fn subscribe() -> io::Result<Events> {
-        let mut socket = TokioSocket::new(NETLINK_ROUTE)?;
-        socket.socket_mut().bind_auto()?;
+        let socket = TokioSocket::new(libc::NETLINK_ROUTE)?;
+        socket.socket_ref().bind_auto()?;
         let ipv4 = [Group::Ipv4Route, Group::Ipv4Rule, Group::Ipv4Ifaddr, Group::Ipv4Netconf];
         let ipv6 = [Group::Ipv6Route, Group::Ipv6Rule, Group::Ipv6Ifaddr, Group::Ipv6Netconf];
         for group in [Group::Link, Group::Neigh, Group::Nexthop].into_iter().chain(ipv4).chain(ipv6)
@@ -71,7 +70,7 @@ impl Events {
     pub async fn receive(&self) -> Vec<Event> {
         let Ok((bytes, _)) = self.0.recv_from_full().await else { return vec![Event::Unknown] };
         let (mut events, mut rest) = (Vec::new(), &bytes[..]);
-        while let Ok(length) = NetlinkBuffer::new_checked(rest).map(|m| m.length() as usize) {
+        while let Ok(length) = NetlinkBuffer::new(rest).map(|m| m.length() as usize) {
             events.push(Event::parse(&rest[..length]).unwrap_or(Event::Unknown));
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
         }

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use holdfast_schema::prefix::Prefix;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
-    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteNextHopFlags,
-    RoutePreference, RouteType, RouteVia,
+    RouteAddress, RouteAttribute, RouteFlags, RouteMessage, RouteMetric,
+    RouteNextHopAttribute as Hop, RouteNextHopFlags, RoutePreference, RouteType, RouteVia,
 };
 
 use super::fib::{RouteEntry, Unsupported, Via};
@@ -33,13 +33,23 @@ fn ip_of(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
+/// A route with a single next hop has that hop's attributes among its own.
+fn of_hop(attribute: &RouteAttribute) -> Option<Hop> {
+    match attribute {
+        RouteAttribute::Gateway(ip) => Some(Hop::Gateway(ip.clone())),
+        RouteAttribute::Via(via) => Some(Hop::Via(via.clone())),
+        RouteAttribute::EncapType(kind) => Some(Hop::EncapType(*kind)),
+        _ => None,
+    }
+}
+
 /// Adds the next hop with these attributes to a route.
-fn add_hop(route: &mut RouteEntry, mut via: Via, attributes: &[RouteAttribute]) {
+fn add_hop(route: &mut RouteEntry, mut via: Via, attributes: impl Iterator<Item = Hop>) {
     for attribute in attributes {
         match attribute {
-            RouteAttribute::Gateway(ip) => via.gateway = ip_of(ip),
-            RouteAttribute::Via(RouteVia::Inet6(ip)) => via.gateway = Some((*ip).into()),
-            RouteAttribute::EncapType(_) => route.unsupported = Some(Unsupported::Encapsulation),
+            Hop::Gateway(ip) => via.gateway = ip_of(&ip),
+            Hop::Via(RouteVia::Inet6(ip)) => via.gateway = Some(ip.into()),
+            Hop::EncapType(_) => route.unsupported = Some(Unsupported::Encapsulation),
             _ => {}
         }
     }
@@ -76,13 +86,17 @@ impl KernelRoute {
                 }
                 RouteAttribute::Oif(index) if is_unicast => {
                     let is_dead = header.flags.contains(RouteFlags::Dead);
-                    add_hop(&mut entry, via(*index, 1, is_dead), &message.attributes);
+                    add_hop(
+                        &mut entry,
+                        via(*index, 1, is_dead),
+                        message.attributes.iter().filter_map(of_hop),
+                    );
                 }
                 RouteAttribute::MultiPath(hops) if is_unicast => {
                     for hop in hops {
                         let is_dead = hop.flags.contains(RouteNextHopFlags::Dead);
                         let via = via(hop.interface_index, u16::from(hop.hops) + 1, is_dead);
-                        add_hop(&mut entry, via, &hop.attributes);
+                        add_hop(&mut entry, via, hop.attributes.iter().cloned());
                     }
                 }
                 _ => {}

@@ -23,6 +23,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures_util::TryStreamExt;
+pub use holdfast_common::netlink::errno;
+use holdfast_common::netlink::whole;
 use holdfast_schema::prefix::Prefix;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::AddressAttribute;
@@ -30,8 +32,8 @@ use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourState,
 };
-use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol, RouteType};
-use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
+use rtnetlink::packet_route::route::{RouteMessage, RouteProtocol, RouteType};
+use rtnetlink::{Handle, LinkUnspec, NeighbourMessageBuilder, RouteMessageBuilder};
 use tokio::sync::Mutex;
 
 use hops::{Link, Neighbour, NeighbourKey};
@@ -54,14 +56,6 @@ pub enum NetlinkError {
     /// No such interface.
     #[error("there is no interface `{0}`; `ip link` lists those of this network namespace")]
     NoInterface(String),
-}
-
-/// The errno of an error that the kernel returned.
-pub fn errno(error: &rtnetlink::Error) -> Option<i32> {
-    match error {
-        rtnetlink::Error::NetlinkError(message) => Some(-message.raw_code()),
-        _ => None,
-    }
 }
 
 fn hint(error: &rtnetlink::Error) -> &'static str {
@@ -93,7 +87,7 @@ impl Netlink {
 
     /// Looks up the interface with the given name.
     pub async fn link(&self, name: &str) -> Result<Link, NetlinkError> {
-        let mut found = self.handle.link().get().match_name(name.to_owned()).execute();
+        let mut found = self.handle.link().dump().match_name(name).execute();
         let message = match found.try_next().await {
             Ok(Some(message)) => message,
             Ok(None) => return Err(NetlinkError::NoInterface(name.to_owned())),
@@ -131,10 +125,8 @@ impl Netlink {
     ) -> Result<(), NetlinkError> {
         let _dump_lock = self.dumping.lock().await;
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            let mut query = RouteMessage::default();
-            query.header.address_family = family;
-            query.attributes.push(RouteAttribute::Table(table));
-            let mut dump = self.handle.route().get(query).execute();
+            let mut dump =
+                self.handle.route().dump().match_family(family).match_table(table).execute();
             loop {
                 let message = match dump.try_next().await {
                     // Treat a missing table as empty, because the kernel creates a table only when its first route is
@@ -165,13 +157,18 @@ impl Netlink {
     /// could still list the routes of a link or address that was just reported as lost. This function therefore sends
     /// an empty change of `lo`, which blocks until the kernel releases its lock for network changes.
     async fn settle(&self) {
-        let _ = self.handle.link().set(LinkUnspec::new_with_index(1).build()).execute().await;
+        let _ = self.handle.link().set(LinkUnspec::new_with_ifindex(1).build()).execute().await;
     }
 
-    /// Removes the veth pair that releases up to 0.5.0 create in LAN mode, and its routes with it.
+    /// Removes the veth pair that an earlier release has left in LAN mode, and its routes with it.
     pub async fn remove_local_link(&self) -> Result<(), NetlinkError> {
         let Ok(old) = self.link("hf-local").await else { return Ok(()) };
-        self.handle.link().del(old.index).execute().await.map_err(request_error("remove hf-local"))
+        self.handle
+            .link()
+            .del_ifindex(old.index)
+            .execute()
+            .await
+            .map_err(request_error("remove hf-local"))
     }
 
     /// The neighbours on these interfaces.
@@ -181,7 +178,7 @@ impl Netlink {
     ) -> Result<BTreeMap<NeighbourKey, Neighbour>, NetlinkError> {
         let _dump_lock = self.dumping.lock().await;
         let mut found = BTreeMap::new();
-        let mut dump = self.handle.neighbours().get().execute();
+        let mut dump = self.handle.neighbour().dump().execute();
         while let Some(message) = dump.try_next().await.map_err(request_error("list neighbours"))? {
             if links.iter().all(|link| link.index != message.header.ifindex) {
                 continue;
@@ -204,12 +201,9 @@ impl Netlink {
             let Some(address) = address else { continue };
             use NeighbourState as S;
             let state = message.header.state;
-            let usable = matches!(
-                state,
-                S::Reachable | S::Stale | S::Delay | S::Probe | S::Permanent | S::Noarp
-            );
-            let confirmed = matches!(state, S::Reachable | S::Permanent | S::Noarp);
-            let is_static = matches!(state, S::Permanent | S::Noarp)
+            let confirmed = state.intersects(S::Reachable | S::Permanent | S::NoArp);
+            let usable = confirmed || state.intersects(S::Stale | S::Delay | S::Probe);
+            let is_static = state.intersects(S::Permanent | S::NoArp)
                 || message.header.flags.contains(NeighbourFlags::ExtLearned);
             // A packet's forged source address may be the subnet's broadcast address, which resolves to a broadcast MAC
             // address. Broadcast and multicast MAC addresses are therefore ignored unless the entry is permanent.
@@ -222,15 +216,17 @@ impl Netlink {
 
     /// Makes the kernel resolve a neighbour, as if the kernel had a packet to send to that neighbour.
     pub async fn resolve(&self, ifindex: u32, neighbour: IpAddr) -> Result<(), NetlinkError> {
-        let query = self.handle.neighbours().add(ifindex, neighbour);
-        let query = query.state(NeighbourState::None).flags(NeighbourFlags::Use).replace();
+        let entry = NeighbourMessageBuilder::new().ifindex(ifindex).destination(neighbour);
+        let entry = entry.state(NeighbourState::empty()).flags(NeighbourFlags::Use);
+        let query = self.handle.neighbour().replace(entry.build());
         query.execute().await.map_err(request_error(format!("resolve {neighbour}")))
     }
 
     /// Makes the kernel verify a neighbour's MAC address by unicast now, even if the address was confirmed recently.
     pub async fn probe(&self, ifindex: u32, neighbour: IpAddr) -> Result<(), NetlinkError> {
-        let probe = self.handle.neighbours().add(ifindex, neighbour).state(NeighbourState::Probe);
-        probe.replace().execute().await.map_err(request_error(format!("probe {neighbour}")))
+        let entry = NeighbourMessageBuilder::new().ifindex(ifindex).destination(neighbour);
+        let probe = self.handle.neighbour().replace(entry.state(NeighbourState::Probe).build());
+        probe.execute().await.map_err(request_error(format!("probe {neighbour}")))
     }
 
     /// Removes a neighbour from the kernel's cache.
@@ -239,8 +235,7 @@ impl Netlink {
         ifindex: u32,
         neighbour: IpAddr,
     ) -> Result<(), NetlinkError> {
-        let message = self.handle.neighbours().add(ifindex, neighbour).message_mut().clone();
-        let removal = self.handle.neighbours().del(message);
+        let removal = self.handle.neighbour().del_neigh(ifindex, neighbour);
         removal.execute().await.map_err(request_error(format!("remove neighbour {neighbour}")))
     }
 
@@ -250,8 +245,8 @@ impl Netlink {
     pub async fn connected(&self, except: &[u32]) -> Result<Vec<Prefix>, NetlinkError> {
         let _dump_lock = self.dumping.lock().await;
         let mut found = Vec::new();
-        let mut dump = self.handle.address().get().execute();
-        while let Some(message) = dump.try_next().await.map_err(request_error("list addresses"))? {
+        let addresses = whole(|| self.handle.address().dump().execute()).await;
+        for message in addresses.map_err(request_error("list addresses"))? {
             if except.contains(&message.header.index) {
                 continue;
             }
@@ -299,18 +294,16 @@ fn describe(route: &RouteMessage) -> String {
 
 /// Builds a host route in `table` through the device `ifindex`.
 fn host_route(address: IpAddr, table: u32, (ifindex, metric): (u32, u32)) -> RouteMessage {
-    let build = RouteMessageBuilder::<IpAddr>::new().table_id(table);
+    let build = RouteMessageBuilder::<IpAddr>::new_static().table_id(table);
     with_destination(Prefix::host(address), build.output_interface(ifindex).priority(metric))
 }
 
 /// A blackhole route in a table, tagged with the routing protocol `writer`.
 fn blackhole(prefix: Prefix, table: u32, writer: RouteProtocol) -> RouteMessage {
-    let build = RouteMessageBuilder::<IpAddr>::new().table_id(table);
+    let build = RouteMessageBuilder::<IpAddr>::new_static().table_id(table);
     with_destination(prefix, build.kind(RouteType::BlackHole).protocol(writer))
 }
 
 fn with_destination(prefix: Prefix, build: RouteMessageBuilder<IpAddr>) -> RouteMessage {
-    // The prefix length is always valid for the address family, so the builder cannot fail.
-    let addressed = build.clone().destination_prefix(prefix.address(), prefix.length());
-    addressed.unwrap_or(build).build()
+    build.destination_prefix(prefix.address(), prefix.length()).build()
 }

@@ -162,15 +162,14 @@ impl Network {
         let names: Vec<String> = silent().map(|((_, ip), _)| ip.to_string()).collect();
         let (route, protocol) =
             if v6 { ("IPv6 route", "neighbour solicitations") } else { ("route", "ARP") };
-        Some(match names.is_empty() {
-            true => {
-                let interfaces: Vec<&str> = self.links.iter().map(|(name, _)| &name[..]).collect();
-                let interfaces = interfaces.join(" or ");
-                format!(
-                    "no {route} leads through a gateway on {interfaces}: the director needs one to its router"
-                )
-            }
-            false => format!("the router ({}) does not answer {protocol}", names.join(", ")),
+        Some(if names.is_empty() {
+            let interfaces: Vec<&str> = self.links.iter().map(|(name, _)| &name[..]).collect();
+            let interfaces = interfaces.join(" or ");
+            format!(
+                "no {route} leads through a gateway on {interfaces}: the director needs one to its router"
+            )
+        } else {
+            format!("the router ({}) does not answer {protocol}", names.join(", "))
         })
     }
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use futures_util::TryStreamExt;
 use holdfast_schema::prefix::Prefix;
-use rtnetlink::IpVersion;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
 use super::Netlink;
@@ -48,13 +48,14 @@ impl PolicyRule {
                 A::Destination(ip) => to = *ip,
                 // The kernel reports -1 if nothing is suppressed.
                 A::SuppressPrefixLen(length) => min_length = length.wrapping_add(1),
-                A::IpProtocol(_) | A::SourcePortRange(_) | A::DestinationPortRange(_) => {
-                    is_plain = false
-                }
-                A::Iifname(_)
-                | A::Oifname(_)
+                A::Dscp(_)
+                | A::IpProtocol(_)
+                | A::SourcePortRange(_)
+                | A::DestinationPortRange(_) => is_plain = false,
+                A::IifName(_)
+                | A::OifName(_)
                 | A::FwMark(_)
-                | A::L3MDev(_)
+                | A::L3MDev
                 | A::UidRange(_)
                 | A::TunId(_) => return None,
                 _ => {}
@@ -77,9 +78,10 @@ impl Netlink {
     /// Lists the policy rules in their order. An address family that the kernel does not support is skipped.
     pub(super) async fn policy_rules(&self) -> Vec<PolicyRule> {
         let (_dump_lock, mut rules) = (self.dumping.lock().await, Vec::new());
-        for (version, any) in [(IpVersion::V4, [0u8; 4].into()), (IpVersion::V6, [0u8; 16].into())]
+        for (family, any) in
+            [(AddressFamily::Inet, [0u8; 4].into()), (AddressFamily::Inet6, [0u8; 16].into())]
         {
-            let mut dump = self.handle.rule().get(version).execute();
+            let mut dump = self.handle.rule().dump().match_family(family).execute();
             while let Ok(Some(rule)) = dump.try_next().await {
                 rules.extend(PolicyRule::parse(&rule, any));
             }
@@ -155,7 +157,9 @@ impl Policy {
         merged.own_addresses.clone_from(&main.own_addresses);
         for prefix in BTreeSet::from_iter(prefixes.copied()) {
             let routes = lookup(prefix).cloned().unwrap_or_else(|| vec![RouteEntry::default()]);
-            routes.into_iter().for_each(|route| merged.insert(prefix, route));
+            for route in routes {
+                merged.insert(prefix, route);
+            }
         }
         merged.routes()
     }

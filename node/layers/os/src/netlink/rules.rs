@@ -10,7 +10,7 @@ use std::net::IpAddr;
 use futures_util::TryStreamExt;
 use holdfast_config::{AnnounceSpec, NodeSpec};
 use holdfast_schema::prefix::Prefix;
-use rtnetlink::IpVersion;
+use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::RouteProtocol;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 
@@ -40,17 +40,18 @@ fn is_required_rule(rule: &RuleMessage, interface: &str, table: u32) -> bool {
     for attribute in &rule.attributes {
         match attribute {
             RuleAttribute::Table(t) => found_table = *t,
-            RuleAttribute::Iifname(name) => found_interface = Some(name.as_str()),
+            RuleAttribute::IifName(name) => found_interface = Some(name.as_str()),
             RuleAttribute::Priority(p) if *p >= MAIN_TABLE_RULE => return false,
             RuleAttribute::SuppressPrefixLen(length) if *length != u32::MAX => return false,
             // A rule with any further selector does not match all packets from the interface.
             RuleAttribute::Source(_)
             | RuleAttribute::Destination(_)
             | RuleAttribute::FwMark(_)
-            | RuleAttribute::Oifname(_)
+            | RuleAttribute::OifName(_)
             | RuleAttribute::SuppressIfGroup(_)
+            | RuleAttribute::Dscp(_)
             | RuleAttribute::TunId(_)
-            | RuleAttribute::L3MDev(_)
+            | RuleAttribute::L3MDev
             | RuleAttribute::UidRange(_)
             | RuleAttribute::IpProtocol(_)
             | RuleAttribute::SourcePortRange(_)
@@ -91,12 +92,14 @@ impl Rules {
     ) -> Result<Vec<String>, NetlinkError> {
         let Rules { interfaces, table } = self;
         let mut missing = Vec::new();
-        for (version, is_v4, flag) in [(IpVersion::V4, true, ""), (IpVersion::V6, false, " -6")] {
+        for (family, is_v4, flag) in
+            [(AddressFamily::Inet, true, ""), (AddressFamily::Inet6, false, " -6")]
+        {
             if !is_v4 && !blackholes.iter().any(|p| p.address().is_ipv6()) {
                 continue;
             }
             for interface in interfaces {
-                if !self.has_rule(netlink, interface, version.clone()).await? {
+                if !self.has_rule(netlink, interface, family).await? {
                     missing.push(format!(
                         "the rule that keeps the kernel away from VIP and LIP packets is missing and cannot be added: run \
                          `ip{flag} rule add iif {interface} lookup {table}` (or holdfastd --install-rules)"
@@ -123,10 +126,10 @@ impl Rules {
         &self,
         netlink: &Netlink,
         interface: &str,
-        version: IpVersion,
+        family: AddressFamily,
     ) -> Result<bool, NetlinkError> {
         let _dump_lock = netlink.dumping.lock().await;
-        let mut dump = netlink.handle.rule().get(version).execute();
+        let mut dump = netlink.handle.rule().dump().match_family(family).execute();
         let mut found = false;
         while let Some(rule) = dump.try_next().await.map_err(request_error("list rules"))? {
             found |= is_required_rule(&rule, interface, self.table);
@@ -150,9 +153,16 @@ impl Rules {
     /// Removes the rules and the blackhole routes.
     pub async fn remove(&self, netlink: &Netlink) -> Result<(), NetlinkError> {
         self.sync_blackholes(netlink, &BTreeSet::new()).await?;
-        for version in [IpVersion::V4, IpVersion::V6] {
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let _dump_lock = netlink.dumping.lock().await;
-            let dump = netlink.handle.rule().get(version).execute().try_collect::<Vec<_>>().await;
+            let dump = netlink
+                .handle
+                .rule()
+                .dump()
+                .match_family(family)
+                .execute()
+                .try_collect::<Vec<_>>()
+                .await;
             for rule in dump.map_err(request_error("list rules"))? {
                 if self.interfaces.iter().any(|name| is_required_rule(&rule, name, self.table)) {
                     netlink
@@ -169,9 +179,9 @@ impl Rules {
     }
 
     async fn install_rule(&self, netlink: &Netlink, interface: &str) -> Result<(), NetlinkError> {
-        for version in [IpVersion::V4, IpVersion::V6] {
-            let v4 = version == IpVersion::V4;
-            match self.has_rule(netlink, interface, version).await {
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            let v4 = family == AddressFamily::Inet;
+            match self.has_rule(netlink, interface, family).await {
                 Ok(true) => continue,
                 Ok(false) => {}
                 // A kernel without IPv6 has no IPv6 rules and needs none.
@@ -182,19 +192,15 @@ impl Rules {
                 }
                 Err(e) => return Err(e),
             }
-            let rule = netlink
-                .handle
-                .rule()
-                .add()
-                .input_interface(interface.to_owned())
-                .table_id(self.table)
-                .action(RuleAction::ToTable);
+            let mut rule = RuleMessage::default();
+            rule.header.family = family;
+            rule.header.action = RuleAction::ToTable;
+            rule.attributes = vec![
+                RuleAttribute::IifName(interface.to_owned()),
+                RuleAttribute::Table(self.table),
+            ];
             let to_error = request_error(format!("add rule iif {interface}"));
-            let done = match v4 {
-                true => rule.v4().execute().await,
-                false => rule.v6().execute().await,
-            };
-            match done {
+            match netlink.handle.rule().add(rule).execute().await {
                 Err(e) if errno(&e) == Some(libc::EEXIST) => {}
                 Err(e) if !v4 && errno(&e) == Some(libc::EAFNOSUPPORT) => {}
                 result => result.map_err(to_error)?,
@@ -243,7 +249,7 @@ mod tests {
     #[test]
     fn rule_must_match_all_packets_of_interface() {
         use RuleAttribute as A;
-        let iif = || A::Iifname("eth0".to_owned());
+        let iif = || A::IifName("eth0".to_owned());
         assert!(is_required_rule(&rule(vec![iif(), A::Table(4243)]), "eth0", 4243));
         assert!(!is_required_rule(&rule(vec![iif(), A::Table(4244)]), "eth0", 4243));
         assert!(!is_required_rule(&rule(vec![A::Table(4243)]), "eth0", 4243));
@@ -257,7 +263,7 @@ mod tests {
     #[test]
     fn inverted_rule_or_rule_after_main_table_is_rejected() {
         let at = |priority| {
-            let iif = RuleAttribute::Iifname("eth0".to_owned());
+            let iif = RuleAttribute::IifName("eth0".to_owned());
             rule(vec![iif, RuleAttribute::Table(4243), RuleAttribute::Priority(priority)])
         };
         assert!(is_required_rule(&at(32_765), "eth0", 4243));

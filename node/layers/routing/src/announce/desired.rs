@@ -77,9 +77,9 @@ impl DesiredLevels {
             let metric = match self.lips {
                 Level::Nothing => continue,
                 Level::Normal | Level::Reclaimed if own => METRIC_BEST,
-                Level::Offered if own => METRIC_WORSE,
-                Level::Draining | Level::Offered | Level::Reclaimed => METRIC_DRAINING,
-                Level::Normal | Level::Yielding | Level::Worse => METRIC_OTHERS,
+                Level::Normal => METRIC_OTHERS,
+                Level::Offered | Level::Worse | Level::Yielding if own => METRIC_WORSE,
+                _ => METRIC_DRAINING,
             };
             desired.insert(*lip, metric);
         }
@@ -124,7 +124,9 @@ pub fn yield_lips(routes: &mut DesiredRoutes, cluster: &ClusterState, me: Direct
 /// interfaces. The metric never exceeds that of a draining director.
 pub fn demoted(mut routes: DesiredRoutes, lacking: usize) -> DesiredRoutes {
     let penalty = [0, 200, 310, 420, 530][lacking.min(4)];
-    routes.values_mut().for_each(|metric| *metric = METRIC_DRAINING.min(*metric + penalty));
+    for metric in routes.values_mut() {
+        *metric = METRIC_DRAINING.min(*metric + penalty);
+    }
     routes
 }
 
@@ -170,8 +172,24 @@ mod tests {
         assert_eq!(routes(Level::Nothing, Level::Nothing), list(&[]));
         assert_eq!(
             routes(Level::Worse, Level::Worse),
-            list(&[("198.51.100.1", 200), ("198.51.100.2", 200), ("203.0.113.10", 300)])
+            list(&[("198.51.100.1", 300), ("198.51.100.2", 900), ("203.0.113.10", 300)])
         );
+    }
+
+    #[test]
+    fn every_degraded_level_ranks_below_a_serving_director() {
+        let [_, (_, standby), (_, vip)] = routes(Level::Normal, Level::Normal)[..] else {
+            panic!()
+        };
+        for level in [Level::Draining, Level::Offered, Level::Worse, Level::Yielding] {
+            let [own, other, degraded_vip] = &routes(level, level)[..] else { panic!() };
+            assert!(own.1 > standby && other.1 > standby && degraded_vip.1 > vip, "{level:?}");
+        }
+        for lacking in 1..=5 {
+            let serving = DesiredLevels { vips: Level::Normal, lips: Level::Normal };
+            let all = demoted(serving.routes(&cluster(), DirectorId(1), &BTreeSet::new()), lacking);
+            assert!(all.values().all(|metric| *metric > standby), "{lacking}");
+        }
     }
 
     #[test]

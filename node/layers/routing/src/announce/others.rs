@@ -54,9 +54,10 @@ pub fn describe(node: &Node, member: &Member) -> OtherDirector {
         state: member.state,
         up: !member.down
             && node.store.peers().iter().find(|p| p.id == member.id).is_none_or(|p| p.up),
-        summary: match node.me() == Some(member.id) {
-            true => Some(node.summaries.own.load_full()),
-            false => node.summaries.get(member.id),
+        summary: if node.me() == Some(member.id) {
+            Some(node.summaries.own.load_full())
+        } else {
+            node.summaries.get(member.id)
         },
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use holdfast_node_cluster::Node;
 use holdfast_node_os::clock::mono_ms;
-use holdfast_node_traffic::sessions::{Sessions, older_releases};
+use holdfast_node_traffic::sessions::Sessions;
 use tokio::task::JoinHandle;
 
 /// The time for committing a barrier, and again for applying it. After that, a new barrier is committed.
@@ -38,8 +38,7 @@ impl Preparation {
             task.abort();
         }
         if self.0.is_none() {
-            self.0 =
-                planned.map(|id| (id, tokio::spawn(prepare(node.clone(), sessions.clone(), id))));
+            self.0 = planned.map(|id| (id, tokio::spawn(prepare(node.clone(), sessions.clone()))));
         }
     }
 }
@@ -49,10 +48,10 @@ pub fn has_applied(applied: &[u64], barrier: &[u64]) -> bool {
     applied.len() == barrier.len() && applied.iter().zip(barrier).all(|(at, end)| at >= end)
 }
 
-async fn prepare(node: Arc<Node>, sessions: Arc<Sessions>, planned: u64) {
+async fn prepare(node: Arc<Node>, sessions: Arc<Sessions>) {
     let since_ms = mono_ms();
     let mut logged_ms = since_ms;
-    while let Err(obstacle) = attempt(&node, sessions.clone(), planned, since_ms).await {
+    while let Err(obstacle) = attempt(&node, sessions.clone(), since_ms).await {
         if mono_ms() >= logged_ms + LOG_INTERVAL_MS {
             tracing::warn!("the planned change is waiting: {obstacle}");
             logged_ms = mono_ms();
@@ -61,16 +60,10 @@ async fn prepare(node: Arc<Node>, sessions: Arc<Sessions>, planned: u64) {
     }
 }
 
-async fn attempt(
-    node: &Node,
-    sessions: Arc<Sessions>,
-    planned: u64,
-    since_ms: u64,
-) -> Result<(), String> {
+async fn attempt(node: &Node, sessions: Arc<Sessions>, since_ms: u64) -> Result<(), String> {
     if tokio::task::spawn_blocking(move || sessions.is_flushing(since_ms)).await.unwrap_or(true) {
         return Err("this director has unreplicated sessions".to_owned());
     }
-    older_releases::check_peers(node, planned).await?;
     let timeout = Duration::from_millis(BARRIER_TIMEOUT_MS);
     let barrier = node.store.barrier(timeout).await.map_err(|error| error.to_string())?;
     let until_ms = mono_ms() + BARRIER_TIMEOUT_MS;

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
+use holdfast_admin::{FindingKind, Obstacle};
 use holdfast_node_cluster::summary::SUMMARY_LIFETIME_MS;
 use holdfast_node_cluster::{Node, Shutdown};
 use holdfast_node_os::bird::{BirdWatch, Exported};
@@ -37,7 +38,7 @@ use super::unserved::Unserved;
 use super::view::{InputBuilder, Observations, command};
 use crate::outages::handover::Handover;
 use crate::outages::handover_probes::HandoverProbes;
-use crate::readiness::Readiness;
+use crate::readiness::{Blockers, Readiness};
 use crate::standby;
 
 /// The interval between two steps during a transition, and after a change of the status.
@@ -67,6 +68,7 @@ struct Shell {
     applied: Option<(u32, DesiredRoutes)>,
     next_reconcile: Instant,
     last_desired: DesiredLevels,
+    blockers: Blockers,
     guard_error: Option<String>,
     guard_retry_ms: u64,
     /// A cache of the groups of VIPs that move together, with the cluster state from which they were computed.
@@ -153,6 +155,7 @@ pub async fn run(
         applied: None,
         next_reconcile: Instant::now(),
         last_desired: DesiredLevels::default(),
+        blockers: Blockers::default(),
         guard_error: None,
         guard_retry_ms: 0,
         address_groups: None,
@@ -318,10 +321,12 @@ impl Shell {
                 tracing::info!("the guard released the routes as requested");
             } else {
                 tracing::warn!(reason = reason.label(), "the guard released the routes");
+                self.shared.interruptions.fetch_add(1, Ordering::Relaxed);
             }
             self.machine.on_routes_lost(now_ms, "the guard released the routes");
         }
         if self.shared.conclude_stall(now_ms) {
+            self.shared.interruptions.fetch_add(1, Ordering::Relaxed);
             self.machine.on_stall(now_ms);
         }
     }
@@ -341,8 +346,10 @@ impl Shell {
                 && node.store.eviction_reason().is_none()
         };
         let me = node.me().filter(is_current_member);
-        let mut local_problems = self.readiness.local_problems();
-        local_problems.extend(self.guard_error.clone());
+        self.blockers = self.readiness.blockers();
+        let remedy =
+            "install holdfast-guard beside holdfastd, and run `holdfast doctor` on its machine";
+        self.blockers.add(FindingKind::NotReady, self.guard_error.clone(), remedy);
         // A policy can limit an address to some of the BGP sessions, so BIRD cannot export the address while those
         // sessions are down. Ignore the address in that case, so that it does not hold up the other addresses.
         let is_limited = |ip| node.spec.announce.as_ref().is_some_and(|a| a.excluded_peers(ip) > 0);
@@ -385,13 +392,17 @@ impl Shell {
             majority: node.store.has_majority(),
             is_isolated: node.store.protection().is_some_and(|p| p.is_isolated),
             caught_up: node.store.caught_up(),
-            local_problems,
+            local_problems: self.blockers.reasons.clone(),
             guard: self.shared.guard.as_ref().is_none_or(|g| g.is_holding()),
             prepared: self.preparation.done(),
             exported: levels,
             votes,
             traffic_totals: self.shared.forwarder.get().map(|f| f.traffic_totals()),
-            unreplicated: self.shared.forwarder.get().map_or(0, |f| f.sessions().unreplicated()),
+            unreplicated: self
+                .shared
+                .forwarder
+                .get()
+                .map_or(0, |f| f.sessions().flush().unreplicated()),
             announces: node.spec.announce.is_some(),
             others: &others,
         })
@@ -576,13 +587,20 @@ impl Shell {
         let announcement =
             self.shared.bird.as_ref().and(inputs.exported).map(|s| s.vips.announcement());
         let mut not_ready = self.machine.not_ready().to_vec();
-        if matches!(stage, Stage::Lips(_) | Stage::Vips(_)) {
-            not_ready.extend(self.describe_missing_route());
+        let lacks_only_route = self.blockers.lacks_only_route && not_ready == self.blockers.reasons;
+        let mut obstacle = lacks_only_route.then_some(Obstacle::NoRoute);
+        if matches!(stage, Stage::Lips(_) | Stage::Vips(_))
+            && let Some(reason) = self.describe_missing_route()
+        {
+            not_ready.push(reason);
+            obstacle = Some(Obstacle::NotAnnounced);
         }
         let mut announced = AnnouncerStatus {
             ready: self.machine.ready(),
             not_ready,
             local_problems: inputs.local_problems.clone(),
+            faults: self.blockers.faults.clone(),
+            obstacle,
             stage: stage.name(),
             announcement,
             drain,

@@ -60,15 +60,14 @@ impl SoleDirector {
             && announcer.fd_store.has_manager()
             && (announcer.lan.is_some() || guard.has_device() || !guard.is_holding());
         if alone != guard.is_alone() || !alone && guard.has_device() {
-            match alone {
-                true => tracing::info!(
+            if alone {
+                tracing::info!(
                     "this is the only director: its routes and XDP program will outlive the daemon"
-                ),
-                false => {
-                    tracing::info!(
-                        "other directors can take over: the routes will be withdrawn when the daemon exits"
-                    )
-                }
+                )
+            } else {
+                tracing::info!(
+                    "other directors can take over: the routes will be withdrawn when the daemon exits"
+                )
             }
             guard.set_alone(alone);
             if let Some(forwarder) = announcer.forwarder.get() {

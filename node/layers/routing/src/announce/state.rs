@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use holdfast_admin::{Announcement, DrainStatus};
+use holdfast_admin::{Announcement, DrainStatus, Finding, Obstacle};
 use holdfast_node_cluster::Node;
 use holdfast_node_os::bird::BirdWatch;
 use holdfast_node_os::clock::mono_ms;
@@ -31,6 +31,10 @@ pub struct AnnouncerStatus {
     pub not_ready: Vec<String>,
     /// Current problems on this machine. They do not cause a withdrawal of the routes once the director is serving.
     pub local_problems: Vec<String>,
+    /// The local problems that do not end by themselves. They have no subject yet.
+    pub faults: Vec<Finding>,
+    /// The only obstacle to readiness, if waiting may not remove it.
+    pub obstacle: Option<Obstacle>,
     /// The name of the announcer's current stage.
     pub stage: &'static str,
     /// How BIRD announces the VIPs. `None` if unknown.
@@ -58,6 +62,8 @@ pub struct Announcer {
     pub bird: Option<BirdWatch>,
     /// The number of stalls that the heartbeat thread has detected.
     pub stalls: AtomicU64,
+    /// The number of times that this director has lost its traffic, because of a stall or a failure of the guard.
+    pub interruptions: AtomicU64,
     /// The number of changes of announced routes.
     pub route_changes: AtomicU64,
     /// The end time and the duration of the last stall.
@@ -120,6 +126,7 @@ impl Announcer {
             guard,
             bird,
             stalls,
+            interruptions: 0.into(),
             route_changes,
             last_stall_ms: Default::default(),
             awaits_peers: false.into(),
@@ -130,6 +137,12 @@ impl Announcer {
     /// The status that was last published.
     pub fn status(&self) -> Arc<AnnouncerStatus> {
         self.status.load_full()
+    }
+
+    /// Publishes the reason why the announcer cannot start yet.
+    pub fn report_waiting(&self, reason: &str) {
+        let not_ready = vec![reason.to_owned()];
+        self.publish(AnnouncerStatus { not_ready, ..AnnouncerStatus::clone(&self.status()) });
     }
 
     /// Publishes a status, and returns whether it has changed.

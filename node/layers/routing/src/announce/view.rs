@@ -102,9 +102,10 @@ impl InputBuilder {
                 && draining(p.director)
                 && own_drain.is_some_and(|id| p.id < id)
         });
-        let others_serve = match observed.announces {
-            true => others::check_any_serves(&(observed.others)()),
-            false => Ok(()),
+        let others_serve = if observed.announces {
+            others::check_any_serves(&(observed.others)())
+        } else {
+            Ok(())
         };
         let since = |at_ms: u64| now_ms.saturating_sub(at_ms);
         Inputs {

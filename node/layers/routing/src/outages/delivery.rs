@@ -11,12 +11,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use holdfast_admin::OutageKind;
+use holdfast_admin::FindingKind;
 use holdfast_node_cluster::text::list;
 use holdfast_schema::prefix::Prefix;
 
 use super::packet::Echo;
-use super::report::Finding;
+use super::report::Fault;
 
 /// The maximum number of addresses that get their regular probe in one round. Probing 1,000 VIPs takes five rounds.
 const ADDRESSES_PER_ROUND: usize = 200;
@@ -86,6 +86,11 @@ pub enum Test {
     Source(IpAddr),
     /// The gateway's echo reply of this length reaches the director. The echo request is sent in fragments.
     Length(u16),
+    /// The router forwards an echo message back to this director. A stateful filter drops a reply without a request.
+    Tracking {
+        /// Whether the message is such a reply. The request is its control.
+        is_reply: bool,
+    },
 }
 
 /// One probe of a round.
@@ -105,6 +110,7 @@ impl Probe {
         match self.test {
             Test::Address(dst) | Test::Control(dst) => Echo { dst, ..echo },
             Test::Source(src) => Echo { src, is_reply: true, ..echo },
+            Test::Tracking { is_reply } => Echo { is_reply, ..echo },
             Test::Length(length) => Echo { dst: gateway, padded_to: Some(length), ..echo },
         }
     }
@@ -188,6 +194,8 @@ pub struct Delivery {
     source_losses: BTreeMap<Router, u32>,
     /// For each router, the number of consecutive rounds in which its 1,500-byte reply was lost.
     length_losses: BTreeMap<Router, u32>,
+    /// For each router, the number of consecutive rounds in which an echo reply without a request was lost.
+    tracking_losses: BTreeMap<Router, u32>,
 }
 
 /// Returns the index of an address's family: 0 for IPv4, 1 for IPv6.
@@ -244,6 +252,9 @@ impl Delivery {
             if let [Some(own), Some(other)] = lips {
                 tests.extend([other, own].map(Test::Source));
             }
+            if !targets.vips.is_empty() {
+                tests.extend([true, false].map(|is_reply| Test::Tracking { is_reply }));
+            }
             if router.mtu < ETHERNET_MTU && family(router.gateway) == family_index {
                 tests.extend([ETHERNET_MTU, router.mtu].map(Test::Length));
             }
@@ -259,15 +270,17 @@ impl Delivery {
                 results.iter().filter(|(probe, _)| family(probe.router.source) == family_index);
             self.record_addresses(family_index, targets, &results.collect::<Vec<_>>(), traffic);
         }
-        // The `Source` and `Length` tests each send a pair of probes: the actual probe, then its control.
+        // The `Source`, `Length` and `Tracking` tests each send a pair of probes: the actual probe, then its control.
         let losses = |before: &BTreeMap<Router, u32>, is_of_pair: fn(&Test) -> bool| {
             let pairs: Vec<_> = results.iter().filter(|(p, _)| is_of_pair(&p.test)).collect();
-            let lost = pairs.chunks_exact(2).filter(|pair| !pair[0].1 && pair[1].1);
+            let lost = pairs.as_chunks::<2>().0.iter().filter(|pair| !pair[0].1 && pair[1].1);
             let count = |router: &Router| before.get(router).map_or(1, |n| n.saturating_add(1));
             lost.map(|pair| (pair[0].0.router.clone(), count(&pair[0].0.router))).collect()
         };
         self.source_losses = losses(&self.source_losses, |test| matches!(test, Test::Source(_)));
         self.length_losses = losses(&self.length_losses, |test| matches!(test, Test::Length(_)));
+        self.tracking_losses =
+            losses(&self.tracking_losses, |test| matches!(test, Test::Tracking { .. }));
     }
 
     fn record_addresses(
@@ -318,6 +331,11 @@ impl Delivery {
         }
     }
 
+    /// Whether the path through a router has a stateful filter.
+    pub fn has_stateful_path(&self) -> bool {
+        self.tracking_losses.values().any(|losses| *losses >= OUTAGE_LOSSES)
+    }
+
     /// Whether real traffic has arrived for an address whose probes are lost.
     pub fn is_filtered(&self, address: &IpAddr) -> bool {
         self.addresses.get(address).is_some_and(|state| state.filtered.is_some())
@@ -330,20 +348,22 @@ impl Delivery {
         (is_answered || state.losses >= OUTAGE_LOSSES).then_some(is_answered)
     }
 
+    /// Whether neither probes nor real traffic arrive for an address.
+    pub fn is_lost(&self, address: &IpAddr) -> bool {
+        self.delivers(address) == Some(false) && !self.is_filtered(address)
+    }
+
     /// The outages that the probes have shown.
-    pub fn findings(&self, targets: &Targets) -> Vec<Finding> {
+    pub fn findings(&self, targets: &Targets) -> Vec<Fault> {
         let mut findings = Vec::new();
         for (kind, noun, addresses) in [
-            (OutageKind::VipUndelivered, "VIP", &targets.vips),
-            (OutageKind::LipUndelivered, "LIP", &targets.lips),
+            (FindingKind::VipUndelivered, "VIP", &targets.vips),
+            (FindingKind::LipUndelivered, "LIP", &targets.lips),
         ] {
-            let is_lost =
-                |state: &Address| state.losses >= OUTAGE_LOSSES && state.filtered.is_none();
-            let lost = addresses.iter().filter(|a| self.addresses.get(a).is_some_and(is_lost));
-            let lost: Vec<_> = lost.collect();
+            let lost = Vec::from_iter(addresses.iter().filter(|address| self.is_lost(address)));
             if !lost.is_empty() {
                 let lost = list(&lost);
-                findings.push(Finding::new(
+                findings.push(Fault::new(
                     kind,
                     format!("the routers do not deliver {noun} {lost}: probes sent through them reach no director"),
                     format!(
@@ -358,8 +378,8 @@ impl Delivery {
             routers.map(|(router, _)| (router.interface.clone(), router.mtu)).collect()
         };
         for (interface, mtu) in persistent(&self.length_losses) {
-            findings.push(Finding::new(
-                OutageKind::Mtu,
+            findings.push(Fault::new(
+                FindingKind::Mtu,
                 format!(
                     "{interface} has MTU {mtu}, but the router sends it packets of {ETHERNET_MTU} bytes, which are \
                      lost: large transfers hang"
@@ -370,8 +390,8 @@ impl Delivery {
             ));
         }
         for (interface, _) in persistent(&self.source_losses) {
-            findings.push(Finding::new(
-                OutageKind::SourceFilter,
+            findings.push(Fault::new(
+                FindingKind::SourceFilter,
                 format!(
                     "the router on {interface} drops packets whose source is another director's LIP: connections \
                      will break at a failover"
@@ -384,7 +404,7 @@ impl Delivery {
     }
 
     /// Returns warnings about addresses whose delivery cannot be verified because ICMP is filtered.
-    pub fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<Fault> {
         let unverified_rounds = ["IPv4", "IPv6"]
             .into_iter()
             .zip(self.unverified_rounds)
@@ -410,7 +430,8 @@ impl Delivery {
                 list(&addresses)
             )
         }));
-        warnings
+        let remedy = "allow ICMP echo from the directors to the VIPs and LIPs";
+        warnings.into_iter().map(|text| Fault::new(FindingKind::Routes, text, remedy)).collect()
     }
 }
 
@@ -454,7 +475,7 @@ pub(super) mod tests {
         (targets, traffic): (&Targets, &Traffic),
         rounds: u32,
         loses: impl Fn(&Probe) -> bool,
-    ) -> Vec<String> {
+    ) -> Vec<&'static str> {
         for _ in 0..rounds {
             let probes = delivery.plan(targets);
             assert!(
@@ -463,7 +484,7 @@ pub(super) mod tests {
             let results: Vec<_> = probes.into_iter().map(|p| (p.clone(), !loses(&p))).collect();
             delivery.record(targets, &results, traffic);
         }
-        delivery.findings(targets).into_iter().map(|finding| finding.kind).collect()
+        delivery.findings(targets).into_iter().map(|finding| finding.kind.label()).collect()
     }
 
     fn any_address(probe: &Probe) -> bool {
@@ -512,9 +533,9 @@ pub(super) mod tests {
         let (mut delivery, targets) = (Delivery::default(), targets());
         let busy = Traffic { vips: targets.vips.iter().copied().collect(), replies: [true; 2] };
         run(&mut delivery, (&targets, &busy), 20, any_address);
-        assert!(delivery.warnings()[0].ends_with("less than 10 s ago"));
+        assert!(delivery.warnings()[0].message.ends_with("less than 10 s ago"));
         run(&mut delivery, (&targets, &Traffic::default()), 10, any_address);
-        assert!(delivery.warnings()[0].ends_with("more than 10 s ago"));
+        assert!(delivery.warnings()[0].message.ends_with("more than 10 s ago"));
     }
 
     #[test]
@@ -527,7 +548,7 @@ pub(super) mod tests {
                 run(&mut delivery, (&targets, &busy), 1, |p| lost && any_address(p)),
                 [""; 0]
             );
-            assert_eq!(delivery.warnings(), [""; 0]);
+            assert_eq!(delivery.warnings(), []);
         }
     }
 

@@ -3,18 +3,18 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use holdfast_admin::{LeadingDrop, OutageKind};
+use holdfast_admin::{FindingKind, LeadingDrop};
 use holdfast_director::core::{Count, DropReason};
 use holdfast_director::director::CounterSnapshot;
 
-use super::report::Finding;
+use super::report::Fault;
 
 /// The length of the *window*, which is the number of recent rounds that are evaluated.
-pub(super) const WINDOW_ROUNDS: usize = 10;
+const WINDOW_ROUNDS: usize = 10;
 
 /// Drops count as an outage only if they occur in at least this many rounds of the window. When a director takes over
 /// another director's traffic, it drops packets in only one or two rounds.
-pub(super) const MIN_ROUNDS_WITH_DROPS: usize = 4;
+const MIN_ROUNDS_WITH_DROPS: usize = 4;
 
 /// The minimum number of drops in the window for a reason in [`HARMFUL`] to count as an outage.
 const MIN_HARMFUL_DROPS: u64 = 100;
@@ -105,8 +105,8 @@ const BACKSCATTER: [&str; 7] = [
     "icmp_denied",
 ];
 
-/// The remedy for a reason in [`FAULTS`] or [`HARMFUL`].
-pub(super) fn remedy(reason: &str) -> Option<&'static str> {
+/// The remedy for a reason in `FAULTS` or `HARMFUL`.
+pub fn remedy(reason: &str) -> Option<&'static str> {
     let fault = FAULTS.iter().find(|(fault, _)| *fault == reason).map(|(_, remedy)| *remedy);
     fault.or_else(|| Some(HARMFUL.iter().find(|(reasons, _)| reasons.contains(&reason))?.1))
 }
@@ -194,6 +194,12 @@ impl Drops {
         })
     }
 
+    /// The number of packets that were dropped for a reason in the last round.
+    pub fn latest(&self, reason: &str) -> u64 {
+        let mut samples = self.0.iter().rev();
+        samples.next().zip(samples.next()).map_or(0, |(last, before)| last.since(before, reason))
+    }
+
     /// Whether several rounds had at least `in_round` drops with this reason.
     fn persists(&self, reason: &str, in_round: u64) -> bool {
         let rounds = self.0.iter().zip(self.0.iter().skip(1));
@@ -202,13 +208,13 @@ impl Drops {
     }
 
     /// Returns the outage that the drops amount to, if any.
-    pub fn finding(&self) -> Option<Finding> {
+    pub fn finding(&self) -> Option<Fault> {
         self.shedding().or_else(|| self.most_dropped())
     }
 
     /// Returns an outage if new connections are shed in several rounds. Their share of the packets is irrelevant,
     /// because a shed connection has only one packet.
-    fn shedding(&self) -> Option<Finding> {
+    fn shedding(&self) -> Option<Fault> {
         let causes = [
             (
                 holdfast_node_traffic::forward::KernelDrop::Overload.label(),
@@ -219,26 +225,26 @@ impl Drops {
         ];
         let (reason, cause) = causes.into_iter().find(|(reason, _)| self.persists(reason, 1))?;
         let message = format!("{cause}, so new connections are dropped as `{reason}`");
-        Some(Finding::new(OutageKind::Drops, message, remedy(reason)?))
+        Some(Fault::new(FindingKind::Drops, message, remedy(reason)?))
     }
 
     /// Returns an outage if the most frequent drop reason accounts for more than half of all packets, and the drops
     /// persist for several rounds.
-    fn most_dropped(&self) -> Option<Finding> {
+    fn most_dropped(&self) -> Option<Fault> {
         let expects_backscatter = self.0.iter().any(|sample| sample.expects_backscatter);
         let ignored: &[&str] = if expects_backscatter { &BACKSCATTER } else { &[] };
         let LeadingDrop { reason, packets, of_packets, .. } = self.leading_without(ignored)?;
         let is_fault = FAULTS.iter().any(|(fault, _)| *fault == reason);
         let (kind, in_round, in_window, remedy) = match remedy(&reason) {
-            Some(remedy) if is_fault => (OutageKind::Drops, 1, 1, remedy),
+            Some(remedy) if is_fault => (FindingKind::Drops, 1, 1, remedy),
             // The query budget runs out either because queries time out or because packets without sessions flood the
             // director. Report a flood if there are no persistent timeouts.
             Some(remedy) if reason == "ask_budget" && !self.persists("miss_timeout", 1) => {
-                (OutageKind::Flood, 1, MIN_HARMFUL_DROPS, remedy)
+                (FindingKind::Flood, 1, MIN_HARMFUL_DROPS, remedy)
             }
-            Some(remedy) => (OutageKind::Drops, 1, MIN_HARMFUL_DROPS, remedy),
+            Some(remedy) => (FindingKind::Drops, 1, MIN_HARMFUL_DROPS, remedy),
             None => (
-                OutageKind::Flood,
+                FindingKind::Flood,
                 FLOOD_DROPS_PER_ROUND,
                 FLOOD_DROPS_PER_ROUND,
                 "find the sender with `holdfast capture`; docs/metrics.md explains each drop reason",
@@ -249,7 +255,7 @@ impl Drops {
         }
         let help = DropReason::ALL.iter().find(|known| known.label() == reason);
         let help = help.map_or_else(String::new, |known| format!(". {}", known.help()));
-        Some(Finding::new(
+        Some(Fault::new(
             kind,
             format!("most packets are dropped as `{reason}`{}", help.trim_end_matches('.')),
             remedy,
@@ -314,7 +320,7 @@ mod tests {
             assert_eq!(drops_after(reason, &[(2_000, 2_000); 2]).finding(), None);
             let finding =
                 drops_after(reason, &[(100_000, 10); MIN_ROUNDS_WITH_DROPS]).finding().unwrap();
-            assert!(finding.kind == "drops" && finding.message.contains(reason));
+            assert!(finding.kind == FindingKind::Drops && finding.message.contains(reason));
         }
     }
 
@@ -324,12 +330,12 @@ mod tests {
             drops_after("no_listener", &[(1_500, FLOOD_DROPS_PER_ROUND); MIN_ROUNDS_WITH_DROPS])
                 .finding()
                 .unwrap();
-        assert!(finding.kind == "flood" && finding.remedy.contains("holdfast capture"));
+        assert!(finding.kind == FindingKind::Flood && finding.remedy.contains("holdfast capture"));
     }
 
     #[test]
     fn exhausted_query_budget_is_a_flood_unless_queries_time_out() {
-        for (timeouts, kind) in [(0, "flood"), (9, "drops")] {
+        for (timeouts, kind) in [(0, FindingKind::Flood), (9, FindingKind::Drops)] {
             let mut drops = Drops::default();
             for round in 0..10 {
                 let dropped =
@@ -375,7 +381,9 @@ mod tests {
     fn no_backend_drops_are_reported_below_flood_threshold() {
         let finding =
             drops_after("no_backend", &[(50, 30); MIN_ROUNDS_WITH_DROPS]).finding().unwrap();
-        assert!(finding.kind == "drops" && finding.remedy.contains("holdfast backend list"));
+        assert!(
+            finding.kind == FindingKind::Drops && finding.remedy.contains("holdfast backend list")
+        );
     }
 
     #[test]

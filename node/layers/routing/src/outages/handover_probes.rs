@@ -6,8 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use holdfast_node_cluster::Node;
-use holdfast_schema::cluster::MemberState;
-use holdfast_schema::format::Format;
 use tokio::sync::watch;
 
 use super::handover::{Evidence, Handover};
@@ -41,12 +39,6 @@ impl HandoverProbes {
 fn probe(node: &Node, sender: &watch::Sender<Handover>) -> io::Result<()> {
     let (mut prober, mut probed) = (Prober::open()?, None::<(_, Evidence, u64)>);
     while let (Some(cluster), Some(me), false) = (node.cluster(), node.me(), sender.is_closed()) {
-        // Releases before 0.3.0 (format 6) do not answer probes for a LIP, so a moved LIP would appear to be lost.
-        let serving = cluster.members.values().filter(|m| m.state != MemberState::Drained);
-        let mut summaries = serving.filter_map(|member| node.summaries.get(member.id));
-        if summaries.any(|summary| summary.reads < Format::SIXTH) {
-            return Err(io::Error::other("a director of an older release does not answer probes"));
-        }
         let network = node.network.borrow().clone();
         let routers = prober.routers(&network, node.spec.announce.as_ref())?;
         let addresses = (cluster.vips(), Vec::from_iter(cluster.lips.keys().copied()));

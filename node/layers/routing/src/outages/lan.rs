@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use holdfast_admin::OutageKind;
+use holdfast_admin::FindingKind;
 use holdfast_node_cluster::text::list;
 use holdfast_node_traffic::lan::Lan;
 use holdfast_node_traffic::lan::frames::mac_text;
@@ -11,7 +11,7 @@ use holdfast_node_traffic::lan::report::{detachment, off_link};
 use holdfast_node_traffic::lan::view::View;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 
-use super::report::Finding;
+use super::report::Fault;
 
 /// The number of rounds of the outage checks after which missing heartbeats are reported.
 const UNHEARD_ROUNDS: u32 = 4;
@@ -28,14 +28,14 @@ pub struct Outages {
 
 impl Outages {
     /// Runs one round.
-    pub fn findings(&mut self, lan: Option<&Lan>, cluster: &ClusterState) -> Vec<Finding> {
+    pub fn findings(&mut self, lan: Option<&Lan>, cluster: &ClusterState) -> Vec<Fault> {
         let mut findings = Vec::from_iter(mixed_modes(cluster));
         let Some((lan, settings)) = lan.and_then(|l| Some((l, l.settings()?))) else {
             return findings;
         };
         let view = lan.view();
         let mut add = |message: String, remedy: &str| {
-            findings.push(Finding::new(OutageKind::Lan, message, remedy));
+            findings.push(Fault::new(FindingKind::Lan, message, remedy));
         };
         let unheard = settings.config.linked.difference(&view.alive);
         self.unheard = unheard.map(|id| (*id, self.unheard.get(id).map_or(1, |n| n + 1))).collect();
@@ -82,14 +82,14 @@ impl Outages {
     }
 }
 
-fn mixed_modes(cluster: &ClusterState) -> Option<Finding> {
+fn mixed_modes(cluster: &ClusterState) -> Option<Fault> {
     let names = |lan: bool| -> Vec<&str> {
         cluster.members.values().filter(|m| m.is_lan() == lan).map(|m| m.name.as_str()).collect()
     };
     let (lan, others) = (names(true), names(false));
     (!lan.is_empty() && !others.is_empty()).then(|| {
-        Finding::new(
-            OutageKind::Lan,
+        Fault::new(
+            FindingKind::Lan,
             format!("LAN mode is set on {}, but not on {}", list(&lan), list(&others)),
             "give all directors the same `mode` in `[announce]`, and restart those that change",
         )
@@ -97,7 +97,7 @@ fn mixed_modes(cluster: &ClusterState) -> Option<Finding> {
 }
 
 /// One finding for each foreign host and each consequence.
-fn conflicts(view: &View) -> Vec<Finding> {
+fn conflicts(view: &View) -> Vec<Fault> {
     let mut hosts: BTreeMap<_, Vec<IpAddr>> = BTreeMap::new();
     for (address, view) in &view.addresses {
         if let Some(mac) = view.foreign {
@@ -106,13 +106,14 @@ fn conflicts(view: &View) -> Vec<Finding> {
     }
     let finding = |((mac, held), addresses): (_, Vec<IpAddr>)| {
         let (mac, addresses) = (mac_text(mac), list(&addresses));
-        let message = match held {
-            true => format!("host {mac} also answers for {addresses}, which a director holds"),
-            false => format!("host {mac} answers for {addresses}, so no director takes over"),
+        let message = if held {
+            format!("host {mac} also answers for {addresses}, which a director holds")
+        } else {
+            format!("host {mac} answers for {addresses}, so no director takes over")
         };
         let remedy = "remove the address from that host, or choose a free address; a backend with direct server \
                       return needs `holdfast-backend`, which stops it from answering";
-        Finding::new(OutageKind::AddressConflict, message, remedy)
+        Fault::new(FindingKind::AddressConflict, message, remedy)
     };
     hosts.into_iter().take(MAX_FOREIGN_HOSTS).map(finding).collect()
 }

@@ -4,11 +4,12 @@
 //! Any director can [merge](report::merge) the reports into a list of the cluster's outages. All delays are measured in
 //! rounds instead of elapsed time, so a director that was stalled does not mistake its own pause for an outage.
 //!
-//! [`delivery`], [`drops`], [`peers`], [`redirects`], [`sessions`], [`unanswered`], [`syn_floods`], [`unprotected`],
-//! `cookie_failures` and [`report`] make the decisions and do no I/O. [`packet`] encodes the ICMP probes that test
+//! [`delivery`], [`drops`], [`peers`], [`redirects`], [`sessions`], [`attempts`], [`syn_floods`], [`unprotected`],
+//! [`verdict`] and [`report`] make the decisions and do no I/O. [`packet`] encodes the ICMP probes that test
 //! delivery through the routers, `socket` sends the probes, and [`watch`] is the thread that runs the rounds.
 
-mod cookie_failures;
+pub mod attempts;
+mod clients;
 pub mod delivery;
 pub mod drops;
 pub mod handover;
@@ -24,6 +25,6 @@ mod routers;
 pub mod sessions;
 mod socket;
 pub mod syn_floods;
-pub mod unanswered;
 pub mod unprotected;
+pub mod verdict;
 pub mod watch;

@@ -24,6 +24,17 @@ pub const ICMP_OFFSETS: [usize; 3] = [
     ethernet::HEADER_LEN + ipv6::HEADER_LEN + FRAGMENT_HEADER_LEN,
 ];
 
+/// The kind of a received probe.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Kind {
+    /// An echo request.
+    Request,
+    /// An echo reply with one of this director's tokens.
+    Answer,
+    /// Any other echo reply.
+    Unrequested,
+}
+
 /// An ICMP echo message whose data is [`DELIVERY_PROBE_MAGIC`], a token, and room for the responder's ID.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Echo {
@@ -140,7 +151,7 @@ pub fn redirect(frame: &[u8]) -> Option<Redirect> {
 }
 
 /// Parses a received probe. Returns its token, whether it is an echo reply, and the sending director's ID. The ID is 0
-/// if the sender is not a director or runs an older release.
+/// if the sender is not a director.
 pub fn token(frame: &[u8]) -> Option<(u64, bool, u16)> {
     // Check only the offsets that apply to the frame's address family. An ICMPv4 error quotes the probe at the same
     // offset at which an IPv6 fragment carries it, and such an error must not be mistaken for a reply to the probe.

@@ -29,8 +29,8 @@ fn router(
             .find(|own| own.is_ipv4() == address.is_ipv4())
     };
     let gateway = peer.addresses_on(interface).next()?;
-    tables.next_hops(&gateway.into());
-    let hop = tables.neighbour(&gateway.into())?;
+    tables.routes().next_hops(&gateway.into());
+    let hop = tables.routes().neighbour(&gateway.into())?;
     Some(Router {
         interface: interface.name.clone(),
         own_mac: interface.mac(),
@@ -78,7 +78,8 @@ pub(super) fn probe(
     let controls =
         Vec::from_iter(ready.iter().flat_map(|id| [0, 1].map(|of| control(*id, of))).flatten());
     for (_, request @ Probe { router, .. }) in &controls {
-        // Also send an echo reply, because the peer's firewall may keep its kernel from answering.
+        // Also send an echo reply, because the peer's firewall may keep its kernel from answering. Only a
+        // stateful filter drops this reply and passes the answers.
         let to_peer = Router { source: request.echo().dst, ..router.clone() };
         probes.extend([
             request.clone(),
@@ -90,9 +91,9 @@ pub(super) fn probe(
     );
     let Received { answered, senders, .. } =
         prober.exchange((&probes, rand::random()), 0..probes.len(), deadline);
+    results.retain(|id| peers.contains_key(id));
     for ((id, of), probe) in controls {
-        let has_sent = |is_reply| senders.contains(&(probe.router.mac, of, is_reply));
-        results.record_control((id, of), has_sent(false) && has_sent(true));
+        results.record_control((id, of), |kind| senders.contains(&(probe.router.mac, of, kind)));
     }
     let outcomes =
         paths.into_iter().enumerate().map(|(index, path)| (path, answered.contains_key(&index)));

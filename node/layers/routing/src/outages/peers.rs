@@ -9,12 +9,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use holdfast_admin::OutageKind;
+use holdfast_admin::FindingKind;
 use holdfast_node_cluster::text::list;
 use holdfast_schema::cluster::DirectorId;
 
 use super::delivery::{OUTAGE_LOSSES, family};
-use super::report::Finding;
+use super::packet::Kind;
+use super::report::Fault;
 
 /// The number of paths that get their regular probe in one round, and of those that are probed again after a loss.
 const PATHS_PER_ROUND: usize = 50;
@@ -32,6 +33,8 @@ struct Controls {
     missed: u32,
     /// The number of rounds for which the peer's results may still be due to a filter.
     filtered_for: u32,
+    /// The number of rounds, since the last echo reply without a request, in which the other probes have arrived.
+    tracked: u32,
 }
 
 /// An address at a director.
@@ -74,9 +77,17 @@ impl PeerProbes {
         self.losses = losses;
     }
 
-    /// Records whether a peer's control in an address family has arrived in this round.
-    pub fn record_control(&mut self, sender: (DirectorId, usize), has_arrived: bool) {
-        let Controls { missed, filtered_for } = self.controls.entry(sender).or_default();
+    /// Forgets the directors that are no longer members.
+    pub fn retain(&mut self, is_member: impl Fn(&DirectorId) -> bool) {
+        self.controls.retain(|(peer, _), _| is_member(peer));
+    }
+
+    /// Records which kinds of probes have arrived from a peer in an address family in this round.
+    pub fn record_control(&mut self, sender: (DirectorId, usize), has: impl Fn(Kind) -> bool) {
+        let Controls { missed, filtered_for, tracked } = self.controls.entry(sender).or_default();
+        let has_arrived = has(Kind::Request) && (has(Kind::Answer) || has(Kind::Unrequested));
+        *tracked =
+            if has(Kind::Unrequested) { 0 } else { tracked.saturating_add(has_arrived.into()) };
         *missed = if has_arrived { 0 } else { missed.saturating_add(1) };
         *filtered_for =
             if *missed >= MISSED_CONTROLS { OUTAGE_LOSSES } else { filtered_for.saturating_sub(1) };
@@ -88,6 +99,11 @@ impl PeerProbes {
         of(family(*address))
             .or(of(1 - family(*address)))
             .is_none_or(|controls| controls.filtered_for == 0)
+    }
+
+    /// Whether a stateful filter lies between this director and a peer.
+    pub fn has_stateful_path(&self) -> bool {
+        self.controls.values().any(|controls| controls.tracked >= OUTAGE_LOSSES)
     }
 
     /// The paths that do not work.
@@ -114,10 +130,10 @@ impl PeerProbes {
 }
 
 /// Describes a director's blocked addresses.
-pub fn finding(blocked: &BTreeSet<IpAddr>) -> Option<Finding> {
+pub fn finding(blocked: &BTreeSet<IpAddr>) -> Option<Fault> {
     (!blocked.is_empty()).then(|| {
-        Finding::new(
-            OutageKind::Lan,
+        Fault::new(
+            FindingKind::Lan,
             format!(
                 "cannot serve {}: the other directors receive its heartbeats, but no answer from these addresses",
                 list(&Vec::from_iter(blocked))
@@ -175,7 +191,7 @@ mod tests {
         let (mut probes, accusing) = (PeerProbes::default(), [path(1, 1)].into());
         let mut after = |rounds, has_control| {
             for _ in 0..rounds {
-                probes.record_control((DirectorId(2), 0), has_control);
+                probes.record_control((DirectorId(2), 0), |_| has_control);
                 run(&mut probes, 1, |_| false);
             }
             let blocked = probes.blocked(DirectorId(1), &[(DirectorId(2), &accusing)]);
@@ -188,5 +204,21 @@ mod tests {
             "the peer's report may be older than its control"
         );
         assert_eq!(after(20, true), (true, true));
+    }
+
+    #[test]
+    fn only_the_loss_of_unrequested_replies_shows_a_stateful_filter() {
+        use Kind::{Answer, Request, Unrequested};
+        let mut probes = PeerProbes::default();
+        let mut after = |arriving: &[Kind]| {
+            for _ in 0..OUTAGE_LOSSES {
+                probes.record_control((DirectorId(2), 0), |kind| arriving.contains(&kind));
+            }
+            probes.has_stateful_path()
+        };
+        assert!(!after(&[]) && !after(&[Request]) && !after(&[Request, Answer, Unrequested]));
+        assert!(after(&[Request, Answer]));
+        assert!(after(&[]), "a silent peer refutes nothing");
+        assert!(!after(&[Request, Answer, Unrequested]));
     }
 }

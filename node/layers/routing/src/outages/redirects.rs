@@ -7,8 +7,11 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_admin::FindingKind;
+
 use super::delivery::Targets;
 use super::packet::Redirect;
+use super::report::Fault;
 
 /// The number of rounds for which a redirect is reported. A Linux router stops sending redirects to a host that has
 /// ignored nine of them, and the director ignores them when it sends probes. The absence of further redirects therefore
@@ -38,13 +41,16 @@ impl Redirects {
     }
 
     /// Returns one warning for each interface that has recently received a redirect.
-    pub fn warnings(&self) -> impl Iterator<Item = String> {
+    pub fn warnings(&self) -> impl Iterator<Item = Fault> {
         self.0.keys().map(|interface| {
-            format!(
-                "the router on {interface} has sent ICMP redirects for VIPs or LIPs in the last hour: clients and \
-                 backends in its subnet stay with one director through a failover or drain; remedy: turn redirects \
-                 off on the router (Linux: `send_redirects=0` for `all` and the interface, and drop outgoing \
-                 `nd-redirect`; others: `no ip redirects`, `no ipv6 redirects`)"
+            Fault::new(
+                FindingKind::Routes,
+                format!(
+                    "the router on {interface} has sent ICMP redirects for VIPs or LIPs in the last hour: clients and \
+                     backends in its subnet stay with one director through a failover or drain"
+                ),
+                "turn redirects off on the router, as `holdfast router-config linux` does (Linux: `send_redirects=0` for \
+                 `all` and the interface, and drop outgoing `nd-redirect`; others: `no ip redirects`, `no ipv6 redirects`)",
             )
         })
     }

@@ -4,62 +4,65 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use holdfast_admin::{Outage, OutageKind, RouterStatus, SynDefence};
-use holdfast_node_cluster::text::list;
-use holdfast_schema::cluster::{ClusterState, Listener, ListenerId, is_owned};
-use holdfast_schema::config::CheckType;
-use holdfast_schema::session::ForwardingMode;
+use holdfast_admin::{Finding, FindingKind, RouterStatus, Severity};
+use holdfast_common::text::printable;
+use holdfast_schema::cluster::{ClusterState, ListenerId};
 use serde::{Deserialize, Serialize};
 
+use super::attempts::Tally;
 use super::syn_floods::{self, Syns};
-use super::unanswered::{self, Pair, Suspect};
 use super::unprotected::FloodEffects;
 
 /// The number of rounds before a changed MTU is compared with the other directors' MTUs. The delay gives an operator
 /// time to change all directors.
 const MTU_GRACE_ROUNDS: u32 = 5;
 
-/// An outage that one director has found by itself.
+/// A finding of one director about itself.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Finding {
-    /// The label of an [`OutageKind`]. The field is a string because a later software release may have more kinds.
-    pub kind: String,
+pub struct Fault {
+    /// The kind of fault.
+    pub kind: FindingKind,
     /// A description of the cause. It does not include the director's name.
     pub message: String,
     /// The action that the operator should take.
     pub remedy: String,
 }
 
-impl Finding {
-    /// A finding of a known kind.
-    pub fn new(kind: OutageKind, message: String, remedy: impl Into<String>) -> Finding {
-        Finding { kind: kind.label().to_owned(), message, remedy: remedy.into() }
+impl Fault {
+    /// Creates a fault.
+    pub fn new(kind: FindingKind, message: impl Into<String>, remedy: impl Into<String>) -> Fault {
+        Fault { kind, message: message.into(), remedy: remedy.into() }
     }
 }
 
-/// One director's results for one round. Older software releases neither send nor read this report.
+/// One director's results for one round.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Report {
-    /// The outages that the director has found by itself.
-    pub findings: Vec<Finding>,
-    /// Warnings about conditions that the director cannot verify.
-    pub warnings: Vec<String>,
+    /// The faults with the severity `problem`.
+    pub findings: Vec<Fault>,
+    /// The faults with the severity `warning`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub cautions: Vec<Fault>,
+    /// The connection attempts of this round.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub attempts: BTreeMap<ListenerId, Tally>,
+    /// The VIPs that a router does not deliver, and whether another router does.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub undelivered: BTreeMap<IpAddr, bool>,
     /// The smallest MTU of the director's data interfaces, or `None` if the director is not in service.
     pub mtu: Option<u32>,
     /// Whether the MTU has changed too recently to be compared with the MTUs of the other directors.
     pub mtu_is_new: bool,
     /// The VIPs for which the director has forwarded a client's packet in this round.
     pub receiving: BTreeSet<IpAddr>,
-    /// The listener-backend pairs for which this director sees new connections but no answer from the backend.
-    pub suspects: Vec<Suspect>,
-    /// The pairs that other directors list in `suspects`, but for which this director has forwarded an answer from the
-    /// backend. Each pair comes with the number of rounds since that answer.
-    pub answered: BTreeSet<(Pair, u32)>,
     /// The listeners that are under a SYN flood or have used a defence.
     pub syns: Syns,
     /// The recent effects of floods on second copies.
     pub floods: FloodEffects,
+    /// Whether a filter drops the echo replies that answer no request, while it passes other probes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_stateful_path: bool,
     /// In LAN mode, the addresses at which other directors do not answer. `None` if the director sends no probes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unanswered_paths: Option<BTreeSet<super::peers::Path>>,
@@ -87,34 +90,34 @@ impl MtuAge {
 /// The result of merging the reports of all directors.
 #[derive(Clone, Debug, Default)]
 pub struct Merged {
-    /// The outages, ordered so that causes come before their consequences.
-    pub outages: Vec<Outage>,
-    /// Warnings about conditions that the directors cannot verify.
-    pub warnings: Vec<String>,
-    /// The listeners whose connections get no answer from a backend.
-    pub unanswered: BTreeSet<ListenerId>,
+    /// The findings, ordered so that causes come before their consequences.
+    pub findings: Vec<Finding>,
+    /// The VIPs that a router does not deliver, and whether another router does.
+    pub undelivered: BTreeMap<IpAddr, bool>,
     /// The listeners that are under a SYN flood or have used a defence.
     pub syns: Syns,
     /// The routers of all directors.
     pub routers: Vec<RouterStatus>,
 }
 
-/// Merges the reports of the named directors. Identical findings of several directors appear only once.
+/// Merges the reports of the named directors. Identical faults of several directors appear only once.
 pub fn merge(cluster: &ClusterState, reports: &[(&str, &Report)]) -> Merged {
-    let mut findings: BTreeMap<&Finding, Vec<&str>> = BTreeMap::new();
-    let mut warnings: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    let mut merged = Merged { syns: syn_floods::merge(reports), ..Merged::default() };
+    let mut faults: BTreeMap<(Severity, &Fault), Vec<&str>> = BTreeMap::new();
     let mut mtus: BTreeMap<u32, Vec<&str>> = BTreeMap::new();
-    let mut suspects: BTreeMap<ListenerId, Vec<(&str, &Suspect)>> = BTreeMap::new();
     for (name, report) in reports {
-        report.findings.iter().for_each(|f| findings.entry(f).or_default().push(name));
-        report.warnings.iter().for_each(|w| warnings.entry(w).or_default().push(name));
+        for fault in &report.findings {
+            faults.entry((Severity::Problem, fault)).or_default().push(name);
+        }
+        for fault in &report.cautions {
+            faults.entry((Severity::Warning, fault)).or_default().push(name);
+        }
         if let Some(mtu) = report.mtu.filter(|_| !report.mtu_is_new) {
             mtus.entry(mtu).or_default().push(name);
         }
-        report.suspects.iter().for_each(|s| suspects.entry(s.pair.0).or_default().push((name, s)));
-    }
-    let mut merged = Merged { syns: syn_floods::merge(reports), ..Merged::default() };
-    for (name, report) in reports {
+        for (vip, has_other_router) in &report.undelivered {
+            *merged.undelivered.entry(*vip).or_default() |= has_other_router;
+        }
         let named = |r: &RouterStatus| RouterStatus {
             director: (*name).to_owned(),
             name: r.name.as_deref().map(printable),
@@ -123,99 +126,25 @@ pub fn merge(cluster: &ClusterState, reports: &[(&str, &Report)]) -> Merged {
         };
         merged.routers.extend(report.routers.iter().map(named));
     }
-    for (finding, names) in findings {
-        let message = format!("{}: {}", names.join(", "), finding.message);
-        merged.outages.push(outage(Finding { message, ..finding.clone() }, names));
+    for ((severity, fault), names) in faults {
+        let subject = names.join(", ");
+        let message = printable(&format!("{subject}: {}", fault.message));
+        let remedy = printable(&fault.remedy);
+        merged.findings.push(Finding { severity, kind: fault.kind, subject, message, remedy });
     }
     if mtus.len() > 1 {
         let each = mtus.iter().map(|(mtu, names)| format!("{mtu} on {}", names.join(", ")));
-        let finding = Finding::new(
-            OutageKind::Mtu,
+        let names = BTreeSet::from_iter(mtus.values().flatten().copied());
+        merged.findings.push(FindingKind::Mtu.problem(
+            Vec::from_iter(names).join(", "),
             format!("directors differ in MTU ({})", each.collect::<Vec<_>>().join("; ")),
             "give all data interfaces the MTU of their network (`ip link set INTERFACE mtu N`); large transfers \
              hang on a director whose MTU is smaller",
-        );
-        merged.outages.push(outage(finding, mtus.into_values().flatten()));
+        ));
     }
-    for listener in cluster.listeners.values() {
-        let confirmed = unanswered::confirmed(suspects.remove(&listener.id).unwrap_or_default());
-        let defence = merged.syns.get(&listener.id).map(|syns| syns.defence);
-        if let Some(finding) = unanswered_finding(cluster, listener, defence, &confirmed) {
-            merged.outages.push(outage(finding, confirmed.iter().map(|(name, _)| *name)));
-            merged.unanswered.insert(listener.id);
-        }
-    }
-    merged.outages.sort_by_key(|o| OutageKind::ALL.iter().position(|kind| kind.label() == o.kind));
-    let line =
-        |(text, names): (&str, Vec<&str>)| printable(&format!("{}: {text}", names.join(", ")));
-    merged.warnings = warnings.into_iter().map(line).collect();
-    merged.warnings.extend(syn_floods::warnings(cluster, &merged.syns));
+    merged.findings.extend(syn_floods::findings(cluster, &merged.syns));
+    merged.findings.sort();
     merged
-}
-
-fn outage<'n>(finding: Finding, names: impl IntoIterator<Item = &'n str>) -> Outage {
-    let names: BTreeSet<&str> = names.into_iter().collect();
-    Outage {
-        kind: printable(&finding.kind),
-        directors: names.into_iter().map(str::to_owned).collect(),
-        message: printable(&finding.message),
-        remedy: printable(&finding.remedy),
-    }
-}
-
-/// Replaces control characters with spaces. Findings contain text from BIRD and from other directors, which must not be
-/// able to send escape sequences to a terminal.
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, " ")
-}
-
-/// Builds a single finding for all unresponsive backends of a listener, because they usually have the same cause.
-fn unanswered_finding(
-    cluster: &ClusterState,
-    listener: &Listener,
-    defence: Option<SynDefence>,
-    suspects: &[(&str, &Suspect)],
-) -> Option<Finding> {
-    let spec = &listener.spec;
-    let group = cluster.groups.get(&spec.group).filter(|_| !suspects.is_empty())?;
-    let silent: BTreeSet<_> = suspects.iter().map(|(_, suspect)| suspect.pair.1).collect();
-    let silent = group.backends.iter().filter(|(_, backend)| silent.contains(&backend.id));
-    let silent: Vec<String> = silent.map(|(name, _)| format!("{}/{name}", spec.group)).collect();
-    let route = match spec.mode {
-        ForwardingMode::Dnat if cluster.members.values().all(|member| member.is_lan()) => {
-            "the backends send their answers through a LIP (the policy route of `dnat`)"
-        }
-        ForwardingMode::Dnat => {
-            "the routers send the backends' answers to the directors (the policy route of `dnat`)"
-        }
-        _ => {
-            "the backends' firewalls accept the LIP pool, and that the backends have a route to it"
-        }
-    };
-    let (health, running) = match group.spec.health.check.kind {
-        CheckType::None => (", and the group has no health check", "the backends run, that "),
-        // The remedy still asks whether the backends run, because a slow health check may be failing without having
-        // reached the `fall` consecutive failures that mark a backend as unhealthy.
-        _ if silent.len() == 1 => {
-            (", which is still counted as healthy", "the backends run, that ")
-        }
-        _ => (", which are still counted as healthy", "the backends run, that "),
-    };
-    (!silent.is_empty()).then(|| {
-        let (name, silent) = (&spec.name, list(&silent));
-        let (resets, running) = match is_owned(name) {
-            true => (" or only resets", "the servers listen on the service's target port, that "),
-            false if defence == Some(SynDefence::Cookies) => (" or only resets", running),
-            false => ("", running),
-        };
-        Finding::new(
-            OutageKind::ListenerUnanswered,
-            format!(
-                "connections through listener {name} get no answer{resets} from {silent}{health}"
-            ),
-            format!("check that {running}{route}"),
-        )
-    })
 }
 
 #[cfg(test)]
@@ -226,16 +155,19 @@ mod tests {
 
     #[test]
     fn equal_findings_are_merged_and_differing_mtus_are_reported() {
-        let finding = Finding::new(OutageKind::BgpDown, "it is\u{1b}down".to_owned(), "repair it");
+        let finding = Fault::new(FindingKind::BgpDown, "it is\u{1b}down", "repair it");
         let report = |mtu| Report { findings: vec![finding.clone()], mtu, ..Report::default() };
         let (wide, narrow, drained) = (report(Some(1500)), report(Some(1400)), Report::default());
         let messages = |reports: &[(&str, &Report)]| -> Vec<String> {
-            merge(&cluster(), reports).outages.into_iter().map(|outage| outage.message).collect()
+            merge(&cluster(), reports).findings.into_iter().map(|finding| finding.message).collect()
         };
-        assert_eq!(messages(&[("d1", &wide), ("d2", &drained)]), ["d1: it is down"]);
+        assert_eq!(messages(&[("d1", &wide), ("d2", &drained)]), [r"d1: it is\u{1b}down"]);
         assert_eq!(
             messages(&[("d1", &wide), ("d2", &narrow), ("d3", &wide)]),
-            ["d1, d2, d3: it is down", "directors differ in MTU (1400 on d2; 1500 on d1, d3)"]
+            [
+                r"d1, d2, d3: it is\u{1b}down",
+                "directors differ in MTU (1400 on d2; 1500 on d1, d3)"
+            ]
         );
     }
 
@@ -244,7 +176,7 @@ mod tests {
         let (mut age, other) = (MtuAge::default(), Report { mtu: Some(1500), ..Report::default() });
         let mut differs = |mtu| {
             let own = Report { mtu, mtu_is_new: age.record(mtu), ..Report::default() };
-            !merge(&cluster(), &[("d1", &own), ("d2", &other)]).outages.is_empty()
+            !merge(&cluster(), &[("d1", &own), ("d2", &other)]).findings.is_empty()
         };
         assert!((0..9).all(|_| !differs(Some(1500))));
         assert!((0..MTU_GRACE_ROUNDS).all(|_| !differs(Some(1400))));
@@ -255,6 +187,6 @@ mod tests {
     fn report_with_unknown_fields_is_parsed() {
         let text = r#"{"findings":[{"kind":"new","message":"m","remedy":"r","more":1}],"more":1}"#;
         let report: Report = serde_json::from_str(text).unwrap();
-        assert_eq!(merge(&cluster(), &[("d1", &report)]).outages[0].kind, "new");
+        assert_eq!(merge(&cluster(), &[("d1", &report)]).findings[0].kind, FindingKind::Other);
     }
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_admin::FindingKind;
 use holdfast_director::load::Counted;
 use holdfast_director::session::SessionTable;
 use holdfast_director::tables::{CLASS_PORTS, ForwardingTables, ListenerEntry};
@@ -11,7 +12,9 @@ use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::copies::CopyTable;
 use holdfast_schema::flow::{FlowKey, Protocol};
 
-/// The share from which a resource is nearly used up. The alert `HoldfastResourceNearLimit` has the same value.
+use super::report::Fault;
+
+/// The share from which a resource is nearly used up.
 const NEARLY_USED: f64 = 0.8;
 
 /// The number of rounds from one measurement to the next. A measurement may read the whole persistence table.
@@ -33,10 +36,10 @@ impl Usage {
         self.used as f64 / self.capacity.max(1) as f64
     }
 
-    fn warning(&self) -> Option<String> {
+    fn warning(&self) -> Option<Fault> {
         let Usage { name, remedy, used, capacity, .. } = self;
-        (self.ratio() >= NEARLY_USED)
-            .then(|| format!("live sessions use {used} of {capacity} {name}: {remedy}"))
+        let message = format!("live sessions use {used} of {capacity} {name}");
+        (self.ratio() >= NEARLY_USED).then(|| Fault::new(FindingKind::Resource, message, remedy))
     }
 }
 
@@ -47,7 +50,7 @@ pub fn measure(
     tables: &ForwardingTables,
     now_ms: u64,
 ) -> Vec<Usage> {
-    let live = sessions.live_sessions();
+    let live = sessions.room().live_sessions();
     let slots = Usage {
         resource: "session_slots",
         name: "session slots".to_owned(),
@@ -121,7 +124,7 @@ fn local_ports(
                     remedy: port_remedy(users),
                     used: classes
                         .clone()
-                        .map(|class| u64::from(sessions.class_live(&reply(class))))
+                        .map(|class| u64::from(sessions.room().class_live(&reply(class))))
                         .sum(),
                     capacity: classes.clone().count() as u64 * u64::from(CLASS_PORTS),
                 });
@@ -148,12 +151,12 @@ fn port_remedy<'t>(mut listeners: impl Iterator<Item = &'t ListenerEntry>) -> St
 #[derive(Default)]
 pub(super) struct Shortages {
     round: u32,
-    warnings: Vec<String>,
+    warnings: Vec<Fault>,
 }
 
 impl Shortages {
     /// Returns this round's warnings.
-    pub(super) fn warnings(&mut self, measure: impl FnOnce() -> Vec<Usage>) -> &[String] {
+    pub(super) fn warnings(&mut self, measure: impl FnOnce() -> Vec<Usage>) -> &[Fault] {
         if self.round == 0 {
             self.warnings = measure().iter().filter_map(Usage::warning).collect();
         }
@@ -219,7 +222,7 @@ mod tests {
                 replaces: None,
                 cookie: None,
             };
-            table.open(new, 0).unwrap();
+            table.opener().open(new, 0).unwrap();
             let claim =
                 BindingClaim { key: listener.affinity.unwrap().key(&key.src), backend, stamp: 0 };
             let session = Use { claim, evidence: Evidence::Verified, timeout_ms: 60_000 };
@@ -234,7 +237,9 @@ mod tests {
             &mut Vec::new(),
         );
         assert_eq!(table.sessions(), u32::from(count));
-        Shortages::default().warnings(|| measure(&cluster, &table, &tables, 2_000)).to_vec()
+        let mut shortages = Shortages::default();
+        let found = shortages.warnings(|| measure(&cluster, &table, &tables, 2_000));
+        found.iter().map(|fault| format!("{}: {}", fault.message, fault.remedy)).collect()
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use holdfast_admin::{OutageKind, RouterStatus};
+use holdfast_admin::{FindingKind, RouterStatus};
 use holdfast_config::{AnnounceSpec, PeerSpec};
 use holdfast_node_cluster::text::list;
 use holdfast_node_os::bird::Exported;
@@ -14,7 +14,9 @@ use holdfast_node_os::netlink::hops::Condition;
 use holdfast_node_os::netlink::network::Network;
 
 use super::delivery::{Delivery, Probe, Router, Targets, Traffic, family};
-use super::report::{Finding, Report};
+use super::report::{Fault, Report};
+
+pub(super) const GATEWAY_REMEDY: &str = "check the gateway's address, the VLAN and the cabling";
 
 #[derive(Default)]
 struct Path {
@@ -88,13 +90,17 @@ impl Paths {
             let undelivered =
                 |all: &[IpAddr]| all.iter().copied().filter(|ip| !self.any_delivers(ip)).collect();
             let (vips, lips) = (undelivered(&targets.vips), undelivered(&targets.lips));
+            for vip in targets.vips.iter().filter(|vip| delivery.is_lost(vip)) {
+                report.undelivered.insert(*vip, self.any_delivers(vip));
+            }
             findings.extend(delivery.findings(&Targets { vips, lips, ..Targets::default() }));
             warnings.extend(delivery.warnings());
+            report.has_stateful_path |= delivery.has_stateful_path();
             let is_lost = |ip: &&IpAddr| delivery.delivers(ip) == Some(false);
             for router in uplinks {
                 for (kind, noun, all) in [
-                    (OutageKind::VipUndelivered, "VIP", &targets.vips),
-                    (OutageKind::LipUndelivered, "LIP", &targets.lips),
+                    (FindingKind::VipUndelivered, "VIP", &targets.vips),
+                    (FindingKind::LipUndelivered, "LIP", &targets.lips),
                 ] {
                     let lost = all
                         .iter()
@@ -106,7 +112,7 @@ impl Paths {
                             "{router} does not deliver {noun} {}, but another router does",
                             list(&lost)
                         );
-                        Finding::new(
+                        Fault::new(
                             kind,
                             message,
                             "compare the routers' policies and filters, also for ICMP echo",
@@ -117,14 +123,16 @@ impl Paths {
             for standby in targets.standby.iter().filter(is_lost) {
                 let mut lips = targets.lips.iter().filter(|lip| family(**lip) == family(*standby));
                 if lips.any(|lip| delivery.delivers(lip) == Some(true)) {
-                    warnings.insert(format!(
-                        "a router rejects standby routes, such as that for {standby}: connections will hang when a director leaves"
+                    warnings.insert(Fault::new(
+                        FindingKind::Routes,
+                        format!("a router rejects standby routes, such as that for {standby}: connections will hang when a director leaves"),
+                        "let the routers accept the whole LIP pool, also with a prepended AS path",
                     ));
                 }
             }
         }
         report.findings.extend(findings);
-        report.warnings.extend(warnings);
+        report.cautions.extend(warnings);
     }
 
     fn any_delivers(&self, address: &IpAddr) -> bool {
@@ -177,7 +185,12 @@ impl Paths {
                 s.neighbor == *address && interface.as_ref().is_none_or(|i| *i == s.interface)
             });
             if learns_routes && *established && own().next().is_none() {
-                report.warnings.push(format!("router {address} on {name} sends no default route, or a worse one than the others"));
+                report.cautions.push(Fault::new(
+                    FindingKind::Routes,
+                    format!("router {address} on {name} sends no default route, or a worse one than the others"),
+                    "repair the router's own uplinks; if it has no default route by design, use \
+                     `holdfast router-config --originate`",
+                ));
             }
             report.routers.push(RouterStatus {
                 director: String::new(),
@@ -201,25 +214,35 @@ impl Paths {
         let is_sole = |r: &&RouterStatus| {
             r.sent_percent == 100 && defaults().all(|(_, g)| g.peer == Some(r.address))
         };
-        report.warnings.extend(
-            report.routers.iter().filter(is_sole).filter(|r| !learns_routes && has_twin(r)).map(
-                |router| {
-                    format!(
-                        "router {} is the only default gateway: its failure stops all traffic",
-                        router.address
-                    )
-                },
-            ),
-        );
-        let replaced = network.links.iter().filter(|(name, link)| network.is_replaced(name, link));
-        report.warnings.extend(replaced.map(|(name, _)| {
-            format!("interface {name} has no link; another uplink carries its traffic")
-        }));
+        for router in
+            report.routers.iter().filter(is_sole).filter(|r| !learns_routes && has_twin(r))
+        {
+            let address = router.address;
+            report.cautions.push(Fault::new(
+                FindingKind::Routes,
+                format!(
+                    "router {address} is the only default gateway: its failure stops all traffic"
+                ),
+                "give the default route a next hop for each router",
+            ));
+        }
+        for (name, _) in network.links.iter().filter(|(name, link)| network.is_replaced(name, link))
+        {
+            report.cautions.push(Fault::new(
+                FindingKind::Interface,
+                format!("interface {name} has no link; another uplink carries its traffic"),
+                "bring the interface up, and check its cable",
+            ));
+        }
         let silent =
             defaults().filter(|(_, g)| g.condition == Condition::Unresolved && !g.blocks_route);
-        report.warnings.extend(silent.map(|((_, ip), _)| {
-            format!("the router ({ip}) does not answer; another gateway carries its traffic")
-        }));
+        for ((_, ip), _) in silent {
+            report.cautions.push(Fault::new(
+                FindingKind::Routes,
+                format!("the router ({ip}) does not answer; another gateway carries its traffic"),
+                GATEWAY_REMEDY,
+            ));
+        }
     }
 }
 
@@ -281,8 +304,10 @@ mod tests {
     #[test]
     fn standby_warning_requires_delivered_lips() {
         let rejected = report(|ip, _| ip == "198.51.100.9");
-        assert!(rejected.findings.is_empty() && rejected.warnings[0].contains("standby routes"));
+        assert!(
+            rejected.findings.is_empty() && rejected.cautions[0].message.contains("standby routes")
+        );
         let unrouted = report(|ip, _| ip.starts_with("198.51.100."));
-        assert_eq!((unrouted.findings.len(), unrouted.warnings.len()), (1, 0));
+        assert_eq!((unrouted.findings.len(), unrouted.cautions.len()), (1, 0));
     }
 }

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_admin::OutageKind;
+use holdfast_admin::FindingKind;
 use holdfast_node_os::bird::{BirdError, Exported};
 
-use super::report::Finding;
+use super::report::Fault;
 
 /// A session is reported once it has been down for this many rounds. Sessions need a few seconds to come up after BIRD
 /// starts.
@@ -19,7 +19,7 @@ pub struct Sessions(BTreeMap<String, Down>);
 #[derive(Debug)]
 struct Down {
     rounds: u32,
-    finding: Finding,
+    finding: Fault,
     /// Whether the finding quotes a BGP protocol error. Such a finding is kept even if later connection attempts fail
     /// with less informative socket errors.
     specific: bool,
@@ -41,7 +41,7 @@ impl Sessions {
     }
 
     /// Returns a finding for each session that has been down for long enough to be reported.
-    pub fn findings(&self) -> Vec<Finding> {
+    pub fn findings(&self) -> Vec<Fault> {
         self.0
             .values()
             .filter(|down| down.rounds >= MIN_DOWN_ROUNDS)
@@ -50,23 +50,19 @@ impl Sessions {
     }
 }
 
-fn down(bird: &Result<Exported, BirdError>) -> Vec<(String, Finding, bool)> {
+fn down(bird: &Result<Exported, BirdError>) -> Vec<(String, Fault, bool)> {
     let bird = match bird {
         Ok(bird) => bird,
         Err(error) => {
             let message = format!("the state of BGP is unknown: {error}");
             let remedy = "start BIRD, or correct `bird-socket` in the node file";
-            return vec![(
-                String::new(),
-                Finding::new(OutageKind::BgpDown, message, remedy),
-                false,
-            )];
+            return vec![(String::new(), Fault::new(FindingKind::BgpDown, message, remedy), false)];
         }
     };
     let bgp = bird.down.iter().map(|session| {
         let (name, info) = (&session.name, &session.info);
-        let finding = Finding::new(
-            OutageKind::BgpDown,
+        let finding = Fault::new(
+            FindingKind::BgpDown,
             format!("BGP session {name} is down: BIRD reports {info:?}"),
             format!(
                 "compare addresses, AS numbers and passwords in bird.conf and on the router, and allow TCP port 179; \
@@ -81,8 +77,8 @@ fn down(bird: &Result<Exported, BirdError>) -> Vec<(String, Finding, bool)> {
     });
     let bfd = bfd.map(|session| {
         let (neighbor, state) = (session.neighbor, &session.state);
-        let finding = Finding::new(
-            OutageKind::BfdDown,
+        let finding = Fault::new(
+            FindingKind::BfdDown,
             format!(
                 "BFD to {neighbor} is configured but not up (BIRD reports {state:?}): if the director fails, the \
                  router keeps its routes until the BGP hold time expires"
@@ -127,7 +123,7 @@ mod tests {
         sessions.record(&bird(None, "Init"));
         assert_eq!(sessions.findings(), [], "BFD gets time to come up after BGP is established");
         (1..MIN_DOWN_ROUNDS).for_each(|_| sessions.record(&bird(None, "Down")));
-        assert_eq!(sessions.findings()[0].kind, "bfd_down");
+        assert_eq!(sessions.findings()[0].kind, FindingKind::BfdDown);
         sessions.record(&bird(None, "Up"));
         assert_eq!(sessions.findings(), []);
     }

@@ -19,7 +19,7 @@ use nix::sys::socket::{LinkAddr, MsgFlags, SockaddrStorage, sendto};
 use socket2::{Domain, SockFilter, Socket, Type};
 
 use super::delivery::{Probe, Router};
-use super::packet::{self, ICMP_OFFSETS, ICMP_V6, PROTOCOL_OFFSETS, REDIRECT, Redirect};
+use super::packet::{self, ICMP_OFFSETS, ICMP_V6, Kind, PROTOCOL_OFFSETS, REDIRECT, Redirect};
 
 /// The number of probes in one *burst*, a series that is sent without a pause. The replies to one burst fit into the
 /// receive buffer.
@@ -50,8 +50,8 @@ pub struct Received {
     pub answered: BTreeMap<usize, u16>,
     /// The ICMP redirects.
     pub redirects: Vec<Redirect>,
-    /// For each probe or answer, the sender's MAC address, the address family, and whether it is an echo reply.
-    pub senders: BTreeSet<([u8; 6], usize, bool)>,
+    /// For each probe or answer, the sender's MAC address, the address family, and the kind of message.
+    pub senders: BTreeSet<([u8; 6], usize, Kind)>,
 }
 
 /// Builds a socket filter that accepts only redirects and frames with the probes' magic number, so that other traffic
@@ -196,8 +196,13 @@ impl Prober {
                     let Some((token, is_reply, responder)) = packet::token(&frame[..length]) else {
                         continue;
                     };
-                    senders.extend(frame[6..].first_chunk().map(|mac| (*mac, family, is_reply)));
                     let index = token.wrapping_sub(first_token) as usize;
+                    let kind = match (is_reply, index < probes.len()) {
+                        (false, _) => Kind::Request,
+                        (true, true) => Kind::Answer,
+                        (true, false) => Kind::Unrequested,
+                    };
+                    senders.extend(frame[6..].first_chunk().map(|mac| (*mac, family, kind)));
                     if probes.get(index).is_some_and(|probe| probe.accepts(is_reply)) {
                         answered.insert(index, responder);
                     }

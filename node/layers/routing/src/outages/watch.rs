@@ -2,49 +2,46 @@
 //! is one run of the outage checks, which happens once a second. A probe is an ICMP message that tests whether the
 //! routers deliver packets.
 
-use std::cell::LazyCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use holdfast_admin::{Announcement, LeadingDrop, Outage, OutageKind, SynDefence, Unprotected};
-use holdfast_director::core::{Count, DropReason};
-use holdfast_director::counter_slots::{PairTotals, Sender, Totals};
+use holdfast_admin::{
+    Announcement, Finding, FindingKind, LeadingDrop, Served, Severity, SynDefence, Unprotected,
+};
+use holdfast_director::core::Count;
 use holdfast_node_backends::health::service::{Health, Unreached};
+use holdfast_node_backends::proxy_reports::Registry;
 use holdfast_node_cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
 use holdfast_node_cluster::{Node, Shutdown, broadcast};
 use holdfast_node_os::bird::BirdWatch;
 use holdfast_node_os::clock::mono_ms;
 use holdfast_node_os::netlink::hops::Condition;
-use holdfast_node_traffic::forward::{Forwarder, ForwarderCell};
+use holdfast_node_traffic::forward::{Forwarder, ForwarderCell, KernelDrop};
 use holdfast_node_traffic::inspect;
 use holdfast_node_traffic::lan::Lan;
-use holdfast_schema::cluster::{
-    BackendId, ClusterState, DirectorId, ListenerId, MemberState, is_owned,
-};
-use holdfast_schema::config::{BackendSpec, GroupSpec, HealthSpec, ListenerSpec};
+use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState};
 use holdfast_schema::copies::CopyTable;
-use holdfast_schema::flow::Protocol;
 use holdfast_schema::prefix::Prefix;
-use holdfast_schema::session::ForwardingMode;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::cookie_failures::{self, CookieFailures};
+use super::attempts::{Counters, Tally};
+use super::clients::{self, Unchosen};
 use super::delivery::{OUTAGE_LOSSES, Probe, Targets, Test, Traffic, family};
 use super::drops::{Drops, Sample};
 use super::peer_paths;
 use super::peers::{self, PeerProbes};
 use super::redirects::Redirects;
-use super::report::{self, Finding, Merged, MtuAge, Report};
+use super::report::{self, Fault, Merged, MtuAge, Report};
 use super::resources::{self, Shortages};
-use super::routers::Paths;
+use super::routers::{GATEWAY_REMEDY, Paths};
 use super::sessions::Sessions;
 use super::socket::{Prober, Received};
 use super::syn_floods::{self, Syns};
-use super::unanswered::{Counts, Pair, Rule, Tracker};
 use super::unprotected::{self, RecentRise, Reported};
+use super::verdict::{Judge, Judgement, Subject};
 
 const ROUND: Duration = Duration::from_secs(1);
 
@@ -66,6 +63,10 @@ pub struct Outages {
     /// The latest reports of all directors, including this director.
     received: Mutex<BTreeMap<DirectorId, (Arc<Report>, u64)>>,
     leading_drop: Mutex<Option<LeadingDrop>>,
+    proxies: Arc<Registry>,
+    /// The attempts that all directors have reported since this director's last round.
+    attempts: Mutex<BTreeMap<Subject, Tally>>,
+    judgements: Mutex<Arc<BTreeMap<Subject, Judgement>>>,
 }
 
 impl Outages {
@@ -76,14 +77,35 @@ impl Outages {
         lan: Option<Arc<Lan>>,
         health: Arc<Health>,
         bird: Option<BirdWatch>,
+        proxies: Arc<Registry>,
     ) -> Outages {
-        let (received, leading_drop) = Default::default();
-        Outages { node, forwarder, lan, health, bird, received, leading_drop }
+        let (received, leading_drop, attempts, judgements) = Default::default();
+        Outages {
+            node,
+            forwarder,
+            lan,
+            health,
+            bird,
+            received,
+            leading_drop,
+            proxies,
+            attempts,
+            judgements,
+        }
     }
 
     /// Stores a director's report.
     pub fn put(&self, from: DirectorId, report: Report) {
+        for (listener, tally) in &report.attempts {
+            let subject = Subject::Connections(*listener);
+            self.attempts.lock().entry(subject).or_default().add_part(from, tally);
+        }
         self.received.lock().insert(from, (Arc::new(report), mono_ms()));
+    }
+
+    /// What the clients of the whole cluster have recently got.
+    pub fn judgements(&self) -> Arc<BTreeMap<Subject, Judgement>> {
+        self.judgements.lock().clone()
     }
 
     /// The reports that have not expired.
@@ -118,17 +140,20 @@ impl Outages {
 
     fn reported<'c>(&self, cluster: &'c ClusterState, id: DirectorId) -> Option<Reported<'c>> {
         let node = &self.node;
-        let (protection, summary) = match node.me() == Some(id) {
-            true => (node.store.protection(), node.summaries.own.load_full()),
-            false => node.summaries.get(id).map(|summary| (summary.protection, summary))?,
+        let (protection, summary) = if node.me() == Some(id) {
+            (node.store.protection(), node.summaries.own.load_full())
+        } else {
+            node.summaries.get(id).map(|summary| (summary.protection, summary))?
         };
-        let floods = self.received.lock().get(&id).map(|(report, _)| report.floods);
+        let report =
+            self.received.lock().get(&id).map(|(report, _)| report.clone()).unwrap_or_default();
         Some(Reported {
             member: cluster.members.get(&id)?,
             protection: protection?,
             announcement: summary.announcement,
             defending_listeners: summary.defending_listeners.clone(),
-            floods: floods.unwrap_or_default(),
+            floods: report.floods,
+            has_stateful_path: report.has_stateful_path && cluster.members.len() > 1,
         })
     }
 
@@ -145,21 +170,31 @@ pub fn run(outages: &Outages) {
         Ok(prober) => watch.prober = Some(prober),
         Err(error) => tracing::warn!(%error, "cannot open the sockets for delivery probes"),
     }
-    let mut known = (Vec::new(), Vec::new());
+    let mut judge = Judge::default();
+    let mut known = Default::default();
     while !node.has_begun(Shutdown::Withdrawing) {
         let deadline = Instant::now() + ROUND;
         if let (Some(cluster), Some(me)) = (node.cluster(), node.me()) {
             let report = watch.round(outages, &cluster, me);
             outages.put(me, report.clone());
             broadcast::send(node, &Message::Outages(report));
+            let mut attempts = std::mem::take(&mut *outages.attempts.lock());
+            watch.cluster_attempts = attempts.values().map(|tally| tally.attempts).sum();
+            clients::add_requests(&mut attempts, &cluster, outages.proxies.take_outcomes());
+            let judgements = Arc::new(judge.record(attempts));
+            *outages.judgements.lock() = judgements.clone();
+            let failing = judgements.iter().filter(|(_, judged)| judged.state != Served::Served);
+            let failing = Vec::from_iter(failing.map(|(subject, j)| (subject.clone(), j.state)));
             let merged = outages.merged(&cluster);
             watch.log_floods(syn_floods::flooded(&cluster, &merged.syns));
-            let current = (merged.outages.clone(), outages.own_unprotected(&cluster));
+            let mut problems = merged.findings;
+            problems.retain(|finding| finding.severity == Severity::Problem);
+            let current = (problems.clone(), failing, outages.own_unprotected(&cluster));
             if current != known {
                 known = current;
                 node.notify();
             }
-            watch.log(merged.outages);
+            watch.log(problems);
             watch.probe(me, deadline);
             if let (Some(lan), Some(forwarder), Some(prober), Some(results)) =
                 (&outages.lan, outages.forwarder.get(), &mut watch.prober, &mut watch.peers)
@@ -185,30 +220,28 @@ struct Watch {
     drops: Drops,
     opened_in_flood: RecentRise,
     evicted_copies: RecentRise,
-    /// The first packets that this director has held until they expired. They never reached their backends.
-    commit_timeouts: RecentRise,
     shortages: Shortages,
     sessions: Sessions,
-    tracker: Tracker,
+    counters: Counters,
+    unchosen: Unchosen,
+    /// The attempts of all directors in the last round.
+    cluster_attempts: i64,
     lan: super::lan::Outages,
     /// `None` while this director has no working LAN to probe the others from.
     peers: Option<PeerProbes>,
-    /// The other directors that reported in the last round.
-    reporters: Vec<DirectorId>,
-    logged: Vec<Outage>,
+    logged: Vec<Finding>,
     /// The listeners of the cluster that were under a SYN flood in the last round.
     floods: BTreeMap<String, SynDefence>,
-    cookie_failures: HashMap<ListenerId, CookieFailures>,
 }
 
 /// Returns a finding if the `peer-address` is no longer assigned to this machine.
-fn lost_peer_address(address: IpAddr, connected: &[Prefix]) -> Option<Finding> {
+fn lost_peer_address(address: IpAddr, connected: &[Prefix]) -> Option<Fault> {
     let is_link_local = matches!(address, IpAddr::V6(v6) if v6.is_unicast_link_local());
     let exists =
         address.is_loopback() || is_link_local || connected.contains(&Prefix::host(address));
     (!exists).then(|| {
-        Finding::new(
-            OutageKind::PeerAddress,
+        Fault::new(
+            FindingKind::PeerAddress,
             format!("this machine no longer has its `peer-address` {address}, so sessions are not replicated"),
             "restore the address, or write the new one into the node file and restart the daemon",
         )
@@ -224,9 +257,8 @@ struct RoundContext<'a> {
     others: BTreeMap<DirectorId, Arc<Report>>,
     /// Whether this director is active and ready.
     serving: bool,
-    /// Whether another running director sends no reports. Such a director either runs an older software release or has
-    /// just started.
-    mixed_releases: bool,
+    /// Whether another running director sends no reports. Such a director has just started.
+    has_starting_director: bool,
 }
 
 impl Watch {
@@ -237,16 +269,24 @@ impl Watch {
         others.remove(&me);
         let silent =
             |id: &DirectorId| node.summaries.get(*id).is_some() && !others.contains_key(id);
-        let mixed_releases = cluster.members.keys().any(silent);
+        let has_starting_director = cluster.members.keys().any(silent);
         let active = cluster.members.get(&me).is_some_and(|m| m.state == MemberState::Active);
         let serving = active && node.summaries.own.load().ready;
-        let context = RoundContext { node, outages, cluster, me, others, serving, mixed_releases };
+        let context =
+            RoundContext { node, outages, cluster, me, others, serving, has_starting_director };
 
-        let (counted, _) = forwarder.sessions().counter_values();
-        let syns = self.check_syns(forwarder, &counted, &mut report);
-        let traffic = self.check_connections(&context, &counted, &syns, &mut report);
+        let syns = notable_syns(forwarder);
+        let (counted, _) = forwarder.sessions().counters().values();
+        let changes = self.counters.record(&counted);
+        let mut traffic = clients::record(&forwarder.tables(), changes, &syns, &mut report);
+        if node.store.protection().is_some_and(|protection| protection.is_isolated) {
+            for tally in report.attempts.values_mut() {
+                tally.excuse_backends();
+            }
+        }
+        traffic.vips.extend(context.others.values().flat_map(|other| &other.receiving));
         report.syns = syn_floods::select(syns);
-        report.warnings.extend_from_slice(self.shortages.warnings(|| {
+        report.cautions.extend_from_slice(self.shortages.warnings(|| {
             resources::measure(cluster, forwarder.sessions(), &forwarder.tables(), mono_ms())
         }));
         let network = node.network.borrow().clone();
@@ -255,8 +295,8 @@ impl Watch {
         report.findings.extend(node.store.groups().into_iter().find_map(|g| g.halted).map(
             |cause| {
                 let remedy = "free space on the disk, or repair it and restart the daemon";
-                Finding::new(
-                    OutageKind::Storage,
+                Fault::new(
+                    FindingKind::Storage,
                     format!("has stopped replicating: {cause}"),
                     remedy,
                 )
@@ -269,7 +309,7 @@ impl Watch {
             .filter(|_| active);
         report
             .findings
-            .extend(faults.map(|fault| Finding::new(OutageKind::Interface, fault, remedy)));
+            .extend(faults.map(|fault| Fault::new(FindingKind::Interface, fault, remedy)));
         let unreached =
             node.cluster().filter(|_| active).map(|cluster| outages.health.unreached(&cluster));
         report.findings.extend(unreached.iter().flatten().next().map(
@@ -277,8 +317,8 @@ impl Watch {
                 let message = format!(
                     "connections through this director cannot reach backend {backend}: {reason}"
                 );
-                Finding::new(
-                    OutageKind::ListenerUnanswered,
+                Fault::new(
+                    FindingKind::ListenerUnanswered,
                     message,
                     "correct that on this machine; other directors are preferred meanwhile",
                 )
@@ -295,8 +335,11 @@ impl Watch {
                 .gateways
                 .iter()
                 .filter(|(_, gateway)| gateway.is_default() && !gateway.is_resolved());
-            report.warnings.extend(silent.map(|((_, ip), _)| {
-                format!("the gateway {ip} does not answer, so only hosts on the LAN are served")
+            report.cautions.extend(silent.map(|((_, ip), _)| {
+                let message = format!(
+                    "the gateway {ip} does not answer, so only hosts on the LAN are served"
+                );
+                Fault::new(FindingKind::Routes, message, GATEWAY_REMEDY)
             }));
         }
         if let Ok(counters) = forwarder.counters() {
@@ -307,7 +350,11 @@ impl Watch {
             self.drops.record(Sample { expects_backscatter, ..Sample::from_counters(&counters) });
             report.floods.skips_commits =
                 self.opened_in_flood.record(counters.packets.count(Count::OpenedInFlood));
-            self.commit_timeouts.record(counters.packets.dropped(DropReason::CommitTimeout));
+            // During a flood, the shed SYNs are mostly forged.
+            if report.syns.values().all(|syns| syns.flood_rate.is_none()) {
+                let shed = self.drops.latest(KernelDrop::Overload.label());
+                clients::share_out_overload(&mut report.attempts, shed);
+            }
         }
         report.floods.evicts_copies =
             self.evicted_copies.record(forwarder.sessions().copy_stats().evicted);
@@ -316,10 +363,23 @@ impl Watch {
         if active {
             self.check_routing(&context, &mut report);
             let sources = Vec::from_iter(cluster.vips().into_iter().chain(cluster.lips_of(me)));
-            report.warnings.extend(network.warnings(&sources));
+            let remedy = "reach clients and backends by plain routes in the main table, on the data interfaces";
+            for warning in network.warnings(&sources) {
+                report.cautions.push(Fault::new(FindingKind::Routes, warning, remedy));
+            }
             report.mtu = network.links.iter().filter(|(_, l)| l.up).map(|(_, l)| l.mtu).min();
         } else {
             self.sessions = Sessions::default();
+        }
+        let is_offered = outages.lan.is_none()
+            && serving
+            && node.summaries.own.load().announcement == Some(Announcement::Announced);
+        if is_offered && report.attempts.is_empty() {
+            report
+                .cautions
+                .extend(self.unchosen.record(self.cluster_attempts, cluster.members.len()));
+        } else {
+            self.unchosen = Unchosen::default();
         }
         report.mtu_is_new = self.mtu_age.record(report.mtu);
         report
@@ -329,6 +389,15 @@ impl Watch {
     fn check_peers(&mut self, context: &RoundContext<'_>, lan: &Lan, report: &mut Report) {
         self.peers = (lan.view().is_usable() && self.prober.is_some())
             .then(|| self.peers.take().unwrap_or_default());
+        report.has_stateful_path = self.peers.as_ref().is_some_and(PeerProbes::has_stateful_path);
+        // This fails no check, because the probes cannot see whether the filter accepts connections in mid-stream.
+        report.cautions.extend(report.has_stateful_path.then(|| {
+            Fault::new(
+                FindingKind::Lan,
+                "a stateful filter on the LAN can hang every connection at a failover or restart",
+                "turn off the hypervisor's or the switch's connection tracking for the directors",
+            )
+        }));
         report.unanswered_paths = self.peers.as_ref().map(PeerProbes::unanswered);
         let others = context.others.iter();
         let reports =
@@ -350,11 +419,12 @@ impl Watch {
             // BGP sessions have been down, so that they get the usual time to come up when the network returns.
             Ok(bird) if alone && bird.established.is_empty() => {
                 self.sessions = Sessions::default();
-                report.warnings.extend(bird.down.iter().map(|session| {
-                    format!(
+                report.cautions.extend(bird.down.iter().map(|session| {
+                    let message = format!(
                         "no other director is reachable, and BGP session {} is down: BIRD reports {:?}",
                         session.name, session.info
-                    )
+                    );
+                    Fault::new(FindingKind::BgpDown, message, "check this director's links")
                 }));
             }
             bird => self.sessions.record(bird),
@@ -374,133 +444,25 @@ impl Watch {
             && context.cluster.vips().into_iter().all(|vip| has_router(vip) && has_session(vip));
         for finding in self.sessions.findings() {
             let has_other =
-                finding.kind == OutageKind::BgpDown.label() || bird.bfd.iter().any(|s| s.is_up());
-            match is_connected && has_other {
-                true => report.warnings.push(format!("{}; another session is up", finding.message)),
-                false => report.findings.push(finding),
+                finding.kind == FindingKind::BgpDown || bird.bfd.iter().any(|s| s.is_up());
+            if is_connected && has_other {
+                let message = format!("{}; another session is up", finding.message);
+                report.cautions.push(Fault { message, ..finding })
+            } else {
+                report.findings.push(finding)
             }
         }
         if announce.has_local_peer()
             && self.targets.is_some()
             && self.bypassed_rounds >= OUTAGE_LOSSES
         {
-            report.warnings.push(
-                "other directors receive this director's LIPs: its FRR may not pass on its routes"
-                    .into(),
-            );
+            report.cautions.push(Fault::new(
+                FindingKind::Routes,
+                "other directors receive this director's LIPs: its FRR may not pass on its routes",
+                "let the outbound policy of that FRR permit the prefix lists `holdfast`",
+            ));
         }
         self.paths.describe(&network, bird, announce, report);
-    }
-
-    /// Returns the listeners that are flooded or have used a defence. Also looks for connections that fail after a SYN
-    /// cookie was sent.
-    fn check_syns(
-        &mut self,
-        forwarder: &Forwarder,
-        counted: &[PairTotals],
-        report: &mut Report,
-    ) -> Syns {
-        let totals = LazyCell::new(|| {
-            let mut totals: HashMap<Option<ListenerId>, Totals> = HashMap::new();
-            counted
-                .iter()
-                .for_each(|pair| *totals.entry(pair.listener).or_default() += &pair.totals);
-            totals
-        });
-        let mut all = Syns::new();
-        for listener in forwarder.tables().listeners() {
-            let syns = inspect::syns::status(forwarder, listener);
-            let Some(mut syns) = syns.filter(|syns| syns.is_notable()) else { continue };
-            if listener.mode == ForwardingMode::FullNat
-                && let Some(totals) = totals.get(&Some(listener.id))
-                && let sample = cookie_failures::Sample::new(syns.accepted, totals)
-                && let Some(reason) =
-                    self.cookie_failures.entry(listener.id).or_default().record(sample)
-            {
-                cookie_failures::add_to(report, &listener.name, reason);
-                syns.failure = Some(reason.label().to_owned());
-            }
-            all.insert(listener.id, syns);
-        }
-        self.cookie_failures.retain(|listener, _| all.contains_key(listener));
-        all
-    }
-
-    /// Looks for connections that the backends do not answer. Returns a summary of the traffic that the directors have
-    /// received in this round.
-    fn check_connections(
-        &mut self,
-        context: &RoundContext<'_>,
-        counted: &[PairTotals],
-        syns: &Syns,
-        report: &mut Report,
-    ) -> Traffic {
-        let RoundContext { node, outages, cluster, others, .. } = context;
-        // An idle director needs neither index.
-        let listeners = LazyCell::new(|| -> HashMap<ListenerId, &ListenerSpec> {
-            cluster.listeners.values().map(|listener| (listener.id, &listener.spec)).collect()
-        });
-        let backends = LazyCell::new(|| -> HashMap<BackendId, (&BackendSpec, &GroupSpec)> {
-            (cluster.groups.values())
-                .flat_map(|g| g.backends.values().map(|b| (b.id, (&*b.spec, &g.spec))))
-                .collect()
-        });
-        // A director that stopped reporting may have forwarded answers that no other director saw.
-        let reporters: Vec<DirectorId> = others.keys().copied().collect();
-        let stable = std::mem::replace(&mut self.reporters, reporters) == self.reporters;
-        let (cluster_health, local_health) =
-            (outages.health.current(), outages.health.runner.report());
-        let rule = |(listener, backend): &Pair| {
-            let defence = syns.get(listener).map(|syns| syns.defence);
-            let (listener, (spec, group)) = (listeners.get(listener)?, backends.get(backend)?);
-            let healthy = [&cluster_health.healthy, &local_health.healthy]
-                .map(|all| all.get(backend).copied());
-            // Without BGP, the routers do not know which director owns a LIP. A backend's answer may then pass through
-            // any director, as it does with `dnat`.
-            let shared = listener.mode == ForwardingMode::Dnat || node.spec.announce.is_none();
-            let applies = context.serving
-                && !self.commit_timeouts.has_risen()
-                && listener.transport() == Protocol::Tcp
-                && !listener.mode.is_direct()
-                // Skip a listener under the stateless SYN defence. That defence opens a session only after the backend
-                // has answered, so unanswered attempts are not counted.
-                && defence != Some(SynDefence::Stateless)
-                && !healthy.contains(&Some(false))
-                && (!shared || stable && !context.mixed_releases);
-            let ignores_resets = (is_owned(&listener.name) || defence == Some(SynDefence::Cookies))
-                && listener.options.ports.is_none();
-            applies.then(|| Rule {
-                shared,
-                ignores_resets,
-                grace_rounds: grace_rounds(&group.health_of(spec)),
-            })
-        };
-        let mut remote_answer_ages: HashMap<Pair, u32> = HashMap::new();
-        for (pair, age) in others.values().flat_map(|other| &other.answered) {
-            remote_answer_ages
-                .entry(*pair)
-                .and_modify(|min_age| *min_age = (*min_age).min(*age))
-                .or_insert(*age);
-        }
-        let counts = counted.iter().filter_map(counts).collect();
-        let mut traffic = Traffic::default();
-        for ((listener, backend), new) in self.tracker.record(counts, rule, &remote_answer_ages) {
-            let Some(listener) = listeners.get(&listener) else { continue };
-            if new.requests > 0 {
-                report.receiving.insert(listener.vip);
-            }
-            if let Some((spec, _)) = backends.get(&backend) {
-                traffic.replies[family(spec.address.ip())] |=
-                    new.answers > 0 && listener.mode == ForwardingMode::FullNat;
-            }
-        }
-        report.suspects = self.tracker.suspects();
-        let suspects = others.values().flat_map(|other| &other.suspects);
-        report.answered =
-            suspects.filter_map(|s| Some((s.pair, self.tracker.last_answer(&s.pair)?))).collect();
-        let receiving = others.values().flat_map(|other| &other.receiving);
-        traffic.vips = receiving.chain(&report.receiving).copied().collect();
-        traffic
     }
 
     /// Evaluates the probes of the last round, and chooses the addresses to probe next.
@@ -514,15 +476,17 @@ impl Watch {
         match (&self.targets, &next) {
             (Some(_), Some(_)) => {
                 self.paths.record(&self.results, traffic, report);
-                report.warnings.extend(self.redirects.warnings());
+                report.cautions.extend(self.redirects.warnings());
             }
             _ => self.paths = Paths::default(),
         }
         self.targets = next;
         if self.prober.is_none() {
-            let warning =
-                "delivery of VIPs and LIPs is not verified: holdfastd cannot open packet sockets";
-            report.warnings.push(warning.to_owned());
+            report.cautions.push(Fault::new(
+                FindingKind::Routes,
+                "delivery of VIPs and LIPs is not verified: holdfastd cannot open packet sockets",
+                "give the daemon the capability NET_RAW",
+            ));
         }
     }
 
@@ -547,8 +511,8 @@ impl Watch {
         let backends = cluster.groups.values().flat_map(|group| group.backends.values());
         let backends = backends.filter(|backend| health.healthy.get(&backend.id) == Some(&true));
         let mut targets = Targets { routers: routers.ok()?, ..Targets::default() };
-        // A probe may reach any director, and older software releases do not answer every kind of probe.
-        if !context.mixed_releases {
+        // A probe may reach any director, and one that is starting does not answer.
+        if !context.has_starting_director {
             targets.vips = cluster.vips();
             targets.lips = cluster.lips_of(*me).collect();
             targets.standby = crate::standby::addresses(cluster, &node.spec);
@@ -588,34 +552,21 @@ impl Watch {
 
     /// Logs when each kind of outage begins and ends. Outages are compared by kind, because their messages may change
     /// in every round.
-    fn log(&mut self, outages: Vec<Outage>) {
-        let has = |outages: &[Outage], kind: &str| outages.iter().any(|outage| outage.kind == kind);
-        for outage in outages.iter().filter(|outage| !has(&self.logged, &outage.kind)) {
-            tracing::warn!(kind = outage.kind, "outage: {outage}");
+    fn log(&mut self, outages: Vec<Finding>) {
+        let has = |outages: &[Finding], kind| outages.iter().any(|outage| outage.kind == kind);
+        for outage in outages.iter().filter(|outage| !has(&self.logged, outage.kind)) {
+            tracing::warn!(kind = outage.kind.label(), "outage: {outage}");
         }
-        for outage in self.logged.iter().filter(|outage| !has(&outages, &outage.kind)) {
-            tracing::info!(kind = outage.kind, "outage ended: {}", outage.message);
+        for outage in self.logged.iter().filter(|outage| !has(&outages, outage.kind)) {
+            tracing::info!(kind = outage.kind.label(), "outage ended: {}", outage.message);
         }
         self.logged = outages;
     }
 }
 
-fn counts(counted: &PairTotals) -> Option<(Pair, Counts)> {
-    let sums = &counted.totals;
-    let (requests, answers) = (sums.forwarded(false).0, sums.forwarded(true).0);
-    let counts = Counts {
-        opened: sums.opened(),
-        handshakes: sums.handshakes(),
-        requests,
-        answers,
-        resets: sums.resets(Sender::Backend),
-    };
-    Some(((counted.listener?, counted.backend?), counts))
-}
-
-/// The number of rounds that a health check needs to detect a dead backend. The result is capped, so that an outage is
-/// reported promptly even if the health check is slow.
-fn grace_rounds(health: &HealthSpec) -> u32 {
-    let ms = u32::from(health.fall) * health.interval_ms + health.timeout_ms;
-    (ms.div_ceil(1_000) + 1).clamp(5, 9)
+/// Returns the listeners that are flooded or have used a defence.
+fn notable_syns(forwarder: &Forwarder) -> Syns {
+    let status = |listener| inspect::syns::status(forwarder, listener).filter(|s| s.is_notable());
+    let tables = forwarder.tables();
+    tables.listeners().iter().filter_map(|l| Some((l.id, status(l)?))).collect()
 }

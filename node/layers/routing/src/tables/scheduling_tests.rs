@@ -19,7 +19,7 @@ use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::model::{Model, Server};
 use super::*;
@@ -53,7 +53,9 @@ fn cluster_file(model: &Model) -> String {
     for (n, Server { weight, backup, draining, max_connections, .. }) in (1..).zip(&model.servers) {
         writeln!(file, "[[group.backend]]\nname = 's{n:02}'\naddress = '10.1.0.{n}:80'").unwrap();
         writeln!(file, "weight = {weight}\nbackup = {backup}\ndrain = {draining}").unwrap();
-        max_connections.iter().for_each(|n| writeln!(file, "max-connections = {n}").unwrap());
+        for n in max_connections.iter() {
+            writeln!(file, "max-connections = {n}").unwrap();
+        }
     }
     file
 }
@@ -119,7 +121,7 @@ impl Leader {
             hops,
             self.tables.as_ref(),
         );
-        self.core.table().configure(tables.configured());
+        self.core.table().removal().configure(tables.configured());
         self.tables = Some(tables);
     }
 
@@ -226,9 +228,10 @@ fn check_scheduler(
         "round-robin" if !has_skipped => (flows - mean).abs() <= 4.0,
         _ => (flows - mean).abs() <= 3.0 + 5.0 * variance.sqrt(),
     };
-    match shares.iter().all(follows_weight) {
-        true => Ok(()),
-        false => Err(format!("{scheduler}: the shares {shares:.1?} do not follow {weights:?}")),
+    if shares.iter().all(follows_weight) {
+        Ok(())
+    } else {
+        Err(format!("{scheduler}: the shares {shares:.1?} do not follow {weights:?}"))
     }
 }
 
@@ -240,9 +243,10 @@ fn check_proxies(leader: &Leader, model: &Model) -> Result<(), String> {
         Vec::from_iter(weights.iter().map(|weight| f64::from(*weight) / total))
     };
     let expected = model.proxy_weights();
-    match parts(&received) == parts(&expected) {
-        true => Ok(()),
-        false => Err(format!("proxies receive the weights {received:?} instead of {expected:?}")),
+    if parts(&received) == parts(&expected) {
+        Ok(())
+    } else {
+        Err(format!("proxies receive the weights {received:?} instead of {expected:?}"))
     }
 }
 

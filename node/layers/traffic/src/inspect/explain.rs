@@ -4,19 +4,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use holdfast_admin::{
-    DirectorView, Endpoint, ExplainedConnection, ExplainedFlow, Explanation, MissingDirector,
-    SessionQuery,
+    DirectorView, ExplainedConnection, ExplainedFlow, Explanation, MissingDirector,
 };
 use holdfast_schema::bucket::ShardId;
-use holdfast_schema::cluster::{ClusterState, DirectorId, Listener, Member};
-use holdfast_schema::format::Format;
+use holdfast_schema::cluster::{ClusterState, DirectorId, Listener};
 
 use super::Inspector;
 use super::Response;
 use super::view::{self, MAX_CONNECTIONS};
-use super::{Inspect, RESPONSE_TIMEOUT, UNEXPECTED_RESPONSE, listener};
+use super::{Inspect, UNEXPECTED_RESPONSE, listener};
 use crate::sessions::coverage;
-use crate::sessions::messages as sessions;
 
 /// A session and a recorded choice belong to the same connection only if their ages differ by less than this. The
 /// views are taken at slightly different times.
@@ -34,12 +31,20 @@ pub async fn explain(
     cluster: &ClusterState,
     flow: ExplainedFlow,
 ) -> Explanation {
-    let views = cluster.members.values().map(|member| view_of(inspector, cluster, member, flow));
-    let views = futures_util::future::join_all(views).await;
-    let (mut directors, mut missing) = (Vec::new(), Vec::new());
-    for (member, (view, cause)) in cluster.members.values().zip(views) {
-        directors.extend(view);
-        missing.extend(cause.map(|cause| MissingDirector { name: member.name.clone(), cause }));
+    let request = |member| super::request(inspector, member, Inspect::Explain(flow));
+    let responses = futures_util::future::join_all(cluster.members.values().map(request)).await;
+    let mut directors = Vec::new();
+    let mut missing = Vec::new();
+    for (member, response) in cluster.members.values().zip(responses) {
+        let cause = match response {
+            Ok(Response::View(view)) => {
+                directors.push(*view);
+                continue;
+            }
+            Ok(_) => UNEXPECTED_RESPONSE.to_owned(),
+            Err(cause) => cause,
+        };
+        missing.push(MissingDirector { name: member.name.clone(), cause });
     }
     let has_view = |id: &DirectorId| {
         cluster.members.get(id).is_some_and(|m| directors.iter().any(|view| view.name == m.name))
@@ -72,59 +77,6 @@ pub async fn explain(
         missing,
         unprotected: Vec::new(),
     }
-}
-
-/// Returns a director's view, and the cause if the view is missing or incomplete.
-async fn view_of(
-    inspector: &Arc<Inspector>,
-    cluster: &ClusterState,
-    member: &Member,
-    flow: ExplainedFlow,
-) -> (Option<DirectorView>, Option<String>) {
-    match super::request(inspector, cluster, member, Inspect::Explain(flow)).await {
-        Ok(Response::View(view)) => (Some(*view), None),
-        Ok(_) => (None, Some(UNEXPECTED_RESPONSE.to_owned())),
-        Err(cause) if cluster.format < Format::SIXTH && !member.down => {
-            (sessions_only(inspector, cluster, member, &flow).await, Some(cause))
-        }
-        Err(cause) => (None, Some(cause)),
-    }
-}
-
-/// Builds a view from the list of sessions, which every release supplies.
-async fn sessions_only(
-    inspector: &Inspector,
-    cluster: &ClusterState,
-    member: &Member,
-    flow: &ExplainedFlow,
-) -> Option<DirectorView> {
-    let vip = Endpoint { address: flow.vip.ip(), port: Some(flow.vip.port()) };
-    let query = SessionQuery { client: Some(flow.client), vip: Some(vip), ..Default::default() };
-    let response = inspector
-        .node
-        .request(member.id, &sessions::Request::Sessions(query), RESPONSE_TIMEOUT)
-        .await;
-    let Ok(sessions::Response::Sessions(held)) = response else { return None };
-    let seen = held.client_seen_ms.into_iter().flatten().chain(std::iter::repeat(None));
-    let matching = held
-        .sessions
-        .into_iter()
-        .zip(seen)
-        .filter(|((record, _), _)| view::includes(flow, &record.key));
-    let mut sessions: Vec<_> = matching
-        .map(|((record, replicated), seen_ms)| {
-            view::viewed_session(cluster, &(record, replicated, seen_ms))
-        })
-        .collect();
-    sessions.sort_by_key(|session| session.age_ms);
-    let omitted_sessions = sessions.len().saturating_sub(MAX_CONNECTIONS);
-    sessions.truncate(MAX_CONNECTIONS);
-    Some(DirectorView {
-        name: member.name.clone(),
-        sessions,
-        omitted_sessions,
-        ..Default::default()
-    })
 }
 
 /// Returns the newest connection from each of the client's ports, newest first, and the number of those left out.

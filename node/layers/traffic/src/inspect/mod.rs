@@ -13,7 +13,6 @@ use std::time::Duration;
 use holdfast_admin::{CaptureBatch, CaptureSpec, CaptureStep, DirectorView, ExplainedFlow};
 use holdfast_node_cluster::{Call, Node};
 use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, Member};
-use holdfast_schema::format::Format;
 use holdfast_state_store::StoreError;
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +21,7 @@ use super::forward::ForwarderCell;
 /// The maximum time to wait for another director's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A request to one director. Directors send it to each other since format 6.
+/// A request to one director.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Inspect {
@@ -100,7 +99,6 @@ pub fn respond(inspector: &Arc<Inspector>, request: Inspect) -> Result<Response,
 /// Sends a request to a director, which may be this one. An error is the cause, for the operator.
 pub async fn request(
     inspector: &Arc<Inspector>,
-    cluster: &ClusterState,
     to: &Member,
     request: Inspect,
 ) -> Result<Response, String> {
@@ -112,13 +110,6 @@ pub async fn request(
     }
     if to.down {
         return Err("it is down".to_owned());
-    }
-    if cluster.format < Format::SIXTH {
-        return Err(format!(
-            "the cluster uses data format {}, and passes this request on only after all directors run release 0.3.0 or \
-             later; run the command on that director",
-            cluster.format
-        ));
     }
     node.request(to.id, &Request::Inspect(request), RESPONSE_TIMEOUT).await.map_err(|error| {
         match error {

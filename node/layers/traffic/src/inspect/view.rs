@@ -98,8 +98,8 @@ pub(super) fn of(inspector: &Inspector, flow: &ExplainedFlow) -> Result<Director
         DropReason::NotOurs
     };
     let session = |held: &Held| ViewedSession {
-        fast_lane: forwarder.sessions().has_flow_entries(&held.0.key),
-        unprotected: forwarder.sessions().has_uncommitted_session(&held.0.key),
+        fast_lane: forwarder.sessions().flow_entries().exist_for(&held.0.key),
+        unprotected: forwarder.sessions().inspection().has_uncommitted_session(&held.0.key),
         ..viewed_session(&cluster, held)
     };
     let connection = |opened: &Opened| ExplainedConnection {
@@ -139,7 +139,7 @@ fn age_ms(time_ns: u64) -> u64 {
 /// Returns the newest sessions, and the number of the others.
 fn newest_sessions(forwarder: &Forwarder, flow: &ExplainedFlow) -> (Vec<Held>, usize) {
     let (mut newest, mut all) = (Vec::<Held>::new(), 0);
-    forwarder.sessions().for_each_seen(mono_ms(), |record, replicated, seen_ms| {
+    forwarder.sessions().inspection().for_each_seen(mono_ms(), |record, replicated, seen_ms| {
         if includes(flow, &record.key) {
             all += 1;
             let place =
@@ -190,7 +190,7 @@ fn prediction(
 }
 
 fn hop(tables: &ForwardingTables, to: String, address: IpAddr) -> ViewedHop {
-    let route = tables.route_to(&address.into());
+    let route = tables.routes().route_to(&address.into());
     let kind = match route {
         Route::Unusable => "no route",
         Route::Kernel(_) => "this machine's kernel",

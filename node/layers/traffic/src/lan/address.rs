@@ -21,6 +21,9 @@ const CONFLICT_PAUSE_MS: u64 = 1_000;
 /// frames. The later repeats reach hosts that ignore updates for a second after a change (`locktime`).
 const REPEATS_MS: [u64; 6] = [30, 100, 300, 1_100, 2_200, 5_200];
 
+/// The forms of successive announcements. Every second one reaches a gateway that ignores gratuitous frames.
+const FORMS: [Form; 4] = [Form::Request, Form::Question, Form::Reply, Form::Question];
+
 /// The minimum time between two announcements that answer a foreign host's claim (RFC 5227, section 2.4).
 const DEFEND_INTERVAL_MS: u64 = 10_000;
 
@@ -227,13 +230,13 @@ impl Address {
         true
     }
 
-    /// If an announcement is due, returns its form, which alternates between request and reply. Announcements follow
+    /// If an announcement is due, returns its form. The forms take turns. Announcements follow
     /// the schedule in `REPEATS_MS`, and are then repeated every `refresh_ms`.
     pub fn poll_announcement(&mut self, now_ms: u64, refresh_ms: u64) -> Option<Form> {
         if !self.held || now_ms < self.announce_ms {
             return None;
         }
-        let form = if self.announced.is_multiple_of(2) { Form::Request } else { Form::Reply };
+        let form = FORMS[self.announced % FORMS.len()];
         if self.announced == 0 {
             self.first_ms = Some(now_ms);
         }

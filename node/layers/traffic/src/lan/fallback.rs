@@ -11,9 +11,10 @@ use holdfast_schema::cluster::DirectorId;
 use socket2::SockRef;
 
 use super::Settings;
+use super::peers::HEARTBEAT_MS;
 
 /// A peer's frames are missing after this time, which leaves room for a copy before the peer counts as dead.
-const MISSING_MS: u64 = 150;
+const MISSING_MS: u64 = HEARTBEAT_MS * 3 / 2;
 
 /// The time for which a peer's request for copies applies.
 const REQUEST_MS: u64 = 1_000;
@@ -90,10 +91,13 @@ mod tests {
     fn copies_are_sent_while_either_side_misses_frames() {
         let (mut copies, peer) = (Copies::default(), DirectorId(2));
         copies.on_heartbeat(peer, None, 0);
-        assert_eq!([100, MISSING_MS].map(|ms| copies.request_to(peer, ms)), [None, Some(true)]);
+        assert_eq!(
+            [HEARTBEAT_MS, MISSING_MS].map(|ms| copies.request_to(peer, ms)),
+            [None, Some(true)]
+        );
         copies.on_heartbeat(peer, Some(true), 200);
         copies.on_heartbeat(peer, None, 200);
-        assert_eq!(copies.request_to(peer, 300), Some(false));
+        assert_eq!(copies.request_to(peer, 200 + HEARTBEAT_MS), Some(false));
         copies.on_heartbeat(peer, Some(false), 200 + REQUEST_MS);
         copies.on_heartbeat(peer, None, 200 + REQUEST_MS);
         assert_eq!(

@@ -194,19 +194,25 @@ pub fn reply(own: Mac, address: IpAddr, is_router: bool, request: &Message) -> V
     }
 }
 
-/// The form of a gratuitous ARP frame. Some hosts accept only requests, and others only replies.
+/// The form of an announcement. Some hosts accept only gratuitous requests, some only replies, and some neither.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Form {
     /// An ARP request, as RFC 5227 specifies.
     Request,
     /// An ARP reply.
     Reply,
+    /// An ordinary request for the gateway's MAC address, from the announced address. A host that answers a request
+    /// must record its sender (RFC 826, RFC 4861 section 7.2.3).
+    Question,
 }
 
-/// Builds a frame that makes hosts update their caches for `address`.
+/// Builds a frame that makes hosts update their caches for `address`. A [`Form::Question`] becomes a gratuitous
+/// request, for a LAN without another host.
 pub fn announcement(own: Mac, address: IpAddr, form: Form, is_router: bool) -> Vec<u8> {
     match (address, form) {
-        (IpAddr::V4(ip), Form::Request) => arp(BROADCAST, ARP_REQUEST, (own, ip), ([0; 6], ip)),
+        (IpAddr::V4(ip), Form::Request | Form::Question) => {
+            arp(BROADCAST, ARP_REQUEST, (own, ip), ([0; 6], ip))
+        }
         // Use `own` as the target MAC address too, because Linux exempts a gratuitous reply from `locktime` only if the
         // sender and target MAC addresses are equal.
         (IpAddr::V4(ip), Form::Reply) => arp(BROADCAST, ARP_REPLY, (own, ip), (own, ip)),

@@ -83,7 +83,7 @@ pub struct Heartbeat {
     /// The page's entries.
     pub entries: Vec<(IpAddr, Entry)>,
     /// The sender's peer address, so that directors find each other after all their addresses have changed. The address
-    /// is placed after the authentication tag, where release 0.3.0 ignores it, and has a tag of its own.
+    /// is placed after the authentication tag, and has a tag of its own.
     pub peer_address: Option<SocketAddr>,
 }
 

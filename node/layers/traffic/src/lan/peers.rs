@@ -14,15 +14,18 @@ use super::assign::Table;
 use super::frames::Mac;
 use super::heartbeat::{Entry, Heartbeat, Stamp};
 
-/// After this silence a director is overdue, and is asked to reply.
-const OVERDUE_MS: u64 = 150;
+/// The interval between heartbeats.
+pub const HEARTBEAT_MS: u64 = 25;
 
-/// After this silence a director is dead.
-pub const DEAD_MS: u64 = 350;
+/// After this silence a director is overdue: two of its heartbeats are missing.
+pub const OVERDUE_MS: u64 = 2 * HEARTBEAT_MS + 10;
+
+/// After this silence a director is dead. Its addresses then move before TCP's first retransmission, at 200 ms.
+pub const DEAD_MS: u64 = 4 * HEARTBEAT_MS;
 
 /// After receiving a peer's heartbeat, this director lists that peer in its own heartbeats for this long. If this
 /// director can send but not receive, the others therefore declare it dead after this time plus [`DEAD_MS`].
-const LISTED_MS: u64 = 400;
+const LISTED_MS: u64 = DEAD_MS + HEARTBEAT_MS;
 
 /// How long a director must be silent before its last `Stamp` may be forgotten. This is long enough for the store to
 /// detect whether that director has died.
@@ -142,13 +145,21 @@ impl Peers {
         let mut changed = false;
         for peer in self.all.values_mut().filter(|peer| peer.alive_since_ms.is_some()) {
             if now_ms >= peer.confirmed_ms + DEAD_MS + self.slack_ms
-                && lan_ms > peer.confirmed_ms + OVERDUE_MS
+                && lan_ms > peer.confirmed_ms + OVERDUE_MS + self.slack_ms
             {
                 peer.die();
                 changed = true;
             }
         }
         changed
+    }
+
+    /// Discounts a pause of this director, in which it may have missed heartbeats.
+    pub fn discount_pause(&mut self, paused_ms: u64, now_ms: u64) {
+        for peer in self.all.values_mut().filter(|peer| peer.alive_since_ms.is_some()) {
+            peer.received_ms = now_ms.min(peer.received_ms + paused_ms);
+            peer.confirmed_ms = now_ms.min(peer.confirmed_ms + paused_ms);
+        }
     }
 
     /// Declares all directors dead.
@@ -168,12 +179,14 @@ impl Peers {
 
     /// Whether a live director's heartbeat is late.
     pub fn any_overdue(&self, now_ms: u64) -> bool {
-        self.alive().any(|(_, peer)| now_ms >= peer.confirmed_ms + OVERDUE_MS)
+        self.alive().any(|(_, peer)| now_ms >= peer.confirmed_ms + OVERDUE_MS + self.slack_ms)
     }
 
     /// Whether a live director's heartbeat is late, and nothing else has arrived from the LAN since it became late.
     pub fn any_unexplained(&self, now_ms: u64, lan_ms: u64) -> bool {
-        self.alive().any(|(_, peer)| (lan_ms..=now_ms).contains(&(peer.confirmed_ms + OVERDUE_MS)))
+        self.alive().any(|(_, peer)| {
+            (lan_ms..=now_ms).contains(&(peer.confirmed_ms + OVERDUE_MS + self.slack_ms))
+        })
     }
 
     /// Whether pages of a live director's newest table are missing.

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use holdfast_admin::{AddressKind, AddressState, LanAddress, LanStatus};
+use holdfast_admin::{AddressKind, AddressState, Finding, FindingKind, LanAddress, LanStatus};
 use holdfast_node_cluster::text::list;
-use holdfast_schema::cluster::ClusterState;
+use holdfast_node_cluster::unsettled::Unsettled;
+use holdfast_schema::cluster::{ClusterState, MemberState};
 use holdfast_schema::config::ClusterSpec;
 
 use super::frames::mac_text;
@@ -35,8 +36,8 @@ pub fn status(lan: &Lan) -> LanStatus {
     LanStatus { addresses: vips.chain(lips).map(describe).collect() }
 }
 
-/// The reasons why the addresses have not settled. A conflict is an outage instead, because waiting does not end it.
-pub fn unsettled(lan: &Lan) -> Vec<String> {
+/// Adds the reasons why the addresses have not settled. A conflict is an outage instead, because waiting does not end it.
+pub fn unsettled(lan: &Lan, unsettled: &mut Unsettled) {
     let status = status(lan);
     let in_state = |state| -> Vec<IpAddr> {
         status.addresses.iter().filter(|a| a.state == state).map(|a| a.address).collect()
@@ -45,16 +46,24 @@ pub fn unsettled(lan: &Lan) -> Vec<String> {
     if view.is_detached() {
         // Report nothing, because a director that is cut off from the LAN does not know which addresses the others
         // hold.
-        return Vec::new();
+        return;
     }
     let moving = view.addresses.iter().filter(|(_, view)| view.moving && view.holder.is_some());
-    let reasons = [
+    let steps = [
         ("checking that no other host uses", in_state(AddressState::Probing)),
-        ("no director holds", in_state(AddressState::Unheld)),
         ("another director is taking over", moving.map(|(address, _)| *address).collect()),
     ];
-    let reasons = reasons.into_iter().filter(|(_, addresses)| !addresses.is_empty());
-    reasons.map(|(reason, addresses)| format!("{reason} {}", list(&addresses))).collect()
+    for (step, addresses) in steps.into_iter().filter(|(_, addresses)| !addresses.is_empty()) {
+        unsettled.step(format!("{step} {}", list(&addresses)));
+    }
+    let unheld = in_state(AddressState::Unheld);
+    if !unheld.is_empty() {
+        unsettled.fault(FindingKind::Lan.warning(
+            "",
+            format!("no director holds {}", list(&unheld)),
+            "a VIP needs a ready director and a healthy backend",
+        ));
+    }
 }
 
 /// The reason why this director cannot hold any address, if it has lost the LAN.
@@ -79,13 +88,16 @@ pub fn detachment(lan: &Lan) -> Option<String> {
 }
 
 /// Returns a warning for each director whose LAN heartbeats arrive, but which is down as a cluster peer.
-pub fn unreachable_directors(lan: &Lan) -> Vec<String> {
-    let (view, peers) = (lan.view(), lan.node.store.peers());
-    let unreachable = peers.iter().filter(|peer| !peer.up && view.alive.contains(&peer.id));
+pub fn unreachable_directors(lan: &Lan, cluster: &ClusterState) -> Vec<Finding> {
+    let (view, peers, own) = (lan.view(), lan.node.store.peers(), &lan.node.spec.id);
+    let is_active = |id| cluster.members.get(id).is_some_and(|m| m.state == MemberState::Active);
+    let unreachable =
+        peers.iter().filter(|p| !p.up && view.alive.contains(&p.id) && is_active(&p.id));
     let describe = |name: &str| {
-        format!(
-            "{name} is running on the LAN, but exchanges no sessions with this director: run `holdfast status` on \
-             both, and allow UDP between their peer addresses"
+        FindingKind::PeerLink.warning(
+            name,
+            format!("{name} is running on the LAN, but exchanges no sessions with {own}"),
+            "run `holdfast status` on both, and allow UDP between their peer addresses",
         )
     };
     unreachable.map(|peer| describe(&peer.name)).collect()
@@ -93,14 +105,16 @@ pub fn unreachable_directors(lan: &Lan) -> Vec<String> {
 
 /// Warns if a `preferred-holder` is not a member of the cluster. A cluster of one director gets no warning, because the
 /// others may have yet to join.
-pub fn unknown_holders(cluster: &ClusterState) -> Option<String> {
+pub fn unknown_holders(cluster: &ClusterState) -> Option<Finding> {
     let preferred = cluster.all_listeners().filter_map(|l| l.options.preferred_holder.as_deref());
     let unknown: BTreeSet<&str> =
         preferred.filter(|name| cluster.member_named(name).is_none()).collect();
     (!unknown.is_empty() && cluster.members.len() > 1).then(|| {
-        format!(
-            "`preferred-holder` has no effect, because no director is called {}",
-            list(&Vec::from_iter(unknown))
+        let names = list(&Vec::from_iter(unknown));
+        FindingKind::Configuration.warning(
+            "preferred-holder",
+            format!("`preferred-holder` has no effect, because no director is called {names}"),
+            "use a name that `holdfast node list` shows",
         )
     })
 }

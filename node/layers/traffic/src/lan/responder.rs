@@ -3,6 +3,7 @@
 //! The thread has a real-time priority. It takes no lock and writes no log, so that a busy daemon or a stalled disk
 //! does not make the other directors take over.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
@@ -19,12 +20,13 @@ use holdfast_node_os::netlink::routes::DesiredRoutes;
 use holdfast_node_os::shm::{Command, GuardState, SharedPage};
 use holdfast_node_os::sys;
 use holdfast_schema::config::limits::INTERFACES;
+use holdfast_schema::prefix::Prefix;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{LinkAddr, recvfrom, setsockopt, sockopt};
 use socket2::{SockFilter, Socket};
 
 use super::fallback::{self, Copies};
-use super::frames::{self, ADVERTISEMENT, ICMP_V6, Message, SOLICITATION, TYPE_ARP};
+use super::frames::{self, ADVERTISEMENT, Form, ICMP_V6, Message, SOLICITATION, TYPE_ARP};
 use super::heartbeat::{self, Rejection};
 use super::machine::{Arrival, Machine, Output};
 use super::view::View;
@@ -33,6 +35,9 @@ use crate::forward::ForwarderCell;
 
 /// The real-time priority of the thread. It is lower than that of the control loop.
 const PRIORITY: i32 = 1;
+
+/// The least interval between two tests for an ARP proxy.
+const PROXY_CHECK_MS: u64 = 1_000;
 
 /// The maximum number of frames that are read from one socket between two steps.
 const BATCH: usize = 64;
@@ -131,6 +136,8 @@ struct Responder<'n> {
     last_hosts: [Option<IpAddr>; INTERFACES],
     link_checks: [usize; INTERFACES],
     first_step_ms: Option<u64>,
+    /// The earliest time of the next test for an ARP proxy.
+    proxy_check_ms: u64,
 }
 
 /// Runs until the daemon stops.
@@ -152,6 +159,7 @@ pub fn run(lan: &Lan, page: &'static SharedPage, forwarder: &ForwarderCell, sock
         last_hosts: [None; INTERFACES],
         link_checks: [0; INTERFACES],
         first_step_ms: None,
+        proxy_check_ms: 0,
     };
     let mut configured: Option<Arc<Settings>> = None;
     while !lan.node.has_begun(Shutdown::Stopping) {
@@ -301,6 +309,7 @@ impl Responder<'_> {
             }
             return;
         }
+        self.detect_proxy(interface, &message, now_ms);
         let host = message.sender.filter(|host| on_link(host) && !addresses.contains_key(host));
         self.last_hosts[index] = host.or(self.last_hosts[index]);
         let is_here = |target: &IpAddr| {
@@ -312,10 +321,32 @@ impl Responder<'_> {
         };
         // Every director resolves the client now, so that it loses no packet if it takes the address over.
         if let Some((host, forwarder)) = host.zip(self.forwarder.get()) {
-            let _ = forwarder.tables().next_hops(&host.into());
+            let _ = forwarder.tables().routes().next_hops(&host.into());
         }
         if self.machine.holds(target) {
             self.requests.push((message, now_ms + if host.is_some() { RESOLUTION_MS } else { 0 }));
+        }
+    }
+
+    /// Follows a conflict with a request for the subnet's own address, which only an ARP proxy answers.
+    fn detect_proxy(&mut self, interface: &Interface, message: &Message, now_ms: u64) {
+        let Some(sender) = message.sender else { return };
+        let has_unused_address =
+            |subnet: &Prefix| subnet.address().is_ipv4() && subnet.length() < 31;
+        let Some((own, subnet)) =
+            interface.addresses.iter().find(|(_, net)| has_unused_address(net))
+        else {
+            return;
+        };
+        if sender == subnet.address() && message.target.is_none() {
+            self.machine.on_proxy(message.mac);
+        } else if self.machine.is_in_conflict(sender) && now_ms >= self.proxy_check_ms {
+            self.proxy_check_ms = now_ms + PROXY_CHECK_MS;
+            self.send(
+                interface,
+                &frames::request(interface.mac(), Some(*own), subnet.address()),
+                None,
+            );
         }
     }
 
@@ -329,7 +360,7 @@ impl Responder<'_> {
         };
         if may_wait
             && let Some((host, forwarder)) = request.sender.zip(self.forwarder.get())
-            && forwarder.tables().neighbour(&host.into()).is_none()
+            && forwarder.tables().routes().neighbour(&host.into()).is_none()
         {
             return false;
         }
@@ -340,6 +371,11 @@ impl Responder<'_> {
 
     fn publish(&self, view: View) {
         let old = self.lan.view();
+        if view.alive != old.alive {
+            let lost = &self.lan.node.summaries.lost_on_lan;
+            let known = BTreeSet::from_iter(lost.load().iter().chain(&old.alive).copied());
+            lost.store(Arc::new(known.difference(&view.alive).copied().collect()));
+        }
         if view.moves_sessions_since(&old) {
             self.lan.node.record_change();
         }
@@ -361,8 +397,16 @@ impl Responder<'_> {
             }
             Output::Announce(address, form) => {
                 let Some(interface) = settings.interface_of(address) else { return };
-                let is_router = is_lip(settings, address);
-                let frame = frames::announcement(interface.mac(), address, form, is_router);
+                // The gateways come first among the neighbours.
+                let is_near = |host: &&IpAddr| {
+                    host.is_ipv4() == address.is_ipv4() && interface.source_for(**host).is_some()
+                };
+                let gateway = settings.neighbours.iter().flatten().find(is_near);
+                let (own, is_router) = (interface.mac(), is_lip(settings, address));
+                let frame = match gateway.filter(|_| form == Form::Question) {
+                    Some(gateway) => frames::request(own, Some(address), *gateway),
+                    None => frames::announcement(own, address, form, is_router),
+                };
                 self.send(interface, &frame, Some(Event::Announced));
             }
             Output::Probe(address) => {

@@ -34,6 +34,9 @@ const REFRESH_MS: u64 = 2_000;
 /// A longer `guard-timeout` shows that the machines pause, and extends the timeouts of the heartbeats by the difference.
 const USUAL_GUARD_TIMEOUT_MS: u32 = 200;
 
+/// The time that is added to the timeouts while a director may run release 0.6.0, whose heartbeats are 100 ms apart.
+const SLOW_HEARTBEATS_MS: u64 = 250;
+
 /// The maximum number of backends that link checks use.
 const MAX_NEIGHBOURS: usize = 64;
 
@@ -74,11 +77,11 @@ fn settings(
         macs: interfaces.iter().map(Interface::mac).filter(|mac| distinct.insert(*mac)).collect(),
         others: cluster.members.keys().copied().filter(|id| *id != me).collect(),
         peer_address: Some(spec.peer_address),
-        slack_ms: spec.guard_timeout_ms.saturating_sub(USUAL_GUARD_TIMEOUT_MS).into(),
+        slack_ms: u64::from(spec.guard_timeout_ms.saturating_sub(USUAL_GUARD_TIMEOUT_MS))
+            + if cluster.format < Format::TWELFTH { SLOW_HEARTBEATS_MS } else { 0 },
         linked,
         has_quorum,
         is_unconfirmed: !is_confirmed,
-        detects_isolation: cluster.format >= Format::ELEVENTH,
         addresses,
         own_lips: cluster.lips_of(me).collect(),
         carrier: network
@@ -118,9 +121,10 @@ fn read_interfaces(
     let (all, mut interfaces) = (Vec::from_iter(getifaddrs().into_iter().flatten()), Vec::new());
     for (index, (name, link)) in network.links.iter().enumerate() {
         let found = Interface::find(name, &all).ok();
-        match index < spec.required_interfaces() {
-            true => interfaces.push(found.or_else(|| old?.interfaces.get(index).cloned())?),
-            false => interfaces.extend(found.filter(|_| link.up && link.carrier)),
+        if index < spec.required_interfaces() {
+            interfaces.push(found.or_else(|| old?.interfaces.get(index).cloned())?)
+        } else {
+            interfaces.extend(found.filter(|_| link.up && link.carrier))
         }
     }
     Some(interfaces)
@@ -192,17 +196,19 @@ fn log_changes(lan: &Lan, old: &View, new: &View, me: DirectorId) {
         _ => {}
     }
     for director in old.alive.symmetric_difference(&new.alive) {
-        match new.alive.contains(director) {
-            true => tracing::info!(%director, "exchanging heartbeats on the LAN"),
-            false => tracing::warn!(%director, "no heartbeats on the LAN any more"),
+        if new.alive.contains(director) {
+            tracing::info!(%director, "exchanging heartbeats on the LAN")
+        } else {
+            tracing::warn!(%director, "no heartbeats on the LAN any more")
         }
     }
     let [before, held] = [old, new].map(|view| view.held_by(me).collect::<BTreeSet<_>>());
     for address in before.symmetric_difference(&held) {
         lan.address_changes.fetch_add(1, Ordering::Relaxed);
-        match held.contains(address) {
-            true => tracing::info!(%address, "took the address"),
-            false => tracing::info!(%address, "released the address"),
+        if held.contains(address) {
+            tracing::info!(%address, "took the address")
+        } else {
+            tracing::info!(%address, "released the address")
         }
     }
     for (address, view) in &new.addresses {

@@ -109,14 +109,16 @@ impl ShareExchange {
             || listeners.len() + backends.len() == 0
             || now_ms >= *self.first_turn_ms.get_or_insert(now_ms) + COPY_MS
             || others.all(|m| self.peers.get(&m.id).is_some_and(|peer| peer.share.is_complete()));
-        let stored = table.stored_shards();
+        let stored = table.shards().stored();
         let lacking = || (0..cluster.shard_count).map(ShardId).filter(|s| !stored.contains(*s));
         if cluster.is_placed() || now_ms < self.until_ms && lacking().next().is_some() {
             self.until_ms = now_ms + SILENT_MS;
         }
         if now_ms >= self.until_ms {
             self.recount(table, ShareRule::default());
-            std::mem::take(&mut self.peers).values_mut().for_each(|p| p.share.clear(table.load()));
+            for p in std::mem::take(&mut self.peers).values_mut() {
+                p.share.clear(table.load());
+            }
             self.sent = None;
             return None;
         }
@@ -142,11 +144,14 @@ impl ShareExchange {
             self.repeats_left = self.clients.ranges();
         }
         let is_first = |shard: &ShardId| {
-            let stores = |id: &&DirectorId| match **id == me {
-                true => stored.contains(*shard),
-                false => self.peers.get(id).map_or(cluster.is_placed_on(*shard, **id), |peer| {
-                    !peer.lacking.contains(*shard)
-                }),
+            let stores = |id: &&DirectorId| {
+                if **id == me {
+                    stored.contains(*shard)
+                } else {
+                    self.peers.get(id).map_or(cluster.is_placed_on(*shard, **id), |peer| {
+                        !peer.lacking.contains(*shard)
+                    })
+                }
             };
             // Try the shard's assigned replicas first. Any other director that stores the shard is about to drop it.
             let replicas = cluster.replicas(*shard).unwrap_or_default().iter().chain(&owners);
@@ -165,7 +170,7 @@ impl ShareExchange {
             (self.rule, self.passes_left) = (rule, RECOUNT_PASSES + u8::from(self.next_slot > 0));
         }
         if self.passes_left > 0 {
-            let next = table.recount(self.next_slot, RECOUNT_BUDGET);
+            let next = table.counters().recount(self.next_slot, RECOUNT_BUDGET);
             self.passes_left -= u8::from(next.is_none());
             self.next_slot = next.unwrap_or(0);
         }

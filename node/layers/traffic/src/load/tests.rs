@@ -52,7 +52,7 @@ impl Lab {
     fn start(&mut self, id: u32) {
         let table = SessionTable::seeded(64, 64, DirectorId(id), 1, 1);
         table.set_cluster(&self.cluster.bucket_key, &self.cluster.shards);
-        table.set_stored_shards(ShardSet::NONE);
+        table.shards().set_stored(ShardSet::NONE);
         self.directors.push(Director {
             table,
             exchange: ShareExchange::default(),
@@ -70,7 +70,7 @@ impl Lab {
                 table.created(&self.session(n));
             }
         }
-        table.set_stored_shards(stored);
+        table.shards().set_stored(stored);
         self.directors[index].caught_up = true;
     }
 
@@ -152,7 +152,9 @@ fn adopted_session_leaves_the_share_of_its_replica() {
     lab.cluster.members.remove(&DirectorId(1));
     lab.run(3);
     let adopted = SessionRecord { owner: DirectorId(6), generation: 1, ..lab.session(0) };
-    [0, 1, 4].iter().for_each(|index| lab.directors[*index].table.created(&adopted));
+    for index in [0, 1, 4].iter() {
+        lab.directors[*index].table.created(&adopted);
+    }
     lab.run(1);
     assert_eq!(lab.directors[4].table.load().backend_share(lab.backend), Some(5));
 }

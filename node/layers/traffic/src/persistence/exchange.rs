@@ -200,7 +200,7 @@ pub fn prolong_open(
 ) -> Vec<Binding> {
     let mut prolonged = Vec::new();
     let persists = |id, _| tables.listener_by_id(id).is_some_and(|l| l.affinity.is_some());
-    sessions.for_each_of(now_ms, persists, |record| {
+    sessions.inspection().for_each_of(now_ms, persists, |record| {
         let listener = tables
             .listener_by_id(record.listener)
             .filter(|_| record.flags.established() && !record.flags.closing());

@@ -158,8 +158,8 @@ impl Ledger {
         {
             ports.set_grant(protocol, grant(pool.wanted() & recorded));
         }
-        table.set_class_ports(ports.grant(Protocol::Tcp).class_ports());
-        table.set_known_ports(self.pools.map(|pool| !pool.unknown));
+        table.room().set_class_ports(ports.grant(Protocol::Tcp).class_ports());
+        table.restart().set_known_ports(self.pools.map(|pool| !pool.unknown));
         let reviews_ms = self.pools.iter().filter_map(|pool| Some(pool.review_ms? - now_ms));
         reviews_ms.fold(if confined { period_ms - up_ms } else { period_ms }, u64::min)
     }
@@ -168,7 +168,7 @@ impl Ledger {
 /// Returns the port blocks that sessions use on this director's LIPs, or on LIPs without an owner.
 fn occupied(inputs: &Inputs<'_>, me: DirectorId, protocol: Protocol) -> PortBlocks {
     let mut blocks = 0;
-    inputs.table.for_each(inputs.now_ms, |session, _| {
+    inputs.table.inspection().for_each(inputs.now_ms, |session, _| {
         let reply = &session.reply;
         if reply.protocol == protocol
             && let Some(lip) = inputs.cluster.lips.get(&reply.dst.to_ip())

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use holdfast_director::core::tuning::LIFETIME_NS;
 use holdfast_director::core::{Audience, ClaimResult, MissQuery};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::format::Format;
 use holdfast_schema::witness::WitnessTable;
 
 use super::live;
@@ -18,9 +17,8 @@ use crate::syn_cookies::claims::{Vote, has_majority};
 pub(super) struct Tally(BTreeMap<DirectorId, (u64, Option<Vote>)>);
 
 impl Tally {
-    /// Records a vote. Before format 10, an arbiter mistakes a repeated request for a rival claim. A later vote
-    /// therefore never replaces `First` or `FirstSinceStart`, and `Contested` is ignored once the request has been
-    /// repeated.
+    /// Records a vote. A later vote never replaces `First` or `FirstSinceStart`, and `Contested` is ignored once the
+    /// request has been repeated.
     pub(super) fn record(&mut self, from: DirectorId, vote: Vote) {
         let repeated_ns = self.0.values().map(|(sent_ns, _)| sent_ns + LIFETIME_NS).min();
         if let Some((sent_ns, recorded)) = self.0.get_mut(&from)
@@ -90,28 +88,17 @@ impl Tally {
             // may have voted for the rival before failing, so the rival may already have won.
             () if first < votes.len() && now_ns >= self.0.get(&me)?.0 + LIFETIME_NS / 2 => false,
             () if votes.len() < arbiters.len() => return None,
-            () if 2 * informed < regular.len() && cluster.format >= Format::TENTH => {
+            () if 2 * informed < regular.len() => {
                 return Some(ClaimResult::Undecided);
             }
             // Refuse the claim if any arbiter has seen a rival claim. If the rival lacks a majority too, both claims
             // are withdrawn, and the client's next segment claims the cookie again.
-            () if cluster.format >= Format::TENTH => first == votes.len(),
-            // If a rival has claimed the cookie too, decide nothing while one of the usual arbiters (voting directors)
-            // is declared down. That arbiter may still be running, and its vote may have given the rival claim a
-            // majority.
-            () if first < votes.len() && arbiters != regular => {
-                return Some(ClaimResult::Undecided);
-            }
-            // Older releases cannot withdraw a claim, so the highest-ranking arbiter decides a tie.
-            () => 2 * first + usize::from(votes.first()?.is_first()) > votes.len(),
+            () => first == votes.len(),
         };
-        match is_granted {
-            // Grant the claim only while in contact with a majority. Otherwise the majority may have declared this
-            // director down, and may be using other arbiters.
-            true => {
-                has_majority(cluster, me, |id| peers.is_silent(id)).then_some(ClaimResult::Granted)
-            }
-            false => Some(ClaimResult::Refused),
+        if is_granted {
+            has_majority(cluster, me, |id| peers.is_silent(id)).then_some(ClaimResult::Granted)
+        } else {
+            Some(ClaimResult::Refused)
         }
     }
 }

@@ -3,7 +3,6 @@
 use holdfast_director::core::tuning::{PATIENCE_NS, PLACEMENT_NS};
 use holdfast_director::core::{Audience, MissAnswer, MissQuery, Proof, Row, Silence};
 use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState};
-use holdfast_schema::format::Format;
 use holdfast_schema::session::{Incarnation, SessionRecord};
 use holdfast_schema::witness::WITNESSES;
 use holdfast_state_store::codec::wire;
@@ -106,7 +105,6 @@ impl Lookup {
     pub(super) fn wanted(&self) -> Option<&SessionRecord> {
         let MissQuery { known, ack, .. } = self.query;
         self.best.as_deref().filter(|record| match (self.row.proof, known) {
-            (Proof::AllRecords, _) => false,
             (Proof::SynAck | Proof::NoSynAck, _) if !record.flags.awaits_backend() => true,
             (_, Some(known)) => record.incarnation > known,
             _ => ack.is_none() || record.flags.established() || awaited_ack(record) == ack,
@@ -125,9 +123,8 @@ impl Lookup {
 
     /// The least time to wait for a recipient with current heartbeats. A new session soon proceeds without one reply,
     /// because a rival session has a second copy, and the commit detects a split SYN.
-    pub(super) fn least_patience_ns(&self, cluster: &ClusterState, peers: &Peers) -> u64 {
-        let is_brief = cluster.format >= Format::ELEVENTH
-            && self.query.kind.is_placement()
+    pub(super) fn least_patience_ns(&self, peers: &Peers) -> u64 {
+        let is_brief = self.query.kind.is_placement()
             && self.pending().filter(|id| !peers.is_silent(*id)).count() == 1
             && !self.lacks_replica();
         if is_brief { PLACEMENT_NS } else { PATIENCE_NS }
@@ -136,8 +133,7 @@ impl Lookup {
     /// Whether a failed owner may have committed the session to a witness that this round has not queried.
     pub(super) fn may_miss_witness(&self, cluster: &ClusterState, peers: &Peers) -> bool {
         let was_queried = |id| self.states.iter().any(|(to, _)| *to == id);
-        cluster.format >= Format::ELEVENTH
-            && self.wanted().is_none()
+        self.wanted().is_none()
             && !self.query.is_bulk
             && cluster.members.values().any(|member| member.down || peers.is_silent(member.id))
             && live(cluster).any(|id| !was_queried(id) && !peers.is_silent(id))
@@ -149,13 +145,12 @@ impl Lookup {
             .wanted()
             .filter(|_| !self.lacks_replica())
             .map(|best| State::Found(best.incarnation));
-        let has_fallback = self.query.has_record() && self.row.proof != Proof::AllRecords;
         match self.states.iter().filter(|(_, state)| Some(*state) == found).count() {
             2.. => 0,
             1 => timeout_ns,
             0 if is_silent => timeout_ns,
             // Wait one timeout for the first request, and two more for the repeated request.
-            0 if has_fallback => 3 * timeout_ns,
+            0 if self.query.has_record() => 3 * timeout_ns,
             0 => least_ns.max(3 * timeout_ns),
         }
     }
@@ -213,13 +208,11 @@ impl Lookup {
             Some(_) if proof == Proof::NoSynAck && self.wanted().is_none() && has_all_answers() => {
                 MissAnswer::Denied { id }
             }
-            Some(best) if is_complete || proof != Proof::AllRecords => {
-                MissAnswer::Found { id, record: (**best).clone() }
-            }
+            Some(best) => MissAnswer::Found { id, record: (**best).clone() },
             None if is_denied => MissAnswer::Denied { id },
             None if is_unreachable() => MissAnswer::Unreachable { id },
             None if is_complete || is_fetch && !self.lacks_replica() => MissAnswer::Unknown { id },
-            _ => MissAnswer::Unanswered { id },
+            None => MissAnswer::Unanswered { id },
         }
     }
 }

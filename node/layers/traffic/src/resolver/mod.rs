@@ -20,7 +20,6 @@ use holdfast_director::core::tuning::{
 use holdfast_director::core::{ClaimResult, MissAnswer, MissQuery, Proof, Resolution};
 use holdfast_director::director::WorkerId;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::format::Format;
 use holdfast_state_store::PeerStatus;
 use holdfast_state_store::codec::wire;
 use holdfast_state_store::witness::{Answer, Recipients};
@@ -60,8 +59,7 @@ pub enum Request {
     Lookups(Vec<wire::Lookup>),
     /// A lookup that is sent on a separate stream. A director never sends this request to itself.
     Lookup(wire::Lookup),
-    /// Claims on SYN cookies. A director must claim a cookie before it opens the cookie's session. Before format 10, a
-    /// request carries only one claim.
+    /// Claims on SYN cookies. A director must claim a cookie before it opens the cookie's session.
     Cookies(Vec<CookieClaim>),
     /// Withdraws an unsuccessful claim on a SYN cookie, so that the cookie can be claimed again. Holds the claim's ID
     /// and the cookie's fingerprint. There is no reply.
@@ -245,12 +243,11 @@ impl Resolver {
         if self.batch_due_ns.take_if(|due_ns| *due_ns <= now_ns).is_some() {
             self.send_batch(now_ns, view);
         }
-        let size = if view.cluster().format >= Format::TENTH { MAX_BATCH } else { 1 };
         for (to, queue) in &mut self.claims {
             let claims = queue.take(now_ns).unwrap_or_default();
             self.actions
                 .requests
-                .extend(claims.chunks(size).map(|part| (*to, Request::Cookies(part.into()))));
+                .extend(claims.chunks(MAX_BATCH).map(|part| (*to, Request::Cookies(part.into()))));
         }
         std::mem::take(&mut self.actions)
     }
@@ -293,14 +290,8 @@ impl Resolver {
         }
         for (to, lookups) in batches {
             let requests = &mut self.actions.requests;
-            match to == self.me || cluster.format >= Format::NINTH {
-                true => requests.extend(
-                    lookups.chunks(MAX_BATCH).map(|part| (to, Request::Lookups(part.into()))),
-                ),
-                false => {
-                    requests.extend(lookups.into_iter().map(|lookup| (to, Request::Lookup(lookup))))
-                }
-            }
+            requests
+                .extend(lookups.chunks(MAX_BATCH).map(|part| (to, Request::Lookups(part.into()))));
         }
     }
 
@@ -338,7 +329,7 @@ impl Resolver {
         let (miss, age_ns) = (&query.miss, now_ns.saturating_sub(query.sent_ns));
         let (result, patience_ns) = match &mut query.task {
             Task::Lookup(lookup) => {
-                let least_ns = lookup.least_patience_ns(cluster, peers);
+                let least_ns = lookup.least_patience_ns(peers);
                 let patience_ns = |to| {
                     lookup.patience_ns(peers.timeout_ns(now_ns, to), peers.is_silent(to), least_ns)
                 };
@@ -381,10 +372,7 @@ impl Resolver {
                 let has_failed = result.map_or(age_ns >= CLAIM_NS, |r| r != ClaimResult::Granted);
                 // Withdraw a failed claim, so that the cookie can be claimed again. Never withdraw a claim with
                 // `Purpose::Commit`, because another director may be committing the same session.
-                if has_failed
-                    && cluster.format >= Format::TENTH
-                    && !matches!(purpose, Purpose::Commit(_))
-                {
+                if has_failed && !matches!(purpose, Purpose::Commit(_)) {
                     for to in tally.holders() {
                         claims.entry(to).or_default().cancel(id);
                         actions.requests.push((to, Request::Withdrawal(id, cookie)));

@@ -2,7 +2,7 @@
 
 use ClaimResult::{Granted, Refused, Undecided};
 use Vote::{Contested, First, FirstSinceStart, Spent};
-use holdfast_director::core::MissKind::{self, DnatReply, Expiry, Fragment, Reset, Syn, Tcp, Udp};
+use holdfast_director::core::MissKind::{self, DnatReply, Fragment, Reset, Syn, Tcp, Udp};
 use holdfast_director::syn_cookie::Cookie;
 use holdfast_node_fixture as fixture;
 use holdfast_schema::cluster::{BackendId, ListenerId, MemberState};
@@ -82,7 +82,11 @@ fn site<const N: usize>(replies: [(u64, Reply); N]) -> Site {
     let members = (1..=N as u32).map(|id| (DirectorId(id), fixture::member(id, false))).collect();
     let (witnesses, leader) = ([1, 2, 3].map(DirectorId).into(), Some(DirectorId(2)));
     Site {
-        cluster: ClusterState { members, format: Format::NEWEST, ..fixture::cluster() },
+        cluster: ClusterState {
+            members,
+            format: holdfast_schema::format::Format::NEWEST,
+            ..fixture::cluster()
+        },
         holders: Recipients { witnesses, leader, settled: true, ..Recipients::default() },
         replies: replies.into(),
         path_ms: 0,
@@ -305,14 +309,6 @@ fn reset_needs_the_answer_of_every_director() {
 }
 
 #[test]
-fn expiry_needs_every_answer_or_a_confirmed_failure() {
-    let with_delay = |ms| site([0, 0, 0, ms].map(|ms| (ms, has(session(1)))));
-    assert_eq!(with_delay(90).run(revalidation(Expiry)), [(90, found(session(1)))]);
-    assert_eq!(with_delay(NEVER).run(revalidation(Expiry)), [(250, UNANSWERED)]);
-    assert_eq!(with_delay(NEVER).with_down(4).run(revalidation(Expiry)), [(0, found(session(1)))]);
-}
-
-#[test]
 fn fetch_waits_for_a_replica() {
     let fetch = |replies| {
         let mut site = site(replies);
@@ -365,8 +361,6 @@ fn lookups_share_messages() {
             .concat(),
     );
     assert_eq!(site.batches(), [(0, 256), (0, 44), (25, 2), (33, 2)]);
-    site.cluster.format = Format::FIRST;
-    assert_eq!((site.run(query(Tcp)), site.batches()), (vec![(0, DENIED)], vec![]));
 }
 
 #[test]
@@ -415,9 +409,7 @@ fn restarted_arbiter_does_not_complete_a_majority() {
 #[test]
 fn exactly_one_of_two_simultaneous_claims_is_granted() {
     let query = query(MissKind::Cookie(Cookie::new(7)));
-    let mut older_pair = arbiters([(0, First); 2]);
-    older_pair.cluster.format = Format::NINTH;
-    for site in [older_pair, arbiters([(0, First); 3]), arbiters([(0, First); 5])] {
+    for site in [arbiters([(0, First); 3]), arbiters([(0, First); 5])] {
         // Bit `n` of `order` selects the claim that reaches director `n + 1` first. The two lowest bits are fixed,
         // because each claimant receives its own claim first.
         for order in (0b10..32).step_by(4) {
@@ -430,7 +422,9 @@ fn exactly_one_of_two_simultaneous_claims_is_granted() {
                     let vote = |id: DirectorId| {
                         if order >> (id.0 - 1) & 1 == claim { First } else { Contested }
                     };
-                    asked.into_iter().for_each(|id| tally.record(id, vote(id)));
+                    for id in asked {
+                        tally.record(id, vote(id));
+                    }
                     result
                 })
             });
@@ -458,14 +452,12 @@ fn failed_claim_is_withdrawn_wherever_it_may_be_entered() {
 
 #[test]
 fn claims_wait_briefly_for_the_previous_vote() {
-    for (format, vote_ms, batches) in [
-        (Format::TENTH, 1, vec![(0, 1), (2, 1), (4, 1)]),
-        (Format::TENTH, 10, vec![(0, 1), (10, 2)]),
-        (Format::TENTH, 100, vec![(0, 1), (25, 2)]),
-        (Format::NINTH, 10, vec![(0, 1), (10, 1), (10, 1)]),
+    for (vote_ms, batches) in [
+        (1, vec![(0, 1), (2, 1), (4, 1)]),
+        (10, vec![(0, 1), (10, 2)]),
+        (100, vec![(0, 1), (25, 2)]),
     ] {
         let mut site = site([0, vote_ms, NEVER].map(|ms| (ms, Reply::Cookie(Vote::First))));
-        site.cluster.format = format;
         let claims = [0, 2, 4].map(|ms| (ms, query(MissKind::Cookie(Cookie::new(ms as u32)))));
         let results = site.run_all(&claims).into_iter().map(|(_, result)| result);
         assert!(results.eq(vec![Resolution::Claim(0, ClaimResult::Granted); 3]));
@@ -474,7 +466,7 @@ fn claims_wait_briefly_for_the_previous_vote() {
 }
 
 #[test]
-fn only_three_current_directors_reserve_and_commit() {
+fn only_three_directors_reserve_and_commit() {
     let (cookie, Incarnation { creator, counter, .. }) = (Cookie::new(7), session(1).incarnation);
     let purposes = |mut site: Site| {
         [MissKind::Cookie, MissKind::AbandonedCookie, MissKind::Commit].map(|kind| {
@@ -490,11 +482,7 @@ fn only_three_current_directors_reserve_and_commit() {
         purposes(arbiters([own; 3])),
         [Purpose::Reserve, Purpose::TakeOver, commit].map(Some)
     );
-    let mut older = arbiters([own; 3]);
-    older.cluster.format = Format::NINTH;
-    for site in [older, arbiters([own; 2])] {
-        assert_eq!(purposes(site), [Some(Purpose::Spend), Some(Purpose::Spend), None]);
-    }
+    assert_eq!(purposes(arbiters([own; 2])), [Some(Purpose::Spend), Some(Purpose::Spend), None]);
     assert_eq!(
         arbiters([own, (9, Vote::Reserved), (NEVER, First)]).claim(),
         (9, ClaimResult::Reserved)
@@ -527,15 +515,16 @@ fn challenge_is_denied_only_if_every_member_lacks_the_answer() {
 }
 
 #[test]
-fn owner_is_queried_while_both_witnesses_are_silent() {
+fn owner_is_queried_at_once_while_both_witnesses_are_silent() {
     let owner = Reply::Lookup(Answer::Found(Box::new(session(1))));
     let mut site = site([(0, UNSURE), (NEVER, ABSENT), (NEVER, ABSENT), (1, owner)]);
-    site.cluster.format = Format::TENTH;
-    let found = MissAnswer::Found { id: 0, record: session(1) }.into();
-    for (silent, expected) in [(vec![2], UNANSWERED), (vec![2, 3], found)] {
+    let [one_silent_ms, both_silent_ms] = [vec![2], vec![2, 3]].map(|silent| {
         site.silent = silent;
-        assert_eq!(site.run(query(Tcp))[0].1, expected);
-    }
+        let (ms, result) = site.run(query(Tcp)).remove(0);
+        assert_eq!(result, MissAnswer::Found { id: 0, record: session(1) }.into());
+        ms
+    });
+    assert!(both_silent_ms < one_silent_ms, "{both_silent_ms} ms and {one_silent_ms} ms");
 }
 
 #[test]
@@ -548,8 +537,6 @@ fn futile_lookup_reaches_all_directors_during_a_failure() {
     {
         assert_eq!(site.run(query(Udp)), [(ms, found(session(1)))]);
         assert_eq!(site.run(MissQuery { is_bulk: true, ..query(Udp) }), [(0, DENIED)]);
-        site.cluster.format = Format::TENTH;
-        assert_eq!(site.run(query(Udp)), [(0, DENIED)]);
     }
     let mut empty = with_fourth(ABSENT).with_down(5);
     assert_eq!(empty.run(query(Udp)), [(1, DENIED)]);
@@ -559,11 +546,8 @@ fn futile_lookup_reaches_all_directors_during_a_failure() {
 #[test]
 fn one_frozen_director_delays_a_syn_briefly() {
     for kind in [Syn(1), MissKind::ReplyKey(BackendId(1))] {
-        for (format, third_ms, ms) in
-            [(Format::ELEVENTH, 0, 30), (Format::ELEVENTH, NEVER, 250), (Format::TENTH, 0, 250)]
-        {
+        for (third_ms, ms) in [(0, 30), (NEVER, 250)] {
             let mut site = site([(0, ABSENT), (NEVER, ABSENT), (third_ms, ABSENT)]);
-            site.cluster.format = format;
             assert_eq!(site.run(query(kind)), [(ms, UNANSWERED)]);
         }
     }
@@ -597,10 +581,4 @@ fn session_is_unreachable_only_in_a_lasting_failure() {
         Site { silent: vec![2], silent_ms: 31_000, ..slow }.run(query(Reset)),
         [(250, UNANSWERED)]
     );
-}
-
-#[test]
-fn expiry_needs_the_answer_of_an_absent_peer() {
-    let own = has(SessionRecord { created_age_ms: 59_000, ..session(1) });
-    assert_eq!(survivor(60_000, own).run(revalidation(Expiry)), [(0, UNANSWERED)]);
 }

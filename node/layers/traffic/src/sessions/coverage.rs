@@ -3,7 +3,6 @@
 use holdfast_director::session::SessionTable;
 use holdfast_schema::bucket::ShardId;
 use holdfast_schema::cluster::ClusterState;
-use holdfast_schema::format::Format;
 
 /// Runs a scan of the table, and returns the shards whose sessions the scan may have missed.
 pub fn lacking_during(
@@ -11,13 +10,13 @@ pub fn lacking_during(
     table: Option<&SessionTable>,
     scan: impl FnOnce(&SessionTable),
 ) -> Vec<ShardId> {
-    let stored = || table.map(SessionTable::stored_shards).unwrap_or_default();
+    let stored = || table.map(|table| table.shards().stored()).unwrap_or_default();
     let before = stored();
     if let Some(table) = table {
         scan(table);
     }
     let after = stored();
-    let count = cluster.filter(|c| c.format >= Format::NINTH).map_or(0, |c| c.shard_count);
+    let count = cluster.map_or(0, |c| c.shard_count);
     (0..count).map(ShardId).filter(|s| !before.contains(*s) || !after.contains(*s)).collect()
 }
 
@@ -50,9 +49,9 @@ mod tests {
     #[test]
     fn shard_that_moves_during_a_scan_is_lacking() {
         let (cluster, table) = (placed(), SessionTable::seeded(8, 8, DirectorId(1), 1, 1));
-        table.set_stored_shards(ShardSet::ALL.without(ShardId(0)));
+        table.shards().set_stored(ShardSet::ALL.without(ShardId(0)));
         let scan =
-            |table: &SessionTable| table.set_stored_shards(ShardSet::ALL.without(ShardId(1)));
+            |table: &SessionTable| table.shards().set_stored(ShardSet::ALL.without(ShardId(1)));
         assert_eq!(lacking_during(Some(&cluster), Some(&table), scan), [0, 1].map(ShardId));
         assert_eq!(lacking_during(Some(&cluster), None, scan).len(), 2);
     }

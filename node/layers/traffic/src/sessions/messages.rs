@@ -14,11 +14,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Request {
-    /// Queries whether the director has replicated all its sessions for a planned change. Sent only before format 11.
-    Flush {
-        /// The ID of the planned change.
-        planned: u64,
-    },
     /// Lists the matching sessions that the director holds.
     Sessions(SessionQuery),
     /// Counts the matching sessions that the director holds.
@@ -31,13 +26,6 @@ pub enum Request {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Response {
-    /// The director's progress in replicating its sessions for a planned change.
-    Flush {
-        /// Whether the responding director has replicated all sessions that it had when the planned change began.
-        flushed: bool,
-        /// The number of sessions that are currently unreplicated.
-        unreplicated: u64,
-    },
     /// The sessions.
     Sessions(HeldSessions),
     /// The session counts.
@@ -97,7 +85,7 @@ pub struct HeldSessions {
 pub struct HeldCount {
     /// Session counts by owner, then by state.
     pub by_owner: OwnerCounts,
-    /// The counts by owner, separately for each shard. `None` before format 9.
+    /// The counts by owner, separately for each shard. `None` if the director has no cluster state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by_shard: Option<BTreeMap<ShardId, OwnerCounts>>,
     /// The shards that the director does not store.

@@ -99,7 +99,9 @@ impl Misses {
         if let Err(Event::Queries(queries)) =
             self.events.try_send(event).map_err(|error| error.into_inner())
         {
-            queries.iter().for_each(|(worker, query)| self.refuse(*worker, query));
+            for (worker, query) in queries.iter() {
+                self.refuse(*worker, query);
+            }
         }
     }
 
@@ -133,9 +135,9 @@ impl Misses {
                             refused.for_each(|(worker, query)| self.refuse(*worker, query));
                         }
                         Event::Answers(from, batch) => {
-                            batch.into_iter().for_each(|(id, answer)| {
-                                resolver.receive(now_ns, from, id, Reply::Lookup(answer))
-                            });
+                            for (id, answer) in batch {
+                                resolver.receive(now_ns, from, id, Reply::Lookup(answer));
+                            }
                         }
                         Event::Reply(from, id, reply) => resolver.receive(now_ns, from, id, reply),
                         Event::Stop => return Some(()),

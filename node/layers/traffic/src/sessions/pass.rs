@@ -10,10 +10,9 @@ use holdfast_director::tables::ForwardingTables;
 use holdfast_node_cluster::absence;
 use holdfast_schema::bucket::{ShardId, ShardSet};
 use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState, PlannedKind};
+use holdfast_schema::format::Format;
 use holdfast_schema::session::SessionChange;
 use holdfast_state_store::PeerStatus;
-
-use super::older_releases;
 
 /// The minimum number of slots that one step covers during a flush. This minimum speeds up each pass, so
 /// that new sessions do not have to wait for the rest of a slow pass before they are replicated.
@@ -34,10 +33,7 @@ const RESYNC_INTERVAL_MS: u64 = 10_000;
 
 /// Whether the planned changes require director `me` to *flush*, that is, to replicate all its sessions at once.
 pub fn must_flush(cluster: &ClusterState, me: DirectorId) -> bool {
-    cluster.planned.iter().any(|change| {
-        change.director == me && change.kind == PlannedKind::Drain
-            || older_releases::all_flush(cluster)
-    })
+    cluster.planned.iter().any(|change| change.director == me && change.kind == PlannedKind::Drain)
 }
 
 /// The inputs of one step.
@@ -113,7 +109,7 @@ impl Pass {
     ) -> StepActions {
         let StepInputs { now_ms, cluster, is_change_under_way, .. } = *inputs;
         let flush = inputs.is_stopping || is_change_under_way && must_flush(cluster, table.me());
-        table.set_shards_with_quorum(inputs.quorum);
+        table.shards().set_with_quorum(inputs.quorum);
         let full = self.pending.propose(now_ms, &mut propose);
         // While all shards have leaders, the cluster declares a silent member down, from the views of all members.
         let has_leaders =
@@ -128,11 +124,14 @@ impl Pass {
             full,
             departed,
             led_shards: inputs.leads,
+            is_any_down: cluster.members.values().any(|member| member.down),
+            probes_both_ends: cluster.format < Format::TWELFTH,
         };
         let usual = Sweeper::budget(table, inputs.interval_ms);
         // Cover more slots per step during a flush, but not during a flood. A flood fills the table with half-open
         // sessions, and visiting them all in every step would take too much CPU time.
-        let budget = if flush && !table.is_flooded() { usual.max(FLUSH_BUDGET) } else { usual };
+        let budget =
+            if flush && !table.half_open().is_flooded() { usual.max(FLUSH_BUDGET) } else { usual };
         // The budget is the number of slots to cover. Subtract the pending changes from it, so that pending and new
         // changes together stay near one step's budget. `MIN_BUDGET` ensures that the sweep still makes progress.
         let budget = budget.saturating_sub(self.pending.count()).max(MIN_BUDGET);
@@ -142,7 +141,7 @@ impl Pass {
         self.behind = self.pending.propose(now_ms, &mut propose) != ShardSet::NONE;
         let resync = progress.pass_complete
             && now_ms >= self.last_resync_ms + RESYNC_INTERVAL_MS
-            && (self.sweeper.take_resync() || table.needs_resync());
+            && (self.sweeper.take_resync() || table.remote().needs_resync());
         if resync {
             self.last_resync_ms = now_ms;
         }
@@ -234,7 +233,6 @@ mod tests {
     use holdfast_node_fixture::member;
     use holdfast_schema::cluster::PlannedChange;
     use holdfast_schema::flow::{FlowKey, Protocol};
-    use holdfast_schema::format::Format;
     use holdfast_schema::session::Incarnation;
 
     use super::*;
@@ -253,15 +251,14 @@ mod tests {
     }
 
     #[test]
-    fn only_draining_director_flushes_from_format_11() {
-        for (format, kind, expected) in [
-            (Format::ELEVENTH, PlannedKind::Drain, [true, false]),
-            (Format::ELEVENTH, PlannedKind::Join, [false, false]),
-            (Format::ELEVENTH, PlannedKind::Undrain, [false, false]),
-            (Format::TENTH, PlannedKind::Join, [true, true]),
+    fn only_draining_director_flushes() {
+        for (kind, expected) in [
+            (PlannedKind::Drain, [true, false]),
+            (PlannedKind::Join, [false, false]),
+            (PlannedKind::Undrain, [false, false]),
         ] {
             let planned = vec![PlannedChange { id: 7, director: DirectorId(1), kind }];
-            let cluster = ClusterState { format, planned, ..cluster() };
+            let cluster = ClusterState { planned, ..cluster() };
             assert_eq!([1, 2].map(|id| must_flush(&cluster, DirectorId(id))), expected, "{kind:?}");
         }
     }

@@ -6,7 +6,6 @@ use holdfast_admin::SessionQuery;
 use holdfast_node_os::clock::mono_ms;
 use holdfast_schema::cluster::{Backend, BackendId, ClusterState};
 use holdfast_schema::flow::FlowKey;
-use holdfast_schema::format::Format;
 use holdfast_schema::session::SessionRecord;
 
 use super::Sessions;
@@ -57,7 +56,7 @@ pub fn list(sessions: &Sessions, query: &SessionQuery) -> HeldSessions {
         (sessions.node.cluster(), sessions.forwarder.get().map(|f| &**f.sessions()));
     let filter = Filter::new(query, cluster.as_deref());
     let lacking = lacking_during(cluster.as_deref(), table, |table| {
-        table.for_each_seen(mono_ms(), |record, replicated, seen_ms| {
+        table.inspection().for_each_seen(mono_ms(), |record, replicated, seen_ms| {
             if filter.matches(record) {
                 lowest.offer(record, replicated, seen_ms);
             }
@@ -119,11 +118,11 @@ pub fn live(sessions: &Sessions, uses: &ResourceSet) -> HeldCount {
 fn tally(sessions: &Sessions, matches: impl Fn(&SessionRecord) -> bool) -> HeldCount {
     let (cluster, table) =
         (sessions.node.cluster(), sessions.forwarder.get().map(|f| &**f.sessions()));
-    let cluster = cluster.as_deref().filter(|cluster| cluster.format >= Format::NINTH);
+    let cluster = cluster.as_deref();
     let is_catching_up = sessions.node.store.caught_up().is_err();
     let mut counts = BTreeMap::<_, u64>::new();
     let lacking = lacking_during(cluster, table, |table| {
-        table.for_each(mono_ms(), |record, _| {
+        table.inspection().for_each(mono_ms(), |record, _| {
             if matches(record) {
                 let shard = cluster.map(|c| c.shards.shard(record.bucket(&c.bucket_key)));
                 *counts.entry((shard, record.owner, record.flags.state_name())).or_default() += 1;
@@ -149,9 +148,9 @@ mod tests {
     fn lowest_keys_are_kept_regardless_of_input_order() {
         let listed = |ports: &[u16]| {
             let mut lowest = LowestKeys::new(3);
-            ports
-                .iter()
-                .for_each(|port| lowest.offer(&record(*port, 1, 0), true, Some(u32::from(*port))));
+            for port in ports.iter() {
+                lowest.offer(&record(*port, 1, 0), true, Some(u32::from(*port)));
+            }
             let held = HeldSessions::from(lowest);
             let ports: Vec<u16> =
                 held.sessions.iter().map(|(r, _)| r.key.source().port()).collect();

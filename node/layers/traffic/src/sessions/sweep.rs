@@ -41,8 +41,9 @@ pub fn run(sessions: &Sessions, runtime: &tokio::runtime::Handle) {
         } else {
             std::thread::sleep(STEP);
         }
+        sessions.write_log();
         let Some(cluster) = node.cluster() else { continue };
-        table.set_stored_shards(node.store.shards_stored());
+        table.shards().set_stored(node.store.shards_stored());
         let inputs = StepInputs {
             now_ms: mono_ms(),
             interval_ms: STEP.as_millis() as u64,

@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 
 use holdfast_director::core::Count;
 use holdfast_director::session::{SessionTable, YoungScan};
-use holdfast_node_cluster::Shutdown;
+use holdfast_node_cluster::{Node, Shutdown};
 use holdfast_node_os::clock::mono_ms;
+use holdfast_schema::cluster::{DirectorId, Member};
 use holdfast_schema::session::SessionRecord;
 use holdfast_state_store::RegistrarHandle;
-use holdfast_state_store::witness::HEARTBEAT_MS;
+use holdfast_state_store::witness::{HEARTBEAT_MS, Surroundings};
 
 use super::Sessions;
 use super::misses::{Event, Misses};
@@ -50,6 +51,22 @@ const RESYNC_SLOTS: usize = 2_048;
 /// thread wakes once for both.
 const PROBE_INTERVAL: [Duration; 2] = [Duration::from_millis(80), Duration::from_millis(100)];
 
+/// The facts about the peers that the store lacks.
+fn surroundings(node: &Node, suspects: &[DirectorId]) -> Surroundings {
+    let cluster = node.cluster();
+    let epoch = cluster.as_ref().map_or(0, |cluster| cluster.membership_epoch);
+    let has_copies = |member: &Member| {
+        node.summaries.get(member.id).is_some_and(|summary| summary.has_copies(member, epoch))
+    };
+    let members = cluster.iter().flat_map(|cluster| cluster.members.values());
+    Surroundings {
+        second_copy: node.spec.second_copy,
+        suspects: suspects.to_vec(),
+        unconfirmed: members.filter(|member| !has_copies(member)).map(|member| member.id).collect(),
+        ..Surroundings::default()
+    }
+}
+
 /// Runs until the daemon stops.
 pub fn run(sessions: &Sessions, misses: &Misses) {
     let (node, Some(forwarder)) = (&sessions.node, sessions.forwarder.get()) else { return };
@@ -64,15 +81,19 @@ pub fn run(sessions: &Sessions, misses: &Misses) {
         forwarder.set_commit_link(link);
     }
     let [mut probes_from, mut probes_by] = [Instant::now(); 2];
+    let mut suspects = Arc::default();
     while !node.has_begun(Shutdown::Stopping) {
         if !more {
             std::thread::park_timeout(
                 pause.min(probes_by.saturating_duration_since(Instant::now())),
             );
         }
-        if Instant::now() >= probes_from {
-            let interval =
-                node.store.protect(node.spec.second_copy).map_or(PROBE_INTERVAL, |due| [due; 2]);
+        // A director that the LAN has just lost is probed at once, because new connections may be waiting for it.
+        let lost = node.summaries.lost_on_lan.load_full();
+        if Instant::now() >= probes_from || lost != suspects {
+            suspects = lost;
+            let due = node.store.protect(surroundings(node, &suspects));
+            let interval = due.map_or(PROBE_INTERVAL, |due| [due; 2]);
             [probes_from, probes_by] = interval.map(|after| Instant::now() + after);
         }
         let mut queries = Vec::new();
@@ -92,7 +113,7 @@ pub fn run(sessions: &Sessions, misses: &Misses) {
         if dormant != was_dormant {
             forwarder.set_dormant(dormant);
         }
-        if std::mem::replace(&mut opened, table.opened()) != opened {
+        if std::mem::replace(&mut opened, table.counters().opened()) != opened {
             opened_ms = now_ms;
         }
         if forwarder.set_opens_sessions(now_ms < worked_ms.max(opened_ms) + OPENING_MS) {
@@ -131,21 +152,21 @@ impl Registration {
     ) -> bool {
         let now_ms = mono_ms();
         self.records.clear();
-        let take = |slot| self.records.extend(table.young_record(slot, now_ms));
+        let take = |slot| self.records.extend(table.registrations().young_record(slot, now_ms));
         let mut behind = forwarder.take_young(MAX_NEW_SESSIONS, take);
         loop {
             if self.records.len() >= 2 * MAX_NEW_SESSIONS {
                 behind = true;
                 break;
             }
-            let Some(slot) = table.next_reregistration() else { break };
-            self.records.extend(table.young_record(slot, now_ms));
+            let Some(slot) = table.duplicates().next_reregistration() else { break };
+            self.records.extend(table.registrations().young_record(slot, now_ms));
         }
         let any = !self.records.is_empty();
         let many = self.records.len() >= BUSY_SESSIONS;
         self.has_new_sessions = any;
         if any {
-            registrar.set_flooded(table.is_flooded());
+            registrar.set_flooded(table.half_open().is_flooded());
             registrar.on_opened(&self.records);
         }
         // Check whether the workers have dropped any registrations before sending anything to the witnesses. A witness

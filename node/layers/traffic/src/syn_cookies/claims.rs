@@ -4,7 +4,6 @@
 use holdfast_director::core::tuning::HOLD_NS;
 use holdfast_director::core::{MissKind, MissQuery};
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::format::Format;
 use holdfast_state_store::PeerStatus;
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +28,7 @@ pub enum Purpose {
 
 /// Whether a cluster reserves cookies first, and commits them later.
 pub fn commits(cluster: &ClusterState) -> bool {
-    cluster.format >= Format::TENTH && cluster.members.len() > 2
+    cluster.members.len() > 2
 }
 
 impl Purpose {

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use holdfast_director::core::tuning::{CLAIM_NS, PATIENCE_NS};
 use holdfast_node_cluster::summary::Summary;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
-use holdfast_schema::format::Format;
 use serde::{Deserialize, Serialize};
 
 use super::claims::{Claimant, Purpose, Vote};
@@ -55,9 +54,6 @@ struct Recovery {
     copied: BTreeSet<DirectorId>,
     was_refused: bool,
     is_too_large: bool,
-    /// Whether the cluster's format was below 10 at the last `review`. Directors can copy ledgers only from format 10
-    /// on.
-    is_before_copies: bool,
     /// The time to which this director advanced the cookie clock, if it had to make all cookies expire.
     skipped_to_ms: Option<u64>,
 }
@@ -67,9 +63,8 @@ struct Recovery {
 enum Use {
     Reserved(Claimant),
     Committed(Claimant),
-    /// The cookie was spent without a reservation. The claimant is `None` if the request came from an older release.
-    /// Such a claim cannot be repeated or withdrawn.
-    Spent(Option<Claimant>),
+    /// The cookie was spent without a reservation.
+    Spent(Claimant),
     /// Copied from another director's ledger, in which the cookie is spent or committed.
     Copied,
 }
@@ -109,33 +104,24 @@ impl Ledger {
 
     /// Whether to report this ledger as incomplete, so that the other directors do not rely on this director's votes.
     pub fn lacks_claims(&self) -> bool {
-        self.recovery.as_ref().is_some_and(|recovery| !recovery.is_before_copies)
+        self.recovery.is_some()
     }
 
     /// Records a claim and returns the vote on it. A repeated request does not conflict with its own earlier entry.
-    pub fn claim(&mut self, cookie: u64, by: Option<(Claimant, Purpose)>, now_ms: u64) -> Vote {
-        let new = match by {
-            Some((by, Purpose::Reserve | Purpose::TakeOver)) => Use::Reserved(by),
-            Some((_, Purpose::Commit(session))) => Use::Committed(session),
-            _ => Use::Spent(by.map(|(by, _)| by)),
+    pub fn claim(&mut self, cookie: u64, by: Claimant, purpose: Purpose, now_ms: u64) -> Vote {
+        let new = match purpose {
+            Purpose::Reserve | Purpose::TakeOver => Use::Reserved(by),
+            Purpose::Commit(session) => Use::Committed(session),
+            Purpose::Spend => Use::Spent(by),
         };
-        let mut entry = self.current.get_mut(&cookie).or_else(|| self.previous.get_mut(&cookie));
-        // A claim without a claimant follows the rules from before format 10, so it may be granted even if the vote is
-        // tied. Overwrite the existing entry. Otherwise the earlier claimant could withdraw it, which would erase the
-        // only record that the cookie was used.
-        if let (Some((_, old @ (Use::Spent(_) | Use::Reserved(_)))), None) = (&mut entry, by) {
-            *old = new;
-        }
+        let entry = self.current.get(&cookie).or_else(|| self.previous.get(&cookie));
         let first = if self.recovery.is_none() { Vote::First } else { Vote::FirstSinceStart };
-        let (vote, new) = match (entry.copied().filter(|(_, old)| by.is_none() || *old != new), new)
-        {
+        let (vote, new) = match (entry.copied().filter(|(_, old)| *old != new), new) {
             (None, _) | (Some((_, Use::Reserved(_))), Use::Committed(_)) => (first, new),
             (Some((_, Use::Copied)), Use::Committed(_)) => return Vote::FirstSinceStart,
             // Accept a commit even though the cookie is already spent, if the session's own creator spent it. This
             // happens if the session was opened before the cluster began to reserve cookies.
-            (Some((_, Use::Spent(by))), Use::Committed(of)) if by.is_none_or(|by| by.0 == of.0) => {
-                (first, new)
-            }
+            (Some((_, Use::Spent(by))), Use::Committed(of)) if by.0 == of.0 => (first, new),
             // Vote `Contested` instead of `Spent`, because the rival claim in this ledger may have won only a minority
             // of the arbiters.
             (Some(_), Use::Committed(_)) => return Vote::Contested,
@@ -145,9 +131,7 @@ impl Ledger {
             (Some((at_ms, _)), _) if now_ms < at_ms + DECIDED_MS => return Vote::Contested,
             // This director made the reservation and is still running, so no other director may take it over.
             (Some((_, Use::Reserved(by))), _) if by.0 == self.me => return Vote::Spent,
-            (Some((_, Use::Reserved(_))), _) if matches!(by, Some((_, Purpose::TakeOver))) => {
-                (first, new)
-            }
+            (Some((_, Use::Reserved(_))), _) if purpose == Purpose::TakeOver => (first, new),
             (Some((_, Use::Reserved(_))), _) => return Vote::Reserved,
             (Some(_), _) => return Vote::Spent,
         };
@@ -163,7 +147,7 @@ impl Ledger {
 
     /// Removes a claim that was not granted.
     pub fn withdraw(&mut self, cookie: u64, by: Claimant) {
-        let own = [Use::Reserved(by), Use::Spent(Some(by))];
+        let own = [Use::Reserved(by), Use::Spent(by)];
         for claims in [&mut self.current, &mut self.previous] {
             if claims.get(&cookie).is_some_and(|entry| own.contains(&entry.1)) {
                 claims.remove(&cookie);
@@ -240,15 +224,11 @@ impl Ledger {
         let slowest_ms = clocks.and_then(|all| all.iter().map(|clock| clock.elapsed_ms).min());
         let have_expired = now_ms >= until_ms
             || recovery.skipped_to_ms.is_some_and(|ms| slowest_ms >= Some(ms + CLAIM_MS));
-        // Skip the recovery if the cluster has just been upgraded to format 10. No director has a complete ledger to
-        // copy then. The recovery would therefore expire all cookies, which would reset the handshakes in progress.
-        let has_upgraded = recovery.is_before_copies && cluster.format >= Format::TENTH;
-        if source.is_none() || have_expired || has_upgraded {
+        if source.is_none() || have_expired {
             self.recovery = None;
             return None;
         }
-        recovery.is_before_copies = cluster.format < Format::TENTH;
-        slowest_ms.filter(|_| !(is_down || recovery.is_too_large || recovery.is_before_copies))?;
+        slowest_ms.filter(|_| !(is_down || recovery.is_too_large))?;
         if recovery.was_refused && recovery.has_lost_claims {
             recovery.skipped_to_ms.get_or_insert_with(|| rotation.skip(now_ms, RETENTION_MS));
         }
@@ -258,12 +238,23 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
     use Purpose::{Commit, Reserve, Spend, TakeOver};
     use Vote::{Contested, First, FirstSinceStart, Reserved, Spent};
     use holdfast_node_cluster::summary::CookieClock;
     use holdfast_node_fixture as fixture;
 
     use super::*;
+
+    impl Ledger {
+        /// Votes on a claim that differs from all earlier ones.
+        fn spend(&mut self, cookie: u64, now_ms: u64) -> Vote {
+            static LAST_ID: AtomicU64 = AtomicU64::new(0);
+            let by = (DirectorId(3), LAST_ID.fetch_add(1, Ordering::Relaxed));
+            self.claim(cookie, by, Spend, now_ms)
+        }
+    }
 
     /// A test fixture for director 1. Its peers report `peer_clock_ms` as their time.
     struct Rig {
@@ -275,7 +266,7 @@ mod tests {
 
     fn restarted(size: u32) -> Rig {
         let members = (1..=size).map(|id| (DirectorId(id), fixture::member(id, false))).collect();
-        let cluster = ClusterState { members, format: Format::NEWEST, ..fixture::cluster() };
+        let cluster = ClusterState { members, ..fixture::cluster() };
         Rig { ledger: Ledger::new(0, 2), cluster, rotation: Rotation::new(1, 0), peer_clock_ms: 0 }
     }
 
@@ -303,32 +294,28 @@ mod tests {
     fn claim_is_kept_until_its_cookie_has_expired() {
         let (mut rig, at_ms) = (restarted(3), RETENTION_MS - 1);
         rig.review(0);
-        assert_eq!(
-            [0, 1].map(|ms| rig.ledger.claim(7, None, at_ms + ms)),
-            [FirstSinceStart, Contested]
-        );
+        assert_eq!([0, 1].map(|ms| rig.ledger.spend(7, at_ms + ms)), [FirstSinceStart, Contested]);
         (at_ms..at_ms + RETENTION_MS).for_each(|now_ms| _ = rig.review(now_ms));
-        assert_eq!(rig.ledger.claim(7, None, at_ms + RETENTION_MS), Spent);
+        assert_eq!(rig.ledger.spend(7, at_ms + RETENTION_MS), Spent);
         rig.review(2 * RETENTION_MS);
-        assert_eq!(rig.ledger.claim(7, None, 2 * RETENTION_MS), First);
+        assert_eq!(rig.ledger.spend(7, 2 * RETENTION_MS), First);
     }
 
     #[test]
     fn only_its_claimant_can_repeat_or_withdraw_a_claim() {
         let (mut rig, [own, later, rival]) =
             (restarted(3), [(2, 1), (2, 2), (3, 1)].map(|(by, id)| (DirectorId(by), id)));
-        rig.ledger.claim(8, Some((own, Spend)), 0);
+        rig.ledger.claim(8, own, Spend, 0);
         rig.recover(&LedgerCopy::Claims(vec![8]));
         let mut ledger = rig.ledger;
-        assert_eq!([0, 1_000].map(|ms| ledger.claim(7, Some((own, Spend)), ms)), [First; 2]);
+        assert_eq!([0, 1_000].map(|ms| ledger.claim(7, own, Spend, ms)), [First; 2]);
         for other in [later, rival] {
             ledger.withdraw(7, other);
-            assert_eq!(ledger.claim(7, Some((other, Spend)), 2_000), Spent);
+            assert_eq!(ledger.claim(7, other, Spend, 2_000), Spent);
         }
-        assert_eq!([Some((own, Spend)), None].map(|by| ledger.claim(9, by, 0)), [First, Contested]);
-        for (cookie, vote) in [(7, First), (8, Spent), (9, Spent)] {
+        for (cookie, vote) in [(7, First), (8, Spent)] {
             ledger.withdraw(cookie, own);
-            assert_eq!(ledger.claim(cookie, Some((rival, Spend)), 2_000), vote);
+            assert_eq!(ledger.claim(cookie, rival, Spend, 2_000), vote);
         }
     }
 
@@ -346,37 +333,34 @@ mod tests {
             (900, (c, TakeOver), Spent, true),
             (900, (c, Commit(b)), First, true),
         ] {
-            assert_eq!(rig.ledger.claim(7, Some(claim), now_ms), vote, "{claim:?}");
+            assert_eq!(rig.ledger.claim(7, claim.0, claim.1, now_ms), vote, "{claim:?}");
             assert_eq!(
                 matches!(rig.ledger.copy(now_ms), LedgerCopy::Claims(all) if all == [7]),
                 is_copied
             );
         }
-        rig.ledger.claim(8, Some((c, Reserve)), 0);
-        assert_eq!(rig.ledger.claim(8, Some((a, TakeOver)), 900), Spent);
+        rig.ledger.claim(8, c, Reserve, 0);
+        assert_eq!(rig.ledger.claim(8, a, TakeOver, 900), Spent);
         rig.ledger.withdraw(7, b);
-        assert_eq!(rig.ledger.claim(7, Some((c, Reserve)), 2_000), Spent);
+        assert_eq!(rig.ledger.claim(7, c, Reserve, 2_000), Spent);
     }
 
     #[test]
     fn copied_claim_neither_supports_nor_refuses_a_commit() {
         let (mut rig, by) = (restarted(3), (DirectorId(2), 1));
         rig.recover(&LedgerCopy::Claims(vec![7]));
-        rig.ledger.claim(8, None, 0);
-        let votes = [7, 8].map(|cookie| rig.ledger.claim(cookie, Some((by, Commit(by))), 9_000));
+        rig.ledger.claim(8, by, Spend, 0);
+        let votes = [7, 8].map(|cookie| rig.ledger.claim(cookie, by, Commit(by), 9_000));
         assert_eq!(votes, [FirstSinceStart, First]);
     }
 
     #[test]
     fn restarted_director_copies_every_ledger() {
         let (mut rig, mut peer) = (restarted(3), Ledger::new(0, 1));
-        assert_eq!([7, 8].map(|cookie| peer.claim(cookie, None, 0)), [FirstSinceStart; 2]);
+        assert_eq!([7, 8].map(|cookie| peer.spend(cookie, 0)), [FirstSinceStart; 2]);
         assert_eq!(rig.recover(&peer.copy(0)), [2, 3]);
-        assert_eq!(
-            [6, 7, 7].map(|c| rig.ledger.claim(c, None, 1)),
-            [First, FirstSinceStart, Contested]
-        );
-        assert_eq!(rig.ledger.claim(8, None, CLAIM_MS + DECIDED_MS), Spent);
+        assert_eq!([6, 7, 7].map(|c| rig.ledger.spend(c, 1)), [First, FirstSinceStart, Contested]);
+        assert_eq!(rig.ledger.spend(8, CLAIM_MS + DECIDED_MS), Spent);
     }
 
     #[test]
@@ -395,19 +379,9 @@ mod tests {
     #[test]
     fn oversized_ledger_leaves_the_cookies_valid() {
         let (mut rig, mut peer) = (restarted(3), Ledger::new(0, 1));
-        (0..=COPY_CAPACITY as u64).for_each(|cookie| _ = peer.claim(cookie, None, 0));
+        (0..=COPY_CAPACITY as u64).for_each(|cookie| _ = peer.spend(cookie, 0));
         assert_eq!(rig.recover(&peer.copy(0)), [2]);
         assert!(rig.ledger.lacks_claims() && rig.rotation.clock(0).elapsed_ms == 0);
-    }
-
-    #[test]
-    fn older_release_is_not_asked_for_its_ledger() {
-        let mut rig = restarted(3);
-        rig.cluster.format = Format::NINTH;
-        assert_eq!((rig.review(0), rig.ledger.lacks_claims()), (None, false));
-        assert_eq!(rig.ledger.claim(1, None, 0), FirstSinceStart);
-        rig.cluster.format = Format::TENTH;
-        assert_eq!((rig.review(0), rig.ledger.claim(2, None, 0)), (None, First));
     }
 
     #[test]

@@ -18,7 +18,6 @@ use holdfast_node_cluster::summary::CookieClock;
 use holdfast_node_cluster::{Call, Node};
 use holdfast_node_os::clock::{TICK, mono_ms, unix_ms, until_next_tick};
 use holdfast_schema::cluster::DirectorId;
-use holdfast_schema::format::Format;
 use holdfast_state_store::PeerStatus;
 use ledger::{Ledger, LedgerCopy};
 use parking_lot::Mutex;
@@ -27,19 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use super::forward::ForwarderCell;
 
-/// A request to one director.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Request {
-    /// Records the cookie with this fingerprint in the receiver's ledger of claimed cookies.
-    ClaimCookie(u64),
-}
-
-impl Call for Request {
-    type Response = Vote;
-}
-
-/// The requests to an *arbiter*, a director that votes on claims of SYN cookies. They are used from format 10 on.
+/// The requests to an *arbiter*, a director that votes on claims of SYN cookies.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BatchRequest {
@@ -53,9 +40,8 @@ impl BatchRequest {
     fn apply(&self, from: DirectorId, ledger: &mut Ledger) -> Vec<Vote> {
         match self {
             BatchRequest::ClaimCookies(claims) => {
-                let vote = |&(id, cookie, purpose)| {
-                    ledger.claim(cookie, Some(((from, id), purpose)), mono_ms())
-                };
+                let vote =
+                    |&(id, cookie, purpose)| ledger.claim(cookie, (from, id), purpose, mono_ms());
                 claims.iter().map(vote).collect()
             }
             BatchRequest::WithdrawCookie(id, cookie) => {
@@ -121,10 +107,7 @@ impl SynCookies {
         let mut own_keys = OwnKeys::default();
         loop {
             let keys = self.rotation.lock().keys(mono_ms(), secret);
-            // Enable cookies only from format 9 on, because an older release would forward a cookie session without
-            // translating its sequence numbers.
-            if node.cluster().is_some_and(|cluster| cluster.format >= Format::NINTH)
-                && let Some(keys) = keys
+            if let Some(keys) = keys
                 && let Some(me) = node.me()
             {
                 let (ring, lacks_arbiters) =
@@ -196,11 +179,6 @@ impl SynCookies {
         tables.review_defences(now_ms, &elsewhere, is_current);
     }
 
-    /// Votes on a claim.
-    pub fn respond(&self, &Request::ClaimCookie(cookie): &Request) -> Vote {
-        self.ledger.lock().claim(cookie, None, mono_ms())
-    }
-
     /// Votes on a director's claims, or removes a withdrawn claim.
     pub fn arbitrate(&self, from: DirectorId, request: &BatchRequest) -> Vec<Vote> {
         request.apply(from, &mut self.ledger.lock())
@@ -216,14 +194,10 @@ impl SynCookies {
     /// Sends a request to an arbiter, which may be this director.
     pub async fn request(&self, at: DirectorId, request: BatchRequest) -> Option<Vec<Vote>> {
         let (node, deadline) = (&self.node, Duration::from_nanos(CLAIM_NS));
-        match &request {
-            _ if Some(at) == node.me() => Some(self.arbitrate(at, &request)),
-            BatchRequest::ClaimCookies(claims) if node.cluster()?.format < Format::TENTH => {
-                let single = Request::ClaimCookie(claims.first()?.1);
-                Some(vec![node.request(at, &single, deadline).await.ok()?])
-            }
-            _ => node.request(at, &request, deadline).await.ok(),
+        if Some(at) == node.me() {
+            return Some(self.arbitrate(at, &request));
         }
+        node.request(at, &request, deadline).await.ok()
     }
 
     /// Returns whether too few directors may be available to vote on this director's claims. A change in the result
@@ -231,9 +205,12 @@ impl SynCookies {
     pub fn observe_peers(&self, peers: &[PeerStatus]) -> bool {
         let member = self.node.cluster().zip(self.node.me());
         let lacks_arbiters = member.is_none_or(|(cluster, me)| {
-            claims::lacks_arbiters(&cluster, (me, peers), |id| match id == me {
-                true => self.has_all_claims(),
-                false => self.node.summaries.get(id).is_some_and(|summary| !summary.lacks_claims),
+            claims::lacks_arbiters(&cluster, (me, peers), |id| {
+                if id == me {
+                    self.has_all_claims()
+                } else {
+                    self.node.summaries.get(id).is_some_and(|summary| !summary.lacks_claims)
+                }
             })
         });
         if self.lacks_arbiters.swap(lacks_arbiters, Ordering::Relaxed) != lacks_arbiters {

@@ -31,7 +31,7 @@ impl Credentials {
     pub fn new(key: &Secret) -> Result<Credentials> {
         let pair = rcgen::KeyPair::from_pem(&key.0).context("the proxy's key is damaged")?;
         let certificate = rcgen::CertificateParams::default().self_signed(&pair)?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(holdfast_common::tls::provider());
         let private = PrivateKeyDer::Pkcs8(pair.serialize_der().into());
         let key = CertifiedKey::from_der(vec![certificate.der().clone()], private, &provider)?;
         Ok(Credentials { provider, key: Arc::new(key) })

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use holdfast_schema::proxy::{DirectorMessage, DrainOrder, Heartbeat, Position};
+use holdfast_schema::proxy::{DirectorMessage, DrainOrder, Heartbeat, Position, Siblings};
 
 use crate::process::saved::State;
 
@@ -47,6 +47,12 @@ impl View {
 
     pub fn drain(&self) -> Option<DrainOrder> {
         self.drain
+    }
+
+    /// The load of the proxy's other processes, as a responding director sees it.
+    pub fn siblings(&self) -> Siblings {
+        let reported = self.heartbeats.values().map(|heartbeat| &heartbeat.siblings);
+        reported.max_by_key(|siblings| siblings.connections).cloned().unwrap_or_default()
     }
 
     /// The number of directors that respond.
@@ -148,6 +154,7 @@ mod tests {
     fn beat(changes: u64) -> Heartbeat {
         let directors = contacts(&[1, 2, 3]);
         Heartbeat {
+            siblings: Default::default(),
             position: at(changes),
             has_leader: true,
             has_config: true,

@@ -7,7 +7,9 @@ use anyhow::{Result, bail};
 use sd_notify::NotifyState;
 use tokio::time::{Instant, timeout_at};
 
-use super::{PID_FILE, Supervisor, notify};
+use super::{Order, PID_FILE, Signals, Supervisor, notify};
+use crate::process::feed::Effect;
+use crate::process::generation::Generation;
 use crate::process::identity::{self, Identity};
 use crate::process::saved::StateFile;
 use crate::process::{NotEnrolled, files, sockets};
@@ -23,29 +25,33 @@ pub enum Exit {
     /// The operator has stopped the proxy.
     Stopped,
     /// The process with this ID has taken over the sockets.
-    Replaced(u32),
+    Replaced(u32, Generation),
     /// The cluster has removed the proxy.
     Removed,
 }
 
 impl Supervisor {
-    pub(super) async fn exit(mut self, exit: Exit) -> Result<()> {
+    pub(super) async fn exit(mut self, exit: Exit, signals: &mut Signals) -> Result<()> {
         let mut result = Ok(());
-        match exit {
+        match &exit {
             Exit::Stopped => {
                 notify(&[NotifyState::Stopping]);
                 self.begin_stop();
                 self.empty_accept_queue().await;
                 self.close_traffic_port();
             }
-            Exit::Replaced(pid) => {
+            Exit::Replaced(pid, generation) => {
                 tracing::info!(pid, "the new process serves; draining");
-                notify(&[NotifyState::MainPid(pid), NotifyState::Ready, NotifyState::Status("")]);
+                notify(&[NotifyState::MainPid(*pid), NotifyState::Ready, NotifyState::Status("")]);
                 self.close_traffic_port();
                 // Only the new process may answer health checks and write the state from now on.
                 self.close_status_port().await;
-                self.begin_stop();
+                self.stopping = true;
+                self.server.begin_drain(Duration::MAX);
+                self.publish();
                 self.stop_saving().await;
+                self.outlive_connections(generation, signals).await;
+                self.begin_stop();
             }
             Exit::Removed => {
                 tracing::warn!("the cluster no longer accepts this proxy's key; stopping");
@@ -59,7 +65,7 @@ impl Supervisor {
         self.wait_for_clients().await;
         self.stop_saving().await;
         self.close_status_port().await;
-        if !matches!(exit, Exit::Replaced(_)) {
+        if !matches!(exit, Exit::Replaced(..)) {
             self.remove_pid_file();
         }
         result
@@ -67,8 +73,24 @@ impl Supervisor {
 
     fn begin_stop(&mut self) {
         self.stopping = true;
+        self.deadline = Some(Instant::now() + self.drain_timeout);
         self.server.begin_drain(self.drain_timeout);
         self.publish();
+    }
+
+    /// Serves the connections of a replaced process until they have ended, or until the process must stop.
+    async fn outlive_connections(&mut self, generation: &Generation, signals: &mut Signals) {
+        while self.server.load().connections > 0 {
+            if generation.is_too_old() {
+                return tracing::warn!(
+                    "too many old processes have connections; stopping the oldest"
+                );
+            }
+            tokio::select! {
+                order = signals.next() => if let Order::Stop = order { return },
+                effect = self.next_effect() => if effect == Effect::Removed { return },
+            }
+        }
     }
 
     async fn follow_feed_for(&mut self, time: Duration) {
@@ -106,7 +128,7 @@ impl Supervisor {
     /// Waits until all client connections have closed. The server itself closes them at the drain deadline, so `limit`
     /// is reached only if a server thread has stalled.
     async fn wait_for_clients(&mut self) {
-        let limit = Instant::now() + self.drain_timeout + Duration::from_secs(2);
+        let limit = self.deadline.unwrap_or_else(Instant::now) + Duration::from_secs(2);
         while self.server.load().connections > 0 && Instant::now() < limit {
             self.next_effect().await;
         }
@@ -120,6 +142,7 @@ impl Supervisor {
         if stored.as_ref().is_some_and(|stored| stored.key != self.identity.key) {
             bail!("the proxy was enrolled again; start it again to use the new key");
         }
+        Generation::forget(&self.state_dir);
         let mut removed = StateFile::remove(&self.state_dir);
         // Without a stored identity, no lock keeps an enrolment from writing one at this moment.
         if stored.is_some() {

@@ -11,7 +11,7 @@ use anyhow::Result;
 use exit::Exit;
 use holdfast_proxy::Server;
 use holdfast_schema::config::keys::KEY_LEVEL;
-use holdfast_schema::proxy::{DrainOrder, ProxyReport, ProxyState};
+use holdfast_schema::proxy::{DrainOrder, ProxyReport, ProxyState, Siblings};
 use sd_notify::NotifyState;
 use signals::Order;
 pub use signals::Signals;
@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::feed::{Effect, Feed};
 use super::files;
+use super::generation::Generation;
 use super::identity::Identity;
 use super::saved::{Saver, StateFile};
 use super::sockets::Sockets;
@@ -71,7 +72,11 @@ pub struct Supervisor {
     files_checked: Instant,
     /// The cluster's order to drain this proxy, if the server is carrying one out.
     drain: Option<DrainOrder>,
+    /// The load of the other processes that the server counts.
+    siblings: Siblings,
     stopping: bool,
+    /// When the server closes the last connections of this process.
+    deadline: Option<Instant>,
     // This field and the following fields become `None` during shutdown.
     sockets: Option<Sockets>,
     status_port: Option<StatusPort>,
@@ -99,7 +104,9 @@ impl Supervisor {
             problems: Vec::new(),
             files_checked: Instant::now(),
             drain: None,
+            siblings: Siblings::default(),
             stopping: false,
+            deadline: None,
             sockets: None,
             status_port: None,
             saver: None,
@@ -124,7 +131,7 @@ impl Supervisor {
         while predecessor.is_some() && !self.feed.has_tried_all() && Instant::now() < deadline {
             let effect = self.next_effect().await;
             if effect == Effect::Removed {
-                return self.exit(Exit::Removed).await;
+                return self.exit(Exit::Removed, &mut signals).await;
             }
         }
         let pid = format!("{}\n", std::process::id());
@@ -136,11 +143,12 @@ impl Supervisor {
         if let Err(error) = files::replace(&self.state_dir.join(PID_FILE), pid.as_bytes()) {
             tracing::warn!("{error:#}");
         }
-        let exit = self.serve(&mut signals).await;
-        self.exit(exit).await
+        let generation = Generation::begin(&self.state_dir);
+        let exit = self.serve(&mut signals, generation).await;
+        self.exit(exit, &mut signals).await
     }
 
-    async fn serve(&mut self, signals: &mut Signals) -> Exit {
+    async fn serve(&mut self, signals: &mut Signals, generation: Generation) -> Exit {
         let mut successor: Option<Successor> = None;
         let exit = loop {
             let started = async {
@@ -152,7 +160,7 @@ impl Supervisor {
             tokio::select! {
                 biased;
                 started = started => match started {
-                    Ok(pid) => return Exit::Replaced(pid),
+                    Ok(pid) => return Exit::Replaced(pid, generation),
                     Err(error) => {
                         successor = None;
                         self.upgrade_failed(&error);
@@ -206,6 +214,11 @@ impl Supervisor {
             self.check_files();
         }
         self.follow_drain_order();
+        let siblings = self.feed.view().siblings();
+        if siblings != self.siblings {
+            self.server.set_siblings(&siblings);
+            self.siblings = siblings;
+        }
         self.publish();
         effect
     }
@@ -226,11 +239,16 @@ impl Supervisor {
 
     fn follow_drain_order(&mut self) {
         let order = self.feed.view().drain();
-        if order == self.drain || self.stopping {
+        if order == self.drain || self.deadline.is_some() {
             return;
         }
         self.drain = order;
         match order {
+            Some(DrainOrder { timeout_ms: DrainOrder::NO_DEADLINE }) => {
+                tracing::info!("draining on the cluster's order");
+                self.server.begin_drain(Duration::MAX);
+                self.server.close_streams();
+            }
             Some(DrainOrder { timeout_ms }) => {
                 tracing::info!(timeout_ms, "draining on the cluster's order");
                 self.server.begin_drain(Duration::from_millis(timeout_ms.into()));
@@ -238,6 +256,9 @@ impl Supervisor {
             None => {
                 tracing::info!("the cluster has ended the drain");
                 self.server.cancel_drain();
+                if self.stopping {
+                    self.server.begin_drain(Duration::MAX);
+                }
             }
         }
     }
@@ -267,8 +288,12 @@ impl Supervisor {
             revision: view.state.config.as_ref().map_or(0, |(_, config)| config.revision),
             state,
             connections: load.connections as u64,
+            transfers: load.requests.saturating_sub(load.streams) as u64,
+            streams: load.streams as u64,
+            closed_by_drain: load.closed_by_drain,
             requests: load.backends.into_iter().map(|(id, count)| (id, count.into())).collect(),
             errors: self.problems.clone(),
+            dropped_log_lines: self.server.metrics().dropped_log_lines(),
             unusable: self.server.unusable_backends(),
             failed_password_files: self
                 .server

@@ -29,7 +29,7 @@ async fn connect(
     let (near, far) = tokio::io::duplex(1 << 16);
     let (tls, metrics) = (configs.backend("app").unwrap(), ListenerMetrics::default());
     let connect = tls.connect([192, 0, 2, host].into(), None, near);
-    Ok(complete(connect, server.accept(far, &metrics)).await?.into_inner().1)
+    Ok(complete(connect, server.accept(far, &metrics, |_| None)).await?.into_inner().1)
 }
 
 #[tokio::test]

@@ -96,7 +96,7 @@ proptest! {
     fn corrupted_hello_never_panics(changes in prop::collection::vec(any::<(usize, u8)>(), 1..6)) {
         let mut bytes = records(&old_hello(&["a.test"]), 40);
         let length = bytes.len();
-        changes.into_iter().for_each(|(index, byte)| bytes[index % length] = byte);
+        for (index, byte) in changes { bytes[index % length] = byte; }
         let _ = read(&bytes);
     }
 }

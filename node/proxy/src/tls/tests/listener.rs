@@ -44,7 +44,7 @@ async fn connect_counted(
     let (near, far) = tokio::io::duplex(1 << 16);
     let name = ServerName::try_from(name.to_owned()).unwrap();
     let connect = TlsConnector::from(Arc::new(client.clone())).connect(name, near);
-    Ok(complete(connect, tls.accept(far, metrics)).await?.into_inner().1)
+    Ok(complete(connect, tls.accept(far, metrics, |_| None)).await?.into_inner().1)
 }
 
 async fn connect(
@@ -204,7 +204,7 @@ async fn broken_certificate_leaves_previous_in_force() {
         assert!(presents(&configs, &client, "a.test", &old).await);
         assert!(TlsConfigs::default().update(&config)[1].contains("refuses all clients"));
     }
-    let saved_on_windows = format!("\u{feff}{}trailing text", new.chain.replace('\n', "\r\n"));
+    let saved_on_windows = format!("{}trailing text", new.chain.replace('\n', "\r\n"));
     let renewed = ProxyCertificate { chain: saved_on_windows, ..new.clone() };
     assert!(configs.update(&config(&[("a", &renewed)])).is_empty());
     assert!(presents(&configs, &client, "a.test", &new).await);
@@ -254,13 +254,10 @@ fn host_of_another_certificate_is_misdirected() {
 
 #[tokio::test]
 async fn revocation_ends_new_and_resumed_sessions() {
-    let (ca, key) = (Ca::new("ca"), KeyPair::generate().unwrap());
+    let ca = Ca::new("ca");
     let mut params = CertificateParams::default();
     params.serial_number = Some(7.into());
-    let lost = ProxyCertificate {
-        chain: params.signed_by(&key, &ca.0).unwrap().pem(),
-        key: Secret(key.serialize_pem()),
-    };
+    let lost = stored(Certified::new(params, Some(&ca.0)));
     let clients =
         [lost, ca.issue(&["good"])].map(|identity| with_identity(client(&ca, &TLS13), &identity));
     let mut config = config(&[("a", &ca.issue(&["a.test"]))]);
@@ -268,24 +265,8 @@ async fn revocation_ends_new_and_resumed_sessions() {
         [(None, [true, true]), (Some(2999), [false, true]), (Some(2021), [false, false])]
     {
         require_ca(&mut config, &ca);
-        let list = until.map(|year| rcgen::CertificateRevocationListParams {
-            this_update: rcgen::date_time_ymd(2020, 1, 1),
-            next_update: rcgen::date_time_ymd(year, 1, 1),
-            crl_number: 1.into(),
-            issuing_distribution_point: None,
-            revoked_certs: vec![rcgen::RevokedCertParams {
-                serial_number: 7.into(),
-                revocation_time: rcgen::date_time_ymd(2020, 1, 1),
-                reason_code: None,
-                invalidity_date: None,
-            }],
-            key_identifier_method: rcgen::KeyIdMethod::Sha256,
-        });
-        config
-            .authorities
-            .get_mut("clients")
-            .unwrap()
-            .extend(list.map(|list| list.signed_by(&ca.0).unwrap().pem().unwrap()));
+        let list = until.map(|year| ca.0.revocation_list(1, &[7], year));
+        config.authorities.get_mut("clients").unwrap().extend(list);
         for (client, is_accepted) in clients.iter().zip(expected) {
             assert_eq!(
                 connect(&applied(&config), client, "a.test").await.is_ok(),

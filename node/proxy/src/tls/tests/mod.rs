@@ -9,41 +9,37 @@ use std::io;
 use std::process::Command;
 
 use holdfast_schema::proxy::Secret;
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use holdfast_test_support::certificates::{CertificateParams, Certified, KeyPair, server_params};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use super::*;
 
-struct Ca(CertifiedIssuer<'static, KeyPair>);
+struct Ca(Certified);
 
 impl Ca {
     fn new(name: &str) -> Ca {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, name);
-        Ca(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+        Ca(Certified::ca(name))
     }
 
     fn pem(&self) -> String {
-        self.0.pem()
+        self.0.pem.clone()
     }
 
     fn issue(&self, names: &[&str]) -> ProxyCertificate {
-        self.issue_for(names, &KeyPair::generate().unwrap())
+        stored(self.0.issue(names))
     }
 
     /// ring cannot generate RSA keys.
     fn issue_rsa(&self, names: &[&str]) -> ProxyCertificate {
         let output = Command::new("openssl").args(["genpkey", "-algorithm", "RSA"]).output();
         let pem = String::from_utf8(output.expect("openssl is installed").stdout).unwrap();
-        self.issue_for(names, &KeyPair::from_pem(&pem).unwrap())
+        let key = KeyPair::from_pem(&pem).unwrap();
+        stored(Certified::with_key(server_params(names), key, Some(&self.0)))
     }
+}
 
-    fn issue_for(&self, names: &[&str], key: &KeyPair) -> ProxyCertificate {
-        let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
-        let chain = CertificateParams::new(names).unwrap().signed_by(key, &self.0).unwrap().pem();
-        ProxyCertificate { chain, key: Secret(key.serialize_pem()) }
-    }
+fn stored(certified: Certified) -> ProxyCertificate {
+    ProxyCertificate { chain: certified.pem, key: Secret(certified.key) }
 }
 
 /// Returns a configuration whose listener `web` has these certificates, in this order.

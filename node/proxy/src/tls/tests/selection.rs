@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use holdfast_test_support::certificates::date_time_ymd;
+use rcgen::{BasicConstraints, DnType, IsCa};
 use rustls::crypto::ring::kx_group;
 use rustls::pki_types::{ServerName, UnixTime};
 use rustls::time_provider::TimeProvider;
@@ -19,7 +21,7 @@ struct Clock(AtomicU64);
 
 impl Clock {
     fn set_year(&self, year: i32) {
-        self.0.store(rcgen::date_time_ymd(year, 6, 1).unix_timestamp() as u64, Ordering::Relaxed);
+        self.0.store(date_time_ymd(year, 6, 1).unix_timestamp() as u64, Ordering::Relaxed);
     }
 }
 
@@ -34,10 +36,9 @@ const EARLY: (i32, i32) = (2030, 2040);
 const LATE: (i32, i32) = (2040, 2050);
 
 fn dated(names: &str, (from, until): (i32, i32)) -> CertificateParams {
-    let names: Vec<String> = names.split(' ').map(str::to_owned).collect();
-    let mut params = CertificateParams::new(names).unwrap();
-    params.not_before = rcgen::date_time_ymd(from, 1, 1);
-    params.not_after = rcgen::date_time_ymd(until, 1, 1);
+    let mut params = server_params(&Vec::from_iter(names.split(' ')));
+    params.not_before = date_time_ymd(from, 1, 1);
+    params.not_after = date_time_ymd(until, 1, 1);
     params
 }
 
@@ -59,8 +60,8 @@ impl Fixture {
     }
 
     fn source(&self, names: &str, key: &KeyPair, years: (i32, i32)) -> ProxyCertificate {
-        let chain = dated(names, years).signed_by(key, &self.ca.0).unwrap().pem();
-        ProxyCertificate { chain, key: Secret(key.serialize_pem()) }
+        let key = KeyPair::from_pem(&key.serialize_pem()).unwrap();
+        stored(Certified::with_key(dated(names, years), key, Some(&self.ca.0)))
     }
 
     fn issue(&self, names: &str, key: &KeyPair, years: (i32, i32)) -> Arc<Certificate> {
@@ -199,12 +200,11 @@ async fn chain_with_expired_intermediate_is_avoided() {
     let mut params = dated("issuer", EARLY);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, "issuer");
-    let key = KeyPair::generate().unwrap();
-    let issuer = CertifiedIssuer::signed_by(params, key, &fixture.ca.0).unwrap();
-    let leaf = dated("a.test", (2030, 2050)).signed_by(&fixture.ecdsa, &issuer).unwrap();
-    let (chain, key) = (leaf.pem() + &issuer.pem(), Secret(fixture.ecdsa.serialize_pem()));
+    let issuer = Certified::new(params, Some(&fixture.ca.0));
+    let mut source = stored(Certified::new(dated("a.test", (2030, 2050)), Some(&issuer)));
+    source.chain += &issuer.pem;
     let certificates = [
-        Arc::new(Certificate::parse(&ProxyCertificate { chain, key }).unwrap()),
+        Arc::new(Certificate::parse(&source).unwrap()),
         fixture.issue("a.test", &fixture.rsa, (2030, 2050)),
     ];
     let (server, [client, ..]) = (fixture.server(&certificates), fixture.clients());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_schema::proxy::{ProxyCertificate, Secret};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+use holdfast_test_support::certificates::{Certified, server_params};
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
@@ -27,8 +27,8 @@ pub struct Issued {
     key: PrivateKeyDer<'static>,
 }
 
-fn issue(ca: &CertifiedIssuer<KeyPair>, name: &'static str, validity: Validity) -> Issued {
-    let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+fn issue(ca: &Certified, name: &'static str, validity: Validity) -> Issued {
+    let mut params = server_params(&[name]);
     let start = match validity {
         Validity::Valid => -10,
         Validity::Expired => -100,
@@ -37,27 +37,20 @@ fn issue(ca: &CertifiedIssuer<KeyPair>, name: &'static str, validity: Validity) 
     params.not_before =
         OffsetDateTime::now_utc().replace_time(time::Time::MIDNIGHT) + Duration::days(start);
     params.not_after = params.not_before + Duration::days(90);
-    let key = KeyPair::generate().unwrap();
-    let certificate = params.signed_by(&key, ca).unwrap();
-    let pem = ProxyCertificate { chain: certificate.pem(), key: Secret(key.serialize_pem()) };
-    Issued {
-        name,
-        pem,
-        der: certificate.der().clone(),
-        key: key.serialize_der().try_into().unwrap(),
-    }
+    let issued = Certified::new(params, Some(ca));
+    let key = issued.key_der();
+    let pem = ProxyCertificate { chain: issued.pem, key: Secret(issued.key) };
+    Issued { name, pem, der: issued.der, key }
 }
 
 impl Certificates {
     pub fn issue(row: &Row) -> Certificates {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, "ca");
-        let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let ca = Certified::ca("ca");
         let mut roots = RootCertStore::empty();
-        roots.add(ca.der().clone()).unwrap();
-        let mut client =
-            ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+        roots.add(ca.der.clone()).unwrap();
+        let mut client = holdfast_common::tls::client_builder()
+            .with_root_certificates(roots)
+            .with_no_client_auth();
         client.resumption = Resumption::disabled();
         let Issued { der, key, .. } = issue(&ca, HOST, Validity::Valid);
         Certificates {
@@ -67,7 +60,7 @@ impl Certificates {
                 .map(|&(name, validity)| issue(&ca, name, validity))
                 .collect(),
             client,
-            backend: ServerConfig::builder()
+            backend: holdfast_common::tls::server_builder()
                 .with_no_client_auth()
                 .with_single_cert(vec![der], key)
                 .unwrap(),

@@ -215,7 +215,9 @@ fn peers_behave_as_recorded() {
             });
         }
         seen.retain(|(row, entry)| !confirmed.contains(&(&row.name, entry.route)));
-        seen.into_iter().for_each(|(row, entry)| new.insert(row, entry));
+        for (row, entry) in seen {
+            new.insert(row, entry);
+        }
     }
     if !writes {
         assert!(new.is_empty(), "outcomes that are not in peers.txt:\n{}", new.format(rows));

@@ -12,7 +12,7 @@ use std::time::Duration;
 use holdfast_proxy::{Options, Server};
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::{
-    AccessLog, BackendProtocol, ListenerProtocol, ListenerSpec, Scheduler,
+    AccessLog, BackendProtocol, ListenerProtocol, ListenerSpec, RequestBody, Scheduler,
 };
 use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, Secret};
 use tempfile::TempDir;
@@ -138,6 +138,8 @@ impl Setup<'_> {
             let (http, timeout) = (&mut listener.options.http, self.timeout_seconds() * 1000);
             (http.header_timeout_ms, http.connect_timeout_ms) = (Some(timeout), Some(timeout));
             http.access_log = AccessLog::Files;
+            // As with `proxy_request_buffering off` for nginx.
+            http.request.request_body = Some(RequestBody::Streamed);
             if route.client.tls {
                 http.certificates = config.certificates.keys().cloned().collect();
             }

@@ -9,9 +9,10 @@ use holdfast_schema::proxy::{
     DirectorContact, DirectorMessage, DrainOrder, Enrolment, HEARTBEAT_INTERVAL, Heartbeat,
     Position, ProxyConfig, ProxyMessage, ProxyReport, ProxyToken, Secret,
 };
+use holdfast_test_support::certificates::Certified;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use rustls::ServerConfig;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::CertificateDer;
 use rustls::server::ParsedCertificate;
 use tokio::io::{AsyncBufReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -73,15 +74,15 @@ impl Cluster {
     }
 
     fn listen(&mut self, index: usize) -> Result<()> {
-        let own = rcgen::generate_simple_self_signed(["director".to_owned()])?;
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let key = PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into());
+        let own = Certified::self_signed("director");
+        let provider = Arc::new(holdfast_common::tls::provider());
+        let key = own.key_der();
         let config = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .with_client_cert_verifier(holdfast_common::tls::any_client())
-            .with_single_cert(vec![own.cert.der().clone()], key)?;
+            .with_single_cert(vec![own.der.clone()], key)?;
         let listener = self.runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
-        let key_fingerprint = fingerprint(own.cert.der())?;
+        let key_fingerprint = fingerprint(&own.der)?;
         self.contacts.push(DirectorContact { address: listener.local_addr()?, key_fingerprint });
         self.state.lock().directors.push(Director::default());
         let (tls, state) = (TlsAcceptor::from(Arc::new(config)), self.state.clone());
@@ -125,6 +126,7 @@ impl Director {
 
     fn heartbeat(&self) -> DirectorMessage {
         DirectorMessage::Heartbeat(Heartbeat {
+            siblings: Default::default(),
             position: self.position(),
             has_leader: true,
             has_config: self.config.is_some(),

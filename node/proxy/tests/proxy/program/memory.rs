@@ -151,9 +151,10 @@ fn idle_connections_need_little_memory() {
             let mut clients = Vec::new();
             for _ in 0..count {
                 let stream = capped.stream(80).await;
-                let mut client = match tls {
-                    true => Wire::new(ca.connect(stream, "example.com", "http/1.1").await.unwrap()),
-                    false => Wire::new(stream),
+                let mut client = if tls {
+                    Wire::new(ca.connect(stream, "example.com", "http/1.1").await.unwrap())
+                } else {
+                    Wire::new(stream)
                 };
                 assert_eq!(client.get("/", &[]).await.status(), 200);
                 clients.push(client);

@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::process::Command;
 
 use holdfast_schema::proxy::{HeaderKey, ProxyCertificate, ProxyState, Secret};
+use holdfast_test_support::certificates::Certified;
 use nix::sys::signal::Signal;
 use nix::unistd::{Uid, User};
 
@@ -77,8 +78,7 @@ fn idle_clients_cannot_block_the_status_port() {
 #[test]
 fn restart_without_the_cluster_serves_the_encrypted_configuration() {
     let Serving { mut proxy, machine, cluster, .. } = Serving::start(|_| {}, &[]);
-    let own = rcgen::generate_simple_self_signed(["web".to_owned()]).unwrap();
-    let (chain, key) = (own.cert.pem(), own.signing_key.serialize_pem());
+    let Certified { pem: chain, key, .. } = Certified::self_signed("web");
     let mut next = config(2, None);
     next.certificates
         .insert("web".to_owned(), ProxyCertificate { chain, key: Secret(key.clone()) });

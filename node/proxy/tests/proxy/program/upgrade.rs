@@ -34,7 +34,7 @@ fn install_script(machine: &Machine, script: &str) {
 
 #[test]
 fn successive_upgrades_fail_no_request() {
-    let mut serving = Serving::start(install, &["--drain-timeout", "10m"]);
+    let mut serving = Serving::start(install, &["--drain-timeout", "1s"]);
     let request = serving.begin_request();
     let (machine, cluster) = (&serving.machine, &serving.cluster);
     let load = Load::start(machine.address, false);
@@ -58,6 +58,20 @@ fn successive_upgrades_fail_no_request() {
     assert_eq!(serving.proxy.exit_code(), Some(0));
     load.assert_no_failure();
     assert_eq!(machine.pid(), Some(pid));
+}
+
+#[test]
+fn oldest_of_four_replaced_processes_stops() {
+    let mut serving = Serving::start(install, &["--drain-timeout", "1s"]);
+    let _request = serving.begin_request();
+    for _ in 0..4 {
+        let pid = serving.machine.pid().unwrap();
+        kill(pid, Signal::SIGHUP).unwrap();
+        assert_eq!(serving.proxy.notification(), "RELOADING=1\n");
+        assert!(serving.proxy.notification().starts_with("MAINPID="));
+        eventually("the new process serves", || serving.machine.pid() != Some(pid));
+    }
+    assert_eq!(serving.proxy.exit_code(), Some(0));
 }
 
 #[test]

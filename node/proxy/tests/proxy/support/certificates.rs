@@ -3,41 +3,34 @@
 use std::sync::Arc;
 
 use holdfast_schema::proxy::{ProxyCertificate, Secret};
-use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use holdfast_test_support::certificates::Certified;
+use rustls::{ClientConfig, RootCertStore};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::soon;
 
-pub struct Ca(pub CertifiedIssuer<'static, KeyPair>);
+pub struct Ca(pub Certified);
 
 impl Ca {
     pub fn generate(name: &str) -> Ca {
-        let mut params = CertificateParams::default();
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, name);
-        Ca(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+        Ca(Certified::ca(name))
     }
 
     pub fn pem(&self) -> String {
-        self.0.pem()
+        self.0.pem.clone()
     }
 
     pub fn issue(&self, names: &[&str]) -> ProxyCertificate {
-        let key = KeyPair::generate().unwrap();
-        let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
-        let chain = CertificateParams::new(names).unwrap().signed_by(&key, &self.0).unwrap().pem();
-        ProxyCertificate { chain, key: Secret(key.serialize_pem()) }
+        let issued = self.0.issue(names);
+        ProxyCertificate { chain: issued.pem, key: Secret(issued.key) }
     }
 
     pub fn trusted(&self) -> rustls::ConfigBuilder<ClientConfig, rustls::client::WantsClientCert> {
         let mut roots = RootCertStore::empty();
-        roots.add(self.0.der().clone()).unwrap();
-        ClientConfig::builder().with_root_certificates(roots)
+        roots.add(self.0.der.clone()).unwrap();
+        holdfast_common::tls::client_builder().with_root_certificates(roots)
     }
 
     /// Performs a client's handshake, and trusts only this CA.
@@ -58,11 +51,13 @@ impl Ca {
 
     /// The server side for a backend with this name.
     pub fn acceptor(&self, name: &str) -> TlsAcceptor {
-        let certificate = self.issue(&[name]);
-        let chain = vec![CertificateDer::from_pem_slice(certificate.chain.as_bytes()).unwrap()];
-        let key = PrivateKeyDer::from_pem_slice(certificate.key.0.as_bytes()).unwrap();
-        let mut config =
-            ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key).unwrap();
+        let own = self.0.issue(&[name]);
+        let chain = vec![own.der.clone()];
+        let key = own.key_der();
+        let mut config = holdfast_common::tls::server_builder()
+            .with_no_client_auth()
+            .with_single_cert(chain, key)
+            .unwrap();
         config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
         TlsAcceptor::from(Arc::new(config))
     }

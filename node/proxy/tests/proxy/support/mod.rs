@@ -28,6 +28,9 @@ pub use self::wire::{Message, Wire};
 pub const VIP: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 10));
 pub const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 51, 100, 7));
 
+/// The key with which a chunked body reaches an HTTP/1 backend as it arrives.
+pub const STREAMED: &str = "request-body = 'streamed'";
+
 pub const BUFFER_LIMIT: usize = 4 << 20;
 
 /// Fails the test if `future` takes so long that it must be stuck.

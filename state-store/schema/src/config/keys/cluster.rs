@@ -1,6 +1,6 @@
 //! Declares the top-level keys of a cluster file.
 
-use super::{GROUP, Key, Kind, LISTENER, OWNER, Section};
+use super::{GROUP, Key, Kind, LISTENER, OWNER, SITE, Section};
 use crate::config::limits;
 
 /// The top-level keys of a cluster file.
@@ -37,6 +37,11 @@ pub static CLUSTER: Section = Section {
             "The number of directors that store each replicated session. With 3, sessions survive one failure at a \
              time, and otherwise two. A cluster with more directors than copies holds more sessions than one machine.",
         ).default("5"),
+        Key::new(
+            "site",
+            Kind::Tables(&SITE),
+            "The web sites.",
+        ).absent("no sites"),
         Key::new(
             "listener",
             Kind::Tables(&LISTENER),

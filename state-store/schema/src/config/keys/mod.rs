@@ -17,6 +17,7 @@ pub use super::health::{HEALTH, STEP};
 pub use super::http::{RULE, SPLIT};
 pub use super::listener::LISTENER;
 pub use super::owner::OWNER;
+pub use super::site::SITE;
 
 /// The *key level* of this release. Every key and keyword names the level that introduced it, and every director
 /// reports its level to the others. A release that adds a key raises this number.

@@ -7,9 +7,21 @@ use holdfast_schema::format::Format;
 
 use super::{Samples, covering_range, name, nth_wrapping, socket, values};
 
+fn site() -> SiteSpec {
+    let mut site = SiteSpec {
+        name: "shop".into(),
+        addresses: vec!["203.0.113.80".into()],
+        hosts: vec!["*.example.org".into()],
+        ..Default::default()
+    };
+    site.http.rules.push(RuleSpec { status: Some(403), ..Default::default() });
+    site
+}
+
 impl Samples {
     pub(super) fn spec(&self) -> ClusterSpec {
         ClusterSpec {
+            sites: Vec::from_iter((self.0 >= 12).then(site)).into(),
             lip_pool: vec!["10.99.0.0/28".parse().unwrap(), "2001:db8:9::/64".parse().unwrap()],
             lips_per_director: 3,
             session_copies: if self.0 < 9 { SessionCopies::Five } else { SessionCopies::All },

@@ -209,7 +209,7 @@ async fn run(
     parts.extensions.insert(omits_check);
     let mut response = next.run(Request::from_parts(parts, body.into())).await;
     if let Some(first) = warnings.first() {
-        let value = format!("299 - {first:?}").try_into().map_err(internal)?;
+        let value = format!("299 - {first:?}").into_bytes().try_into().map_err(internal)?;
         response.headers_mut().insert(WARNING, value);
     }
     let mut added = Vec::new();
@@ -256,17 +256,18 @@ async fn limit_if_stale(
     if is_current() || waits && api.node.wait_until(CONTACT_TIMEOUT, is_current).await {
         return Ok(false);
     }
-    match is_privileged {
-        false => Ok(true),
-        true => Err(ApiError::new(
+    if !is_privileged {
+        Ok(true)
+    } else {
+        Err(ApiError::new(
             ErrorCode::Unavailable,
             format!(
                 "nothing was changed: director {} has no contact with a leader, so it cannot verify that the \
-                 token is still valid",
+             token is still valid",
                 api.node.spec.id
             ),
             "see `holdfast status`; to recover the cluster, run `holdfast` on a director, where it needs no token",
-        )),
+        ))
     }
 }
 

@@ -5,7 +5,8 @@ use holdfast_schema::config::limits;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
 /// The lists whose items get defaults and are validated one by one, by their field's name, with their total limits.
-const LISTS: [(&str, usize); 6] = [
+const LISTS: [(&str, usize); 7] = [
+    ("sites", limits::SITES),
     ("listeners", limits::LISTENERS),
     ("rules", limits::ALL_RULES),
     ("groups", limits::GROUPS),

@@ -96,6 +96,7 @@ impl Input {
         let has_check = fields.get("spec").is_some_and(|spec| spec.get("health").is_some());
         let omits_check = OmitsCheck(route == Route::PutGroup && !has_check);
         let complete = match route {
+            Route::PutSite => |_: &mut Value| false,
             Route::PutListener => json_defaults::listener,
             Route::PutGroup => json_defaults::group,
             Route::PutBackend => json_defaults::backend,

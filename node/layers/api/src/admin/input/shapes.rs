@@ -50,6 +50,7 @@ fn add_declared_keys(description: &mut Value) {
     let schemas = &mut description["components"]["schemas"];
     for (object, parts) in [
         ("Listener", keys::LISTENER.parts),
+        ("Site", keys::SITE.parts),
         ("Rule", keys::RULE.parts),
         ("Split", keys::SPLIT.parts),
         ("Group", keys::GROUP.parts),
@@ -98,7 +99,9 @@ impl Shapes {
         body.is_closed |= query.is_closed;
         let source = match route {
             Route::PutConfig | Route::CheckConfig => Some(Route::Config),
-            Route::PutListener | Route::PutGroup | Route::PutBackend => Some(Route::Backend),
+            Route::PutSite | Route::PutListener | Route::PutGroup | Route::PutBackend => {
+                Some(Route::Backend)
+            }
             Route::PutService => Some(route),
             _ => None,
         };

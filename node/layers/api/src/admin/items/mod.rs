@@ -1,5 +1,6 @@
 //! Handles the admin API requests that read and change a single listener, group or backend.
 
+pub mod sites;
 mod submit;
 
 use axum::body::Bytes;
@@ -89,11 +90,14 @@ fn require_name(in_path: &str, in_body: &str) -> Result<(), ApiError> {
     Err(bad_request(message, "to rename an item, add it under the new name and remove the old one"))
 }
 
-async fn remove(api: &Api, caller: &Caller, request: Body, edit: Edit) -> Edited {
+/// Reads the optional body of a removal.
+fn options(request: Body) -> Result<EditOptions, ApiError> {
     let bytes = read_bytes(request)?;
-    let options =
-        if bytes.is_empty() { EditOptions::default() } else { body(Json::from_bytes(&bytes))? };
-    submit(api, caller, &options, |_| Ok(edit.clone())).await
+    if bytes.is_empty() { Ok(EditOptions::default()) } else { body(Json::from_bytes(&bytes)) }
+}
+
+async fn remove(api: &Api, caller: &Caller, request: Body, edit: Edit) -> Edited {
+    submit(api, caller, &options(request)?, |_| Ok(edit.clone())).await
 }
 
 /// `GET /v1/listeners/NAME`
@@ -146,9 +150,7 @@ pub async fn put_group(
     let edit = |cluster: &ClusterState| {
         let mut group = item.complete(cluster);
         if omits_check {
-            let listeners = cluster.spec.listeners.iter();
-            let users = Vec::from_iter(listeners.filter(|l| l.groups().contains(&name.as_str())));
-            group.health.check = group.default_check(&users);
+            group.health.check = group.default_check(&cluster.spec.listeners_of(&name));
         }
         Ok(Edit::PutGroup(Box::new(group)))
     };

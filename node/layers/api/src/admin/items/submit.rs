@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use axum::Json;
 use holdfast_admin::{EditOptions, EditResponse, ErrorCode, SessionCount};
+use holdfast_node_http::proxies::uneven_limits;
 use holdfast_schema::cluster::{
     Cause, ClusterState, ControlCommand, Edit, NewEdit, NewRevision, RevisionCommand,
 };
 use holdfast_schema::config::{
     ClusterSpec, DrainNames, GroupSpec, HealthCheck, validate, warnings,
 };
-use holdfast_schema::format::Format;
 use holdfast_state_store::control::edits::change_spec;
 use holdfast_state_store::control::edits::checks::{Scope, basis, version};
 use holdfast_state_store::control::revisions::require_none_pending;
@@ -27,7 +27,7 @@ use crate::features::Api;
 
 /// The longest pause before another attempt, in milliseconds. Pauses are random, so that competing requests do not
 /// collide again.
-const MAX_PAUSE_MS: u64 = 100;
+pub(super) const MAX_PAUSE_MS: u64 = 100;
 
 /// Calls `edit_of` with the current cluster state, and submits the resulting edit.
 pub async fn submit(
@@ -68,7 +68,8 @@ pub async fn submit(
         let cluster = config::assume_format_for(api, caller, cluster.clone(), &scope.new);
         let ended_sessions = check(api, caller, &cluster, (&edit, &scope), options).await?;
         let whole = (!derived.is_empty()).then(|| scope.new.clone());
-        let mut notes = notes(&cluster, &scope, message.is_some());
+        let mut notes = notes(&scope);
+        notes.extend(uneven_limits(&cluster, &scope.old, &scope.new));
         notes.extend(derived.into_iter().chain(drains::note(&kept)));
         let needs_others = options.force.is_none() && withdraws_backend(&cluster, &edit);
         // An undrain or a positive weight is harmless, and need not examine the whole configuration.
@@ -106,15 +107,9 @@ pub async fn submit(
     }
 }
 
-fn notes(cluster: &ClusterState, scope: &Scope<'_>, has_message: bool) -> Vec<String> {
-    let unrecorded = (has_message && cluster.format < Format::SIXTH).then(|| {
-        "the message is not recorded: the cluster keeps a history only from format 6".to_owned()
-    });
+fn notes(scope: &Scope<'_>) -> Vec<String> {
     let introduced = scope.introduced(warnings).into_iter();
-    unrecorded
-        .into_iter()
-        .chain(introduced.map(|n| format!("{} ({})", n.message, n.hint)))
-        .collect()
+    introduced.map(|n| format!("{} ({})", n.message, n.hint)).collect()
 }
 
 fn is_adjustment(edit: &Edit) -> bool {
@@ -188,6 +183,16 @@ fn require_version(
         Edit::PutBackend { group, backend: new } => backend(group, &new.name),
         Edit::RemoveBackend { group, name } => backend(group, name),
     };
+    compare_versions(kind, &name, found, expected)
+}
+
+/// Fails unless the version that was `found` for an item is the expected one.
+pub(super) fn compare_versions(
+    kind: &str,
+    name: &str,
+    found: Option<String>,
+    expected: &str,
+) -> Result<(), ApiError> {
     let problem = match found.as_deref().unwrap_or_default() {
         found if found == expected => return Ok(()),
         "" => "no longer exists",
@@ -213,7 +218,7 @@ fn with_whole_group(edit: Edit, new: &ClusterSpec) -> Edit {
 fn derive_checks(edit: &Edit, scope: &mut Scope<'_>) -> Vec<String> {
     let Edit::PutListener(listener) = edit else { return Vec::new() };
     let mut first: HashSet<&str> = listener.groups().into_iter().collect();
-    for group in scope.old.listeners.iter().flat_map(|listener| listener.groups()) {
+    for (group, _) in scope.old.group_uses() {
         first.remove(group);
     }
     let is_unset = |group: &GroupSpec| {
@@ -230,22 +235,21 @@ fn derive_checks(edit: &Edit, scope: &mut Scope<'_>) -> Vec<String> {
 }
 
 /// Builds the control command for an edit. If the edit changes further items, `whole` is the resulting configuration.
-/// Then, and before format 7, the command contains the whole configuration, so it conflicts with any concurrent change.
+/// Then the command contains the whole configuration, so it conflicts with any concurrent change.
 fn command(
     cluster: &ClusterState,
     new: NewEdit,
     whole: Option<ClusterSpec>,
 ) -> Result<ControlCommand, ApiError> {
-    if cluster.format >= Format::SEVENTH && whole.is_none() {
+    let Some(mut spec) = whole else {
         return Ok(ControlCommand::Revision(RevisionCommand::Edit(Box::new(new))));
-    }
+    };
     let NewEdit { edit, author, message, force, .. } = new;
     let (expected, cause) = (cluster.revision, Cause::Change);
-    let mut spec = whole.unwrap_or_else(|| cluster.spec.clone());
     change_spec(&mut spec, &edit)?;
     let new =
         NewRevision { expected, spec, cause, author, message, force, confirm_within_ms: None };
-    Ok(config::whole_command(cluster, new))
+    Ok(ControlCommand::Revision(RevisionCommand::Create(Box::new(new))))
 }
 
 #[cfg(test)]
@@ -276,22 +280,5 @@ mod tests {
         cluster.listeners.clear();
         assert!(problem(&cluster, &read).unwrap().ends_with("no longer exists"));
         assert_eq!(problem(&cluster, ""), None);
-    }
-
-    #[test]
-    fn edit_needs_no_newer_format_than_the_cluster() {
-        let mut cluster = with_proxies();
-        let author = holdfast_schema::cluster::Author {
-            user: "root".into(),
-            sudo_user: None,
-            director: "d1".into(),
-            time_s: 0,
-        };
-        let (edit, message) = (changed_listener(&cluster), String::new());
-        let new = NewEdit { edit, basis: None, validated: None, author, message, force: None };
-        for format in [Format::FIFTH, Format::SIXTH, Format::SEVENTH] {
-            cluster.format = format;
-            assert_eq!(command(&cluster, new.clone(), None).unwrap().required_format(), format);
-        }
     }
 }

@@ -235,7 +235,9 @@ impl Resolver {
         for kind in &types {
             let lookup = self.hosts.lookup_static_host(&Query::query(name.clone(), *kind));
             let mut records = lookup.map(|lookup| lookup.answers().to_vec()).unwrap_or_default();
-            records.iter_mut().for_each(|record| record.ttl = ASSUMED_TTL);
+            for record in records.iter_mut() {
+                record.ttl = ASSUMED_TTL;
+            }
             listed.push(Ok(records));
         }
         if listed.iter().all(is_empty) { self.search(name, &types).await } else { listed }

@@ -12,13 +12,13 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use holdfast_common::text::abridged;
 use holdfast_schema::cluster::{
     BackendId, ClusterState, DiscoveredBackend, Group, SourceState, SourceUpdate, discovered_name,
 };
 use holdfast_schema::config::{endpoint_text, limits};
-use holdfast_schema::format::Format;
 
-use super::answer::{Answer, printable};
+use super::answer::Answer;
 use super::rules::GroupRules;
 
 /// The number of left-out results whose reasons are stored for each source.
@@ -172,8 +172,7 @@ impl GroupPlanner<'_> {
                 && self.objection(*address).is_none()
                 && !self.listed.contains(address);
             let vanished = backend.vanished || !stays;
-            let is_denied =
-                !is_usable && !is_unknown && self.inputs.cluster.format >= Format::ELEVENTH;
+            let is_denied = !is_usable && !is_unknown;
             let unlisted = !vanished && (backend.unlisted || is_denied);
             state.backends.insert(*address, DiscoveredBackend { vanished, unlisted, ..*backend });
         }
@@ -224,13 +223,13 @@ impl GroupPlanner<'_> {
             }
         }
         state.error = match &answer.error {
-            Some(error) => Some(printable(error, MAX_ERROR_CHARS)),
+            Some(error) => Some(abridged(error, MAX_ERROR_CHARS)),
             None if is_usable => None,
             None if left_out.is_empty() => {
                 let denial = answer
                     .denial
                     .iter()
-                    .map(|text| format!(": {}", printable(text, MAX_ERROR_CHARS)));
+                    .map(|text| format!(": {}", abridged(text, MAX_ERROR_CHARS)));
                 Some(format!("{EMPTY}backends{}", String::from_iter(denial)))
             }
             None => Some(format!("{EMPTY}usable address")),

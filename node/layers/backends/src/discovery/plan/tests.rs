@@ -4,6 +4,7 @@ use holdfast_config::parse_cluster;
 use holdfast_schema::bucket::BucketKey;
 use holdfast_schema::cluster::{ControlCommand, ControlOutcome, RequestId};
 use holdfast_schema::config::{BackendSpec, ClusterSpec};
+use holdfast_schema::format::Format;
 use holdfast_state_store::codec::disk::ControlRecord;
 use holdfast_state_store::codec::wire::{ControlEntry, Proposal};
 use holdfast_state_store::control;

@@ -104,9 +104,10 @@ impl<'t> Dialer<'t> {
             let header = version.header(tcp.local_addr().map_err(failed)?, address);
             let _ = tcp.write_all(&header).await;
         }
-        let stream: Box<dyn Stream> = match check.begins_with_tls() {
-            true => Box::new(tls::handshake(tcp, self.target).await?),
-            false => Box::new(tcp),
+        let stream: Box<dyn Stream> = if check.begins_with_tls() {
+            Box::new(tls::handshake(tcp, self.target).await?)
+        } else {
+            Box::new(tcp)
         };
         Ok(self.connection.insert(Connection {
             stream,

@@ -45,7 +45,7 @@ pub(super) async fn check(
             .body(())
             .map_err(|error| Failure::Setup(format!("health `host` is not usable: {error}")))?;
     if let Some(password) = password {
-        let mut token = HeaderValue::try_from(format!("Bearer {password}"))
+        let mut token = HeaderValue::try_from(format!("Bearer {password}").into_bytes())
             .map_err(|_| Failure::Setup("the password has a control character".to_owned()))?;
         token.set_sensitive(true);
         request.headers_mut().insert(AUTHORIZATION, token);

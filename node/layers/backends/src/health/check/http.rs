@@ -79,7 +79,8 @@ async fn check_response(
     mut body_check: BodyCheck<'_>,
 ) -> Result<(), Failure> {
     let request = http::Request::builder().method(method).uri(&check.path);
-    let request = headers.iter().fold(request, |request, (name, v)| request.header(*name, *v));
+    let request =
+        headers.iter().fold(request, |request, (name, v)| request.header(*name, v.as_bytes()));
     let request = request.body(Empty::<Bytes>::new()).map_err(|error| {
         Failure::Setup(format!("health `path` needs percent-encoding: {error}"))
     })?;

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, LazyLock, OnceLock};
 
-use holdfast_common::tls::{algorithms, any_server, server_verifier};
+use holdfast_common::tls::{any_server, backend_verifier, server_verifier};
 use holdfast_schema::cluster::KeyedChain;
 use holdfast_schema::config::CheckType;
 use holdfast_state_store::keyring::{Keyring, PRIVATE_KEY};
@@ -11,12 +11,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier;
-use tokio_rustls::rustls::client::{
-    Resumption, WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
-};
+use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{
-    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
+    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName,
 };
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{CertificateError, ClientConfig, Error, RootCertStore, crypto};
@@ -28,10 +26,9 @@ use crate::health::target::Target;
 #[derive(Debug)]
 pub struct Authority {
     certificates: Vec<CertificateDer<'static>>,
-    roots: RootCertStore,
     revocation_lists: Vec<CertificateRevocationListDer<'static>>,
-    /// The verifier that applies those lists, once a check has needed it.
-    revocation: OnceLock<Result<Arc<WebPkiServerVerifier>, Error>>,
+    /// The verifier of chains, once a check has needed it.
+    chains: OnceLock<Result<Arc<WebPkiServerVerifier>, Error>>,
 }
 
 impl PartialEq for Authority {
@@ -45,59 +42,37 @@ impl Authority {
     pub fn new(pem: &str) -> Authority {
         let certificates: Vec<_> =
             CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect();
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(certificates.iter().cloned());
         let revocation_lists = PemObject::pem_slice_iter(pem.as_bytes()).flatten().collect();
-        Authority { certificates, roots, revocation_lists, revocation: OnceLock::new() }
+        Authority { certificates, revocation_lists, chains: OnceLock::new() }
     }
 
-    /// Applies the revocation lists as a proxy does.
-    fn check_revocation(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        if self.revocation_lists.is_empty() {
-            return Ok(());
-        }
-        let verifier = self.revocation.get_or_init(|| {
-            let builder = WebPkiServerVerifier::builder_with_provider(
-                Arc::new(self.roots.clone()),
-                PROVIDER.clone(),
-            );
-            let builder =
-                builder.with_crls(self.revocation_lists.clone()).enforce_revocation_expiration();
-            builder.build().map_err(|error| Error::General(error.to_string()))
-        });
-        // The verifier compares the name last, and the caller decides about the name.
-        let name = std::net::Ipv4Addr::UNSPECIFIED.into();
-        match verifier.clone()?.verify_server_cert(leaf, intermediates, &name, &[], now) {
-            Ok(_)
-            | Err(Error::InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => Ok(()),
-            Err(error) => Err(error),
-        }
+    fn chains(&self) -> Result<Arc<WebPkiServerVerifier>, Error> {
+        let build = || {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(self.certificates.iter().cloned());
+            backend_verifier(Arc::new(roots), &self.revocation_lists)
+        };
+        self.chains.get_or_init(build).clone()
     }
 
-    fn verifier(self: Arc<Self>, name: Option<ServerName<'static>>) -> Arc<dyn ServerCertVerifier> {
+    /// Verifies as a proxy does, but also accepts the stored certificates themselves, and any name if `ignores_name`.
+    fn verifier(
+        self: Arc<Self>,
+        name: ServerName<'static>,
+        ignores_name: bool,
+    ) -> Arc<dyn ServerCertVerifier> {
         server_verifier(move |certificate, intermediates, now| {
-            // Accept a certificate that is itself stored as the CA, without checking its chain or name. An exact match
-            // of a self-signed certificate is enough to identify the server.
+            // An exact match of a self-signed certificate is enough to identify the server.
             if self.certificates.iter().any(|stored| stored == certificate) {
                 return Ok(());
             }
-            let (parsed, all) = (certificate.try_into()?, algorithms().all);
-            verify_server_cert_signed_by_trust_anchor(
-                &parsed,
-                &self.roots,
-                intermediates,
-                now,
-                all,
-            )?;
-            self.check_revocation(certificate, intermediates, now)?;
-            name.as_ref().map_or(Ok(()), |name| verify_server_name(&parsed, name))
+            match self.chains()?.verify_server_cert(certificate, intermediates, &name, &[], now) {
+                Err(Error::InvalidCertificate(
+                    CertificateError::NotValidForName
+                    | CertificateError::NotValidForNameContext { .. },
+                )) if ignores_name => Ok(()),
+                result => result.map(drop),
+            }
         })
     }
 }
@@ -139,7 +114,7 @@ impl Identity {
 }
 
 static PROVIDER: LazyLock<Arc<crypto::CryptoProvider>> =
-    LazyLock::new(|| Arc::new(crypto::ring::default_provider()));
+    LazyLock::new(|| Arc::new(holdfast_common::tls::provider()));
 
 pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
@@ -153,9 +128,7 @@ pub(super) async fn handshake<S: AsyncRead + AsyncWrite + Unpin>(
     let verifier = match (&check.ca, target.authority.clone()) {
         (None, _) => any_server(),
         (Some(ca), None) => return Err(Failure::Setup(format!("the CA {ca} is not available"))),
-        (_, Some(ca)) => {
-            ca.verifier((check.server_name.as_deref() != Some("*")).then(|| name.clone()))
-        }
+        (_, Some(ca)) => ca.verifier(name.clone(), check.server_name.as_deref() == Some("*")),
     };
     let builder = ClientConfig::builder_with_provider(PROVIDER.clone())
         .with_safe_default_protocol_versions()

@@ -18,7 +18,7 @@ use std::time::Duration;
 use holdfast_schema::cluster::{BackendId, ClusterState, is_owned};
 use holdfast_schema::config::CheckType;
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
@@ -233,7 +233,7 @@ impl Runner {
         let mut next = Instant::now() + first;
         // An owner may add a backend that is still being configured. For `STARTING_TIME`, failed checks of an owner's
         // backend are therefore repeated more often.
-        let starting_until = Some(next + STARTING_TIME).filter(|_| is_owned(&target.group));
+        let starting_until = is_owned(&target.group).then(|| next + STARTING_TIME);
         let mut failed = true;
         // A check holds its file descriptor permit until its connection is closed.
         let mut permit = None;

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use holdfast_admin::CheckResult;
+use holdfast_common::text::abridged;
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::CheckType;
 use tokio::time::timeout;
 
 use super::Runner;
 use crate::health::check::Checker;
-use crate::health::failure::{Failure, printable};
+use crate::health::failure::{Failure, MAX_REASON_CHARS};
 use crate::health::target::Target;
 
 /// The time limit for a check, which includes its wait for a permit.
@@ -19,7 +20,7 @@ const TIME_LIMIT: Duration = Duration::from_secs(15);
 const CLOSE_LIMIT: Duration = Duration::from_secs(1);
 
 fn reason(failure: Failure) -> String {
-    printable(failure.text())
+    abridged(failure.text(), MAX_REASON_CHARS)
 }
 
 impl Runner {

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use holdfast_admin::DatabaseRole;
+use holdfast_common::text::abridged;
 use tokio::task::AbortHandle;
 
 use crate::health::aggregate::Finding;
 use crate::health::check::CheckOutcome;
-use crate::health::failure::{Failure, printable};
+use crate::health::failure::{Failure, MAX_REASON_CHARS};
 use crate::health::reach::Reachability;
 use crate::health::target::Target;
 use crate::health::tracker::HealthTracker;
@@ -182,7 +183,7 @@ impl BackendState {
             }
             Err(Failure::Unverifiable) => return false,
         };
-        self.reason = reason.map(|reason| printable(reason));
+        self.reason = reason.map(|reason| abridged(reason, MAX_REASON_CHARS));
         self.check_warning = warning;
         self.is_refused = matches!(result, Err(Failure::Refused(_)));
         self.uncheckable |= self.is_refused

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use anyhow::{Context, ensure};
+use holdfast_common::text::abridged;
 use holdfast_node_cluster::Node;
 use holdfast_schema::cluster::{AcmeCertificate, AcmeStep, Certificates, Chain};
 use instant_acme::CertificateIdentifier;
@@ -16,8 +17,8 @@ use x509_parser::extensions::ParsedExtension;
 use super::client::CaClient;
 use super::order::Attempt;
 use super::{MAX_ERROR_CHARS, schedule};
+use crate::site_certificates::now_s;
 use crate::site_certificates::report::timestamp;
-use crate::site_certificates::{now_s, printable};
 
 /// A CA's response about one certificate.
 struct Advice {
@@ -63,7 +64,7 @@ impl Queries {
         let Some(state) = item.content.acme() else { return };
         let attempt = Attempt::new(node, name, state, item.changed);
         let delay_s = follow(attempt).await.unwrap_or_else(|error| {
-            let error = printable(&format!("{error:#}"), MAX_ERROR_CHARS);
+            let error = abridged(&format!("{error:#}"), MAX_ERROR_CHARS);
             tracing::warn!(certificate = name, error, "cannot apply the CA's renewal information");
             schedule::FAILED_QUERY_S
         });
@@ -99,7 +100,7 @@ async fn fetch(state: &AcmeCertificate, chain: &Chain) -> anyhow::Result<Option<
         return Ok(None);
     };
     let (body, retry_after_s) = client.get(&format!("{}/{id}", base.trim_end_matches('/'))).await?;
-    let explanation = body["explanationURL"].as_str().map(|url| printable(url, MAX_ERROR_CHARS));
+    let explanation = body["explanationURL"].as_str().map(|url| abridged(url, MAX_ERROR_CHARS));
     Ok(Some(Advice { window: window(&body)?, explanation, retry_after_s }))
 }
 
@@ -128,7 +129,8 @@ pub fn identifier(chain: &Chain) -> Option<CertificateIdentifier<'static>> {
 #[cfg(test)]
 mod tests {
     use holdfast_state_store::keyring::StorageKey;
-    use rcgen::{CertificateParams, KeyIdMethod, KeyPair};
+    use holdfast_test_support::certificates::{CertificateParams, Certified};
+    use rcgen::KeyIdMethod;
     use serde_json::json;
 
     use super::*;
@@ -140,7 +142,7 @@ mod tests {
         params.serial_number = Some(vec![0xff, 0xfe].into());
         params.key_identifier_method = KeyIdMethod::PreSpecified(vec![0xfb, 0xff]);
         params.use_authority_key_identifier_extension = true;
-        let pem = params.self_signed(&KeyPair::generate().unwrap()).unwrap().pem();
+        let pem = Certified::new(params, None).pem;
         let chain = Chain { pem, ..keyed(&StorageKey::generate(), 1).chain };
         assert_eq!(identifier(&chain).unwrap().to_string(), "-_8.AP_-");
     }

@@ -19,9 +19,9 @@ use instant_acme::{Account, AccountBuilder, BodyWrapper, BytesResponse, Error, H
 use serde_json::Value;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
+use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use crate::site_certificates::now_s;
 
@@ -52,7 +52,8 @@ impl CaClient {
     /// Creates a client that verifies the server with the CA certificates in `roots`, or else with the system's. This
     /// function may read files.
     fn new(roots: Option<&str>) -> anyhow::Result<CaClient> {
-        let (connector, config) = (HttpsConnectorBuilder::new(), ClientConfig::builder());
+        let (connector, config) =
+            (HttpsConnectorBuilder::new(), holdfast_common::tls::client_builder());
         let builder = match roots {
             Some(pem) => {
                 let mut roots = RootCertStore::empty();

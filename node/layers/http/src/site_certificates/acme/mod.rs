@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_admin::Announcement;
+use holdfast_common::text::abridged;
 use holdfast_node_cluster::Node;
 use holdfast_node_cluster::summary::Summary;
 use holdfast_node_os::clock::TICK;
@@ -22,7 +23,7 @@ use holdfast_state_store::StoreError;
 use self::advice::Queries;
 use self::client::CaClient;
 use self::order::Attempt;
-use super::{applied, keys, now_s, printable};
+use super::{applied, keys, now_s};
 use crate::proxies::Proxies;
 
 /// The port to which CAs send their validation requests.
@@ -99,7 +100,7 @@ async fn attempt(node: &Node, proxies: &Proxies, cluster: &ClusterState, name: &
         Ok(Err(error)) if leaves_order_open(&error) => {
             return tracing::warn!(certificate = name, %error, "the ACME order was interrupted");
         }
-        Ok(Err(error)) => (printable(&format!("{error:#}"), MAX_ERROR_CHARS), keeps_order(&error)),
+        Ok(Err(error)) => (abridged(&format!("{error:#}"), MAX_ERROR_CHARS), keeps_order(&error)),
         Err(_) => (format!("the order took longer than {} s", limit.as_secs()), true),
     };
     tracing::warn!(certificate = name, error, "cannot obtain a certificate with ACME");

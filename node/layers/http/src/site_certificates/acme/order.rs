@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use holdfast_common::text::abridged;
 use holdfast_node_cluster::Node;
 use holdfast_schema::cluster::{
     AcmeCertificate, AcmeOrder, AcmeSettings, AcmeStep, CertificateChange, KeyedChain, Sealed,
@@ -23,7 +24,7 @@ use super::request::{MAX_URL_LEN, external_key};
 use super::{advice, schedule};
 use crate::proxies::Proxies;
 use crate::site_certificates::{
-    ACME_ACCOUNT, EAB_KEY, PRIVATE_KEY, applied, commit, inspect, keys, now_s, printable,
+    ACME_ACCOUNT, EAB_KEY, PRIVATE_KEY, applied, commit, inspect, keys, now_s,
 };
 
 /// The time in which all serving proxies must have received the challenges.
@@ -262,7 +263,7 @@ impl<'n> Attempt<'n> {
                 Err(error)
                     if self.client.as_ref().is_none_or(|c| c.refused_until_s() <= now_s()) =>
                 {
-                    let error = printable(&error.to_string(), super::MAX_ERROR_CHARS);
+                    let error = abridged(&error.to_string(), super::MAX_ERROR_CHARS);
                     tracing::info!(certificate = self.name, error, "ordering without `replaces`");
                 }
                 placed => return placed,

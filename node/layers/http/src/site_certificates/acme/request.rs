@@ -4,8 +4,8 @@ use std::net::IpAddr;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use holdfast_admin::Blob;
+use holdfast_common::text::abridged;
 use holdfast_config::{TextError, decode};
-use holdfast_node_cluster::text::printable;
 use holdfast_schema::cluster::{AcmeSettings, DnsSettings};
 use holdfast_schema::config::check_name;
 use http::Uri;
@@ -46,8 +46,7 @@ pub fn validate(mut settings: AcmeSettings, agree_terms: bool) -> Result<AcmeSet
     let directory = &settings.directory;
     let is_https = |uri: Uri| uri.scheme_str() == Some("https") && uri.host().is_some();
     if directory.len() > MAX_URL_LEN || !directory.parse().is_ok_and(is_https) {
-        let message =
-            format!("the directory \"{}\" is not an https URL", printable(directory, 100));
+        let message = format!("the directory \"{}\" is not an https URL", abridged(directory, 100));
         return Err(Problem::new(
             message,
             "the CA's documentation gives the URL of its ACME directory",
@@ -141,7 +140,7 @@ fn host(given: &str, uses_dns: bool) -> Result<String, Problem> {
     } else {
         return Ok(host);
     };
-    Err(Problem::new(format!("\"{}\" is {fault}", printable(given, 100)), hint))
+    Err(Problem::new(format!("\"{}\" is {fault}", abridged(given, 100)), hint))
 }
 
 fn contact(given: &str) -> Result<String, Problem> {
@@ -156,7 +155,7 @@ fn contact(given: &str) -> Result<String, Problem> {
             Ok(address.to_owned())
         }
         _ => Err(Problem::new(
-            format!("the contact \"{}\" is not an email address", printable(given, 100)),
+            format!("the contact \"{}\" is not an email address", abridged(given, 100)),
             "give one address, for example ops@example.com",
         )),
     }

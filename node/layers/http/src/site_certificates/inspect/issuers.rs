@@ -1,5 +1,6 @@
 //! Completes a server's chain with the intermediate certificates that the cluster already stores.
 
+use holdfast_admin::{Finding, FindingKind};
 use holdfast_schema::cluster::{Certificates, Chain};
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::oid_registry::OID_PKIX_ACCESS_DESCRIPTOR_CA_ISSUERS;
@@ -7,11 +8,11 @@ use x509_parser::prelude::X509Certificate;
 
 use super::{
     MAX_CHAIN_LEN, certificate_blocks, check_validity, facts, is_issued_by, name, names_issuer,
-    parse, pem,
+    parse, pem_blocks,
 };
 
 fn ders(chain: &Chain) -> Vec<Vec<u8>> {
-    pem::blocks(chain.pem.as_bytes(), "")
+    pem_blocks(chain.pem.as_bytes(), "")
         .and_then(|blocks| certificate_blocks(&blocks, ""))
         .unwrap_or_default()
 }
@@ -81,10 +82,13 @@ pub fn gap(chain: &Chain, stored: &Certificates) -> Option<Gap> {
 }
 
 /// The warning about a [`Gap`].
-pub fn warning(certificate: &str, chain: &Chain) -> String {
-    format!(
-        "certificate {certificate} has no intermediate certificate, so clients that do not trust {} itself reject it: \
-         replace it with the full chain, or store that root with `holdfast certificate add NAME --ca FILE`",
-        chain.issuer
+pub fn warning(certificate: &str, chain: &Chain) -> Finding {
+    FindingKind::Certificate.warning(
+        format!("certificate {certificate}"),
+        format!(
+            "certificate {certificate} has no intermediate certificate, so clients that do not trust {} itself reject it",
+            chain.issuer
+        ),
+        "replace it with the full chain, or store that root with `holdfast certificate add NAME --ca FILE`",
     )
 }

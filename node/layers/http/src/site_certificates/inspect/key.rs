@@ -1,13 +1,14 @@
 //! Reads a private key, and checks that proxies can sign with it for a certificate.
 
+use holdfast_common::pem::{self, Pem};
+use holdfast_common::text::abridged;
 use tokio_rustls::rustls::crypto::ring::sign::any_supported_type;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::sign::SigningKey;
 use x509_parser::prelude::X509Certificate;
 use x509_parser::public_key::PublicKey;
 
-use super::Problem;
-use super::pem::{self, Block};
+use super::{MAX_LABEL_CHARS, Problem};
 
 const SUPPORTED: &str =
     "use an RSA key of 2048, 3072 or 4096 bits, an ECDSA key on P-256 or P-384, or an Ed25519 key";
@@ -21,9 +22,8 @@ pub struct PrivateKey {
 
 impl PrivateKey {
     /// Reads the only private key among the blocks. `file` describes their file in an error.
-    pub fn read(blocks: &[Block], file: &str) -> Result<PrivateKey, Problem> {
-        let keys: Vec<&Block> =
-            blocks.iter().filter(|b| b.label.ends_with("PRIVATE KEY")).collect();
+    pub fn read(blocks: &[Pem], file: &str) -> Result<PrivateKey, Problem> {
+        let keys: Vec<&Pem> = blocks.iter().filter(|b| b.tag().ends_with("PRIVATE KEY")).collect();
         let block = match keys[..] {
             [block] => block,
             [] => {
@@ -35,17 +35,18 @@ impl PrivateKey {
                 return Err(Problem::new(message, "keep only the key of the certificate"));
             }
         };
-        if block.is_encrypted() {
+        if pem::is_encrypted(block) {
             let hint = "remove it with `openssl pkey -in FILE -out NEW.pem`; the cluster encrypts the key itself";
             return Err(Problem::new("the private key is protected by a passphrase", hint));
         }
-        let der = block.der(file)?;
-        let pem = pem::encode(&block.label, &der);
-        let der = match block.label.as_str() {
+        let der = block.contents().to_vec();
+        let pem = pem::encode(block.tag(), &der);
+        let der = match block.tag() {
             "PRIVATE KEY" => PrivateKeyDer::Pkcs8(der.into()),
             "RSA PRIVATE KEY" => PrivateKeyDer::Pkcs1(der.into()),
             "EC PRIVATE KEY" => PrivateKeyDer::Sec1(der.into()),
             other => {
+                let other = abridged(other, MAX_LABEL_CHARS);
                 let message = format!("the private key is unsupported: its PEM label is {other}");
                 return Err(Problem::new(message, SUPPORTED));
             }

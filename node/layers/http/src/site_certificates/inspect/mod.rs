@@ -3,13 +3,16 @@
 
 pub mod issuers;
 mod key;
-mod pem;
 pub mod revocation;
 #[cfg(test)]
 mod tests;
 
 use std::net::IpAddr;
 
+use holdfast_admin::MAX_CERTIFICATE_FILE_BYTES;
+use holdfast_common::pem::{self, Damage, Pem};
+use holdfast_common::text::abridged;
+use holdfast_config::decode;
 use holdfast_schema::cluster::Chain;
 use holdfast_schema::proxy::Secret;
 use holdfast_state_store::pki::{hex, sha256};
@@ -17,8 +20,6 @@ use x509_parser::error::X509Error;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Name};
 
 use self::key::PrivateKey;
-use self::pem::Block;
-use super::printable;
 use super::report::timestamp;
 
 /// The maximum number of certificates in a server's chain.
@@ -29,6 +30,9 @@ const CLOCK_TOLERANCE_S: i64 = 300;
 
 /// The maximum length of a name that is stored for display, in characters.
 const MAX_NAME_CHARS: usize = 253;
+
+/// The maximum length of a PEM label in a message, in characters.
+const MAX_LABEL_CHARS: usize = 32;
 
 const REISSUE: &str = "obtain a new certificate";
 
@@ -90,7 +94,7 @@ fn keyed(
     names_of: impl Fn(&X509Certificate<'_>) -> Result<Vec<String>, Problem>,
 ) -> Result<(Chain, Secret), Problem> {
     let (chain_file, key_file) = ("the chain file", "the key file");
-    let blocks = pem::blocks(chain, chain_file)?;
+    let blocks = pem_blocks(chain, chain_file)?;
     let ders = certificate_blocks(&blocks, chain_file)?;
     if ders.len() > MAX_CHAIN_LEN {
         let message =
@@ -99,7 +103,7 @@ fn keyed(
     }
     let certificates = parse(&ders, chain_file)?;
     let key = match key {
-        Some(bytes) => pem::blocks(bytes, key_file).and_then(|b| PrivateKey::read(&b, key_file)),
+        Some(bytes) => pem_blocks(bytes, key_file).and_then(|b| PrivateKey::read(&b, key_file)),
         None => PrivateKey::read(&blocks, chain_file),
     };
     let leaf =
@@ -125,7 +129,7 @@ fn keyed(
 /// Validates a file of CA certificates at the time `now_s`. Returns the certificates that are valid, and the number of
 /// those that were left out because they are not. `file` describes the file in an error.
 pub fn authority(bytes: &[u8], file: &str, now_s: i64) -> Result<(Chain, usize), Problem> {
-    let ders = certificate_blocks(&pem::blocks(bytes, file)?, file)?;
+    let ders = certificate_blocks(&pem_blocks(bytes, file)?, file)?;
     let all = parse(&ders, file)?;
     // A self-signed server certificate is its own CA, whatever its basic constraints are.
     if let Some(index) = all.iter().position(|c| !c.is_ca() && !names_issuer(c, c)) {
@@ -144,14 +148,45 @@ pub fn authority(bytes: &[u8], file: &str, now_s: i64) -> Result<(Chain, usize),
     Ok((facts(&kept_ders, &kept, names), all.len() - kept.len()))
 }
 
-/// Decodes the certificates among the blocks. There is at least one.
-fn certificate_blocks(blocks: &[Block], file: &str) -> Result<Vec<Vec<u8>>, Problem> {
-    let certificates = blocks.iter().filter(|block| block.label == "CERTIFICATE");
-    let ders: Vec<Vec<u8>> = certificates.map(|block| block.der(file)).collect::<Result<_, _>>()?;
+/// Returns the blocks of a file. There is at least one. `file` describes the file in an error.
+fn pem_blocks(bytes: &[u8], file: &str) -> Result<Vec<Pem>, Problem> {
+    let wrong_file = "check that it is the right file";
+    let problem = |fault: &str, hint: &str| Err(Problem::new(format!("{file} {fault}"), hint));
+    if bytes.len() > MAX_CERTIFICATE_FILE_BYTES {
+        let fault = format!("is larger than {} KiB", MAX_CERTIFICATE_FILE_BYTES >> 10);
+        return problem(&fault, wrong_file);
+    }
+    match pem::parse(bytes) {
+        Ok(blocks) if !blocks.is_empty() => Ok(blocks),
+        Ok(_) if bytes.trim_ascii().is_empty() => problem("is empty", wrong_file),
+        Ok(_) if decode(bytes.into()).is_err() => problem(
+            "is not PEM, because it is not UTF-8 text",
+            "save a text file as UTF-8, and convert a binary one with `openssl`",
+        ),
+        Ok(_) => problem("is not PEM", "a PEM file has a line that begins with `-----BEGIN`"),
+        Err(Damage::Truncated) => {
+            problem("has a block without its END line", "the file is truncated; copy it again")
+        }
+        Err(Damage::Garbled) => problem(
+            "has a block with a blank line or invalid base64",
+            "the file was damaged when it was copied; copy it again",
+        ),
+    }
+}
+
+/// The contents of the blocks that have this label.
+fn contents(blocks: &[Pem], label: &str) -> Vec<Vec<u8>> {
+    let labelled = blocks.iter().filter(|block| block.tag() == label);
+    labelled.map(|block| block.contents().to_vec()).collect()
+}
+
+/// The certificates among the blocks. There is at least one.
+fn certificate_blocks(blocks: &[Pem], file: &str) -> Result<Vec<Vec<u8>>, Problem> {
+    let ders = contents(blocks, "CERTIFICATE");
     if !ders.is_empty() {
         return Ok(ders);
     }
-    let hint = match blocks[0].label.as_str() {
+    let hint = match blocks[0].tag() {
         "PKCS7" => "convert it with `openssl pkcs7 -print_certs -in FILE -out NEW.pem`",
         label if label.ends_with("PRIVATE KEY") => "a private key belongs after --key",
         "TRUSTED CERTIFICATE" => "convert it with `openssl x509 -in FILE -out NEW.pem`",
@@ -164,8 +199,9 @@ fn certificate_blocks(blocks: &[Block], file: &str) -> Result<Vec<Vec<u8>>, Prob
 }
 
 /// Lists the labels of the first blocks.
-fn labels(blocks: &[Block]) -> String {
-    let mut labels: Vec<&str> = blocks.iter().map(|block| block.label.as_str()).take(4).collect();
+fn labels(blocks: &[Pem]) -> String {
+    let mut labels: Vec<String> =
+        blocks.iter().take(4).map(|block| abridged(block.tag(), MAX_LABEL_CHARS)).collect();
     labels.dedup();
     labels.join(", ")
 }
@@ -239,7 +275,7 @@ fn check_validity(all: &[X509Certificate<'_>], index: usize, now_s: i64) -> Resu
 fn alternative_names(certificate: &X509Certificate<'_>) -> Vec<String> {
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return Vec::new() };
     let names = extension.value.general_names.iter().filter_map(|name| match name {
-        GeneralName::DNSName(host) => Some(printable(host, MAX_NAME_CHARS)),
+        GeneralName::DNSName(host) => Some(abridged(host, MAX_NAME_CHARS)),
         GeneralName::IPAddress(bytes) => {
             let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
             let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
@@ -253,7 +289,7 @@ fn alternative_names(certificate: &X509Certificate<'_>) -> Vec<String> {
 /// The common name, or else the whole distinguished name.
 fn name(name: &X509Name<'_>) -> String {
     let common = name.iter_common_name().find_map(|part| part.as_str().ok());
-    printable(&common.map_or_else(|| name.to_string(), str::to_owned), MAX_NAME_CHARS)
+    abridged(&common.map_or_else(|| name.to_string(), str::to_owned), MAX_NAME_CHARS)
 }
 
 /// The subject's name. A server's certificate may have only alternative names.

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use holdfast_common::pem;
 use holdfast_schema::cluster::Chain;
+use tokio_rustls::rustls::RootCertStore;
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::{RootCertStore, crypto};
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 
-use super::{Problem, certificate_blocks, name, parse, pem, subject, timestamp};
+use super::{Problem, certificate_blocks, contents, name, parse, pem_blocks, subject, timestamp};
 
 const LABEL: &str = "X509 CRL";
 const FILE: &str = "the revocation list";
@@ -20,14 +21,12 @@ pub fn has_lists(authority: &Chain) -> bool {
 
 /// The issuer of each of a CA's lists, with the list's number and time.
 fn versions(authority: &Chain) -> BTreeMap<String, impl Ord + use<>> {
-    let blocks = pem::blocks(authority.pem.as_bytes(), "").unwrap_or_default();
-    let lists =
-        blocks.iter().filter(|block| block.label == LABEL).filter_map(|block| block.der(FILE).ok());
+    let blocks = pem_blocks(authority.pem.as_bytes(), "").unwrap_or_default();
     let version = |der: Vec<u8>| {
         let (_, list) = CertificateRevocationList::from_der(&der).ok()?;
         Some((name(list.issuer()), (list.crl_number().cloned(), list.last_update().timestamp())))
     };
-    lists.filter_map(version).collect()
+    contents(&blocks, LABEL).into_iter().filter_map(version).collect()
 }
 
 /// Describes the harm if the lists of `new` replaced those of `old`.
@@ -50,16 +49,15 @@ pub fn add(
     bytes: &[u8],
     now_s: i64,
 ) -> Result<(usize, Vec<String>), Problem> {
-    let blocks = pem::blocks(bytes, FILE)?;
-    let lists = blocks.iter().filter(|block| block.label == LABEL).map(|block| block.der(FILE));
-    let lists = lists.collect::<Result<Vec<_>, _>>()?;
+    let blocks = pem_blocks(bytes, FILE)?;
+    let lists = contents(&blocks, LABEL);
     if lists.is_empty() {
         return Err(Problem::new(
             format!("{FILE} has only {}", super::labels(&blocks)),
             "check that it is the right file",
         ));
     }
-    let ders = certificate_blocks(&pem::blocks(authority.pem.as_bytes(), "")?, "")?;
+    let ders = certificate_blocks(&pem_blocks(authority.pem.as_bytes(), "")?, "")?;
     let all = parse(&ders, "the CA file")?;
     let (mut revoked, mut unlisted) = (0, all.clone());
     for der in &lists {
@@ -120,7 +118,7 @@ fn check_usable(authorities: &[Vec<u8>], lists: &[Vec<u8>]) -> Result<(), Proble
     roots.add_parsable_certificates(authorities.iter().map(|der| der.as_slice().into()));
     let builder = WebPkiClientVerifier::builder_with_provider(
         Arc::new(roots),
-        Arc::new(crypto::ring::default_provider()),
+        Arc::new(holdfast_common::tls::provider()),
     );
     builder.with_crls(lists.iter().map(|der| der.clone().into())).build().map(drop).map_err(|error| {
         let hint = "issue a complete list of version 2; with `openssl ca`, set `crlnumber` in its configuration";

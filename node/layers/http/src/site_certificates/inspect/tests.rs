@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::Command;
 
 use holdfast_schema::cluster::{Certificate, CertificateContent, Certificates, KeyedChain};
-use proptest::prelude::*;
-use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    date_time_ymd,
+use holdfast_test_support::certificates::{
+    CertificateParams, Certified, date_time_ymd, server_params,
 };
+use proptest::prelude::*;
+use rcgen::{BasicConstraints, DnType, ExtendedKeyUsagePurpose, IsCa};
 
 use super::*;
 use crate::site_certificates::now_s;
@@ -16,39 +16,31 @@ use crate::site_certificates::now_s;
 /// 2030-01-01, when the certificates that rcgen creates here are valid.
 const NOW_S: i64 = 1_893_456_000;
 
-struct Made {
-    pem: String,
-    key: String,
-    issuer: Issuer<'static, KeyPair>,
-}
-
-fn make(name: &str, by: Option<&Made>, edit: impl FnOnce(&mut CertificateParams)) -> Made {
-    let mut params = CertificateParams::new([name.to_owned()]).unwrap();
+fn make(
+    name: &str,
+    by: Option<&Certified>,
+    edit: impl FnOnce(&mut CertificateParams),
+) -> Certified {
+    let mut params = server_params(&[name]);
     params.distinguished_name.push(DnType::CommonName, name);
     (params.not_before, params.not_after) = (date_time_ymd(2029, 1, 1), date_time_ymd(2031, 1, 1));
     edit(&mut params);
-    let key = KeyPair::generate().unwrap();
-    let certificate = match by {
-        Some(by) => params.signed_by(&key, &by.issuer),
-        None => params.self_signed(&key),
-    };
-    let (pem, key_pem) = (certificate.unwrap().pem(), key.serialize_pem());
-    Made { pem, key: key_pem, issuer: Issuer::new(params, key) }
+    Certified::new(params, by)
 }
 
-fn ca(name: &str, by: Option<&Made>) -> Made {
+fn ca(name: &str, by: Option<&Certified>) -> Certified {
     make(name, by, |params| params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained))
 }
 
 /// A root, an intermediate and a server's certificate.
-fn family() -> (Made, Made, Made) {
+fn family() -> (Certified, Certified, Certified) {
     let root = ca("root", None);
     let middle = ca("middle", Some(&root));
     let leaf = make("www.test", Some(&middle), |_| {});
     (root, middle, leaf)
 }
 
-fn check(chain: &[&Made], key: &Made) -> Result<Chain, String> {
+fn check(chain: &[&Certified], key: &Certified) -> Result<Chain, String> {
     let chain: String = chain.iter().map(|made| made.pem.as_str()).collect();
     let result = server(chain.as_bytes(), Some(key.key.as_bytes()), NOW_S);
     result.map(|(chain, _)| chain).map_err(|problem| problem.message)
@@ -151,9 +143,9 @@ fn wrong_kind_of_file_is_named() {
     for (chain, key, expected) in [
         ("cert", "locked", "the private key is protected by a passphrase"),
         ("cert", "locked-old", "the private key is protected by a passphrase"),
-        ("cert.der", "key", "the chain file is DER, not PEM"),
-        ("cert", "key.der", "the key file is DER, not PEM"),
-        ("both.p12", "key", "the chain file is PKCS#12 (.p12 or .pfx), not PEM"),
+        ("cert.der", "key", "the chain file is not PEM, because it is not UTF-8 text"),
+        ("cert", "key.der", "the key file is not PEM, because it is not UTF-8 text"),
+        ("both.p12", "key", "the chain file is not PEM, because it is not UTF-8 text"),
         ("request", "key", "the chain file has no certificate, only CERTIFICATE REQUEST"),
         ("cert.p7b", "key", "the chain file has no certificate, only PKCS7"),
         ("key", "cert", "the chain file has no certificate, only PRIVATE KEY"),
@@ -161,9 +153,9 @@ fn wrong_kind_of_file_is_named() {
         ("cert", "keys", "the key file has 2 private keys"),
         ("empty", "key", "the chain file is empty"),
         ("html", "key", "the chain file is not PEM"),
-        ("wide", "key", "the chain file is UTF-16 text"),
-        ("cut", "key", "a CERTIFICATE block in the chain file has no END line"),
-        ("garbled", "key", "a CERTIFICATE block in the chain file is not valid base64"),
+        ("wide", "key", "the chain file is not PEM, because it is not UTF-8 text"),
+        ("cut", "key", "the chain file has a block without its END line"),
+        ("garbled", "key", "the chain file has a block with a blank line or invalid base64"),
         ("huge", "key", "the chain file is larger than 256 KiB"),
         ("long", "key", "the chain has 11 certificates; the limit is 10"),
     ] {
@@ -248,16 +240,19 @@ fn ca_file_keeps_only_valid_ca_certificates() {
 fn control_characters_in_names_are_not_stored() {
     let leaf = make("a\u{1b}[2J\n.test", None, |_| {});
     let chain = check(&[&leaf], &leaf).unwrap();
-    assert_eq!((chain.names[0].as_str(), chain.issuer.as_str()), ("a [2J .test", "a [2J .test"));
+    assert_eq!(
+        (chain.names[0].as_str(), chain.issuer.as_str()),
+        (r"a\u{1b}[2J\n.test", r"a\u{1b}[2J\n.test")
+    );
 }
 
 #[test]
 fn corrupted_certificate_does_not_panic() {
     let (_, middle, leaf) = family();
-    let der = pem::blocks(leaf.pem.as_bytes(), "").unwrap()[0].der("").unwrap();
+    let der = leaf.der.to_vec();
     proptest!(|(changes in prop::collection::vec((0..der.len(), any::<u8>()), 1..4))| {
         let mut der = der.clone();
-        changes.into_iter().for_each(|(at, byte)| der[at] = byte);
+        for (at, byte) in changes { der[at] = byte; }
         let text = pem::encode("CERTIFICATE", &der) + &middle.pem;
         let _ = server(text.as_bytes(), Some(leaf.key.as_bytes()), NOW_S);
         let _ = authority(text.as_bytes(), "", NOW_S);
@@ -309,17 +304,7 @@ fn renewal_without_its_intermediate_is_completed_or_reported() {
 #[test]
 fn revocation_list_must_be_current_and_signed_by_its_ca() {
     let (root, middle, _) = family();
-    let list = |by: &Made, year| {
-        let params = rcgen::CertificateRevocationListParams {
-            this_update: date_time_ymd(2029, 1, 1),
-            next_update: date_time_ymd(year, 6, 1),
-            crl_number: 1.into(),
-            issuing_distribution_point: None,
-            revoked_certs: Vec::new(),
-            key_identifier_method: rcgen::KeyIdMethod::Sha256,
-        };
-        params.signed_by(&by.issuer).unwrap().pem().unwrap()
-    };
+    let list = |by: &Certified, year| by.revocation_list(1, &[], year);
     let (mut chain, _) =
         authority([&*root.pem, &middle.pem].concat().as_bytes(), "", NOW_S).unwrap();
     for (text, expected) in [
@@ -357,22 +342,8 @@ fn revocation_cannot_be_undone_or_bypassed() {
         (p.is_ca, p.serial_number) = (IsCa::Ca(BasicConstraints::Unconstrained), Some(7.into()))
     });
     let with_list = |number: u64, revoked: u64| {
-        let (this_update, next_update) = (date_time_ymd(2029, 1, 1), date_time_ymd(2030, 6, 1));
-        let params = rcgen::CertificateRevocationListParams {
-            this_update,
-            next_update,
-            crl_number: number.into(),
-            issuing_distribution_point: None,
-            revoked_certs: vec![rcgen::RevokedCertParams {
-                serial_number: revoked.into(),
-                revocation_time: this_update,
-                reason_code: None,
-                invalidity_date: None,
-            }],
-            key_identifier_method: rcgen::KeyIdMethod::Sha256,
-        };
         let (mut chain, _) = authority([&*root.pem, &middle.pem].concat().as_bytes(), "", NOW_S)?;
-        let list = params.signed_by(&root.issuer).unwrap().pem().unwrap();
+        let list = root.revocation_list(number, &[revoked], 2030);
         revocation::add(&mut chain, list.as_bytes(), NOW_S).map(|_| chain)
     };
     let [old, new] = [2, 5].map(|number| with_list(number, 1).unwrap());

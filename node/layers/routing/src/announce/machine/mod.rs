@@ -183,7 +183,7 @@ pub struct Machine {
     last_desired: DesiredLevels,
     recent_requests: Vec<(ClusterRequest, u64)>,
     /// The ID of the latest planned change that existed before this join or undrain began. That older change must not
-    /// be reused, because the leader may be about to end it, and older releases flush only once for it.
+    /// be reused, because the leader may be about to end it.
     stale_change_id: Option<u64>,
     not_ready_reasons: Vec<String>,
 }

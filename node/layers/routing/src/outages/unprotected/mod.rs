@@ -58,6 +58,7 @@ pub(super) struct Reported<'c> {
     pub(super) announcement: Option<Announcement>,
     pub(super) defending_listeners: BTreeSet<ListenerId>,
     pub(super) floods: FloodEffects,
+    pub(super) has_stateful_path: bool,
 }
 
 impl Reported<'_> {
@@ -65,7 +66,10 @@ impl Reported<'_> {
         // A drained director opens no sessions, but can still be a witness.
         let opens = self.member.state != MemberState::Drained;
         let Protection { coverage, shortfall, .. } = self.protection;
+        let stateful =
+            if self.member.is_lan() { Exemption::StatefulFilter } else { Exemption::StatefulRoute };
         let exemptions = [
+            self.has_stateful_path.then_some(stateful),
             (opens && !self.defending_listeners.is_empty()).then_some(Exemption::SynFlood),
             (opens && self.floods.skips_commits).then_some(Exemption::Flood),
             self.floods.evicts_copies.then_some(Exemption::CopiesEvicted),

@@ -12,6 +12,8 @@ holdfast_schema::labels! {
         SynFlood "syn_flood" "A flooded listener's SYNs get cookies, or are forwarded by hash.";
         Flood "flood" "New sessions are tentative, or too many sessions are half-open.";
         CopiesEvicted "copies_evicted" "A witness evicts half-open copies.";
+        StatefulFilter "stateful_filter" "A filter between the directors on a LAN tracks connections.";
+        StatefulRoute "stateful_route" "A router, or a filter on the way to it, tracks connections.";
     }
 }
 
@@ -31,7 +33,7 @@ impl Reason {
     pub(super) fn is_failure(self) -> bool {
         matches!(
             self,
-            Reason::Shortfall(_, Shortfall::Silent | Shortfall::Refused | Shortfall::Recovering)
+            Reason::Shortfall(_, Shortfall::Silent | Shortfall::Refused | Shortfall::Copying)
         )
     }
 
@@ -52,21 +54,26 @@ impl Reason {
     }
 }
 
+const STATEFUL_REMEDY: &str = "switch off connection tracking for the directors' ports (Proxmox: `nf_conntrack_allow_invalid: 1`; \
+    OpenStack: stateless security groups; NSX: the exclusion list; EC2: rules that are open to all addresses in both \
+    directions); see docs/how-to/shared-machines.md#stateful-filters";
+
 /// The subject, the cause and the remedy.
 type Texts = (String, String, &'static str);
 
 fn shortfall_texts(coverage: Coverage, shortfall: Shortfall, directors: &str) -> Texts {
     let (extent, peer) = match coverage {
-        Coverage::Nothing => ("", "other director"),
-        Coverage::Director | Coverage::Domain => (
+        Coverage::Nothing | Coverage::Domain => ("", "other director"),
+        Coverage::Director if shortfall == Shortfall::Copying => ("", "other director"),
+        Coverage::Director => (
             "they survive the loss of their director, but not of its failure domain, because ",
             "director in another domain",
         ),
     };
     let (cause, remedy) = match shortfall {
         Shortfall::OldFormat => (
-            "the cluster has not switched to format 11".to_owned(),
-            "upgrade all directors, and run `holdfast cluster switch-format`, which ends the possibility of a downgrade",
+            "the cluster's format is too old".to_owned(),
+            "run `holdfast status` on an upgraded director",
         ),
         Shortfall::SoleDirector => (
             "the cluster has only one director".to_owned(),
@@ -77,12 +84,11 @@ fn shortfall_texts(coverage: Coverage, shortfall: Shortfall, directors: &str) ->
             "add a director with another `failure-domain`",
         ),
         Shortfall::NoWait => (
-            "`second-copy` is \"no-wait\"".to_owned(),
+            match coverage {
+                Coverage::Nothing => "`second-copy` is \"no-wait\"".to_owned(),
+                _ => "`second-copy` is \"nearest\"".to_owned(),
+            },
             "remove that key from the node file, and restart the daemon",
-        ),
-        Shortfall::Distance => (
-            format!("no {peer} is within a round trip of 2 ms"),
-            "set `second-copy = \"other-domain\"` in the node file, if new connections may wait for that round trip",
         ),
         Shortfall::Silent => (
             match coverage {
@@ -97,12 +103,13 @@ fn shortfall_texts(coverage: Coverage, shortfall: Shortfall, directors: &str) ->
             format!("no {peer} accepts copies"),
             "unless the other directors are stopping, check their load, `max-young-sessions` and `max-sessions`",
         ),
-        Shortfall::Recovering => (
-            format!("no {peer} has been reliable for long enough since the last failure"),
-            "wait; if this lasts over a minute, look for packet loss between the directors, or for an overloaded one",
+        Shortfall::Copying => (
+            format!("no {peer} has confirmed its copies of them since it returned"),
+            "wait; if this lasts over a minute, look for a slow link between the directors, or for a group without a leader",
         ),
     };
-    (format!("new connections on {directors}"), format!("{extent}{cause}"), remedy)
+    let age = if shortfall == Shortfall::Copying { "older" } else { "new" };
+    (format!("{age} connections on {directors}"), format!("{extent}{cause}"), remedy)
 }
 
 fn exemption_texts(exemption: Exemption, directors: &str, listeners: &str) -> Texts {
@@ -133,6 +140,17 @@ fn exemption_texts(exemption: Exemption, directors: &str, listeners: &str) -> Te
             format!("unfinished handshakes with copies on {directors}"),
             "the room for half-open copies is full, so the oldest are evicted".to_owned(),
             "filter the flood upstream, or raise `max-young-sessions`",
+        ),
+        Exemption::StatefulFilter => (
+            format!("connections that move to or from {directors}"),
+            "a stateful filter on the LAN drops packets whose connection it has not seen from the start".to_owned(),
+            STATEFUL_REMEDY,
+        ),
+        Exemption::StatefulRoute => (
+            format!("connections that move to or from {directors}"),
+            "the path through a router has a stateful filter, which is harmless only in a router that all traffic passes"
+                .to_owned(),
+            STATEFUL_REMEDY,
         ),
     }
 }

@@ -11,6 +11,7 @@ fn reported(member: &Member, shortfall: Option<Shortfall>) -> Reported<'_> {
         announcement: Some(Announcement::Announced),
         defending_listeners: BTreeSet::new(),
         floods: FloodEffects::default(),
+        has_stateful_path: false,
     }
 }
 
@@ -31,7 +32,7 @@ fn only_faults_of_peers_are_failures() {
     let mut found = of_directors(&cluster(), &all);
     assert_eq!(found.len(), all.len());
     found.retain(|entry| entry.is_failure);
-    assert_eq!(reasons(&found), ["silent", "refused", "recovering"]);
+    assert_eq!(reasons(&found), ["silent", "refused", "copying"]);
 }
 
 #[test]
@@ -51,13 +52,11 @@ fn director_without_traffic_is_no_failure() {
 #[test]
 fn nearer_copy_names_the_uncovered_failure() {
     let member = member(1, false);
-    let mut director = reported(&member, Some(Shortfall::Distance));
+    let mut director = reported(&member, Some(Shortfall::NoWait));
     director.protection.coverage = Coverage::Director;
     let found = of_directors(&cluster(), &[director]);
-    assert!(
-        found[0].cause.contains("not of its failure domain, because no director in another domain")
-    );
-    assert!(found[0].remedy.contains("second-copy"));
+    assert!(found[0].cause.contains("not of its failure domain, because"));
+    assert!(found[0].cause.contains("`second-copy` is \"nearest\""));
 }
 
 #[test]

@@ -11,26 +11,24 @@ use std::net::{IpAddr, SocketAddr};
 use holdfast_admin::AddressKind;
 use holdfast_node_os::netlink::routes::{DesiredRoutes, METRIC_DRAINING, METRIC_WORSE};
 use holdfast_schema::cluster::DirectorId;
+use holdfast_schema::config::limits;
 
 use super::address::{Address, PeerUse};
 use super::assign::{Table, assign};
 use super::frames::{Form, Mac, Message};
 use super::heartbeat::{Entry, Heartbeat, MAX_PAGES, PAGE_ENTRIES, Stamp};
-use super::peers::{DEAD_MS, Peers};
+use super::peers::{HEARTBEAT_MS, OVERDUE_MS, Peers};
 use super::second_link::SecondLink;
 use super::view::{AddressView, Attachment, View};
 
-/// The interval between heartbeats.
-const HEARTBEAT_MS: u64 = 100;
-
-/// The interval between heartbeats and between link checks while a reply is overdue.
+/// The interval between link checks while a reply is overdue.
 const URGENT_MS: u64 = 50;
 
 /// The minimum time between two transmissions of an unchanged table.
 const RESEND_MS: u64 = 20;
 
 /// The time for which a director receives heartbeats before it takes any address.
-const LISTEN_MS: u64 = DEAD_MS + URGENT_MS;
+const LISTEN_MS: u64 = 400;
 
 /// After this silence of the whole LAN, the director sends a request to another host.
 const LINK_CHECK_MS: u64 = 400;
@@ -57,9 +55,9 @@ const WATCH_MS: u64 = 5_000;
 const OWN_LIP_MS: u64 = 500;
 
 /// While another director is silent, this director re-announces its own LIPs this long after announcing any other
-/// address. The reason is that two partitioned directors take over each other's LIPs, and announce them at most one
-/// heartbeat apart. With this delay, the LIP's own director announces last, so hosts keep sending to it.
-const OWN_LIP_DELAY_MS: u64 = HEARTBEAT_MS + 20;
+/// address. The reason is that two partitioned directors take over each other's LIPs, and announce them at most
+/// 100 ms apart. With this delay, the LIP's own director announces last, so hosts keep sending to it.
+const OWN_LIP_DELAY_MS: u64 = 120;
 
 /// The maximum number of probes and announcements in one step.
 const BURST: usize = 128;
@@ -98,8 +96,6 @@ pub struct Config {
     /// Whether this director has had no leader since its start, and may therefore have been removed. It then takes no
     /// address for which another director answers, even if that director ignores its heartbeats.
     pub is_unconfirmed: bool,
-    /// Whether directors raise their metrics as soon as their probes lose the majority, which needs format 11.
-    pub detects_isolation: bool,
     /// The VIPs and LIPs that are on the LAN.
     pub addresses: BTreeMap<IpAddr, AddressKind>,
     /// The LIPs from which this director opens sessions.
@@ -151,6 +147,8 @@ pub struct Machine {
     term: u64,
     offers: DesiredRoutes,
     peers: Peers,
+    /// See [`Machine::on_proxy`].
+    proxies: Vec<Mac>,
     addresses: BTreeMap<IpAddr, Address>,
     attachment: Attachment,
     attached_ms: u64,
@@ -257,17 +255,36 @@ impl Machine {
         }
         if let Some(address) = message.sender.and_then(|sender| self.addresses.get_mut(&sender))
             && !self.peers.has_live_mac(message.mac)
+            && !self.proxies.contains(&message.mac)
         {
             let before = address.foreign();
-            match self.peers.has_mac(message.mac)
-                && (address.is_held() || !self.config.is_unconfirmed)
+            if self.peers.has_mac(message.mac) && (address.is_held() || !self.config.is_unconfirmed)
             {
-                true => address.on_silent_rival(),
-                false => address.on_foreign(message.mac, now_ms),
+                address.on_silent_rival()
+            } else {
+                address.on_foreign(message.mac, now_ms)
             }
             self.dirty |= address.foreign() != before;
             self.addresses_due_ms = self.addresses_due_ms.min(address.due_ms());
         }
+    }
+
+    /// Handles a host that answers for an address that no host can have. It answers all requests in the name of others,
+    /// as the networks of some providers do, and is therefore no conflict.
+    pub fn on_proxy(&mut self, mac: Mac) {
+        self.proxies.retain(|known| *known != mac);
+        self.proxies.insert(0, mac);
+        self.proxies.truncate(limits::INTERFACES);
+        for address in self.addresses.values_mut().filter(|address| address.foreign() == Some(mac))
+        {
+            address.forget_foreign();
+            self.dirty = true;
+        }
+    }
+
+    /// Whether a host outside the cluster answers for an address.
+    pub fn is_in_conflict(&self, address: IpAddr) -> bool {
+        self.addresses.get(&address).is_some_and(|address| address.foreign().is_some())
     }
 
     /// Whether this director answers for an address.
@@ -294,7 +311,7 @@ impl Machine {
         self.dirty |= self.peers.expire(now_ms, self.lan_ms.unwrap_or(0));
         let movable = self.peers.alive().filter(|(id, peer)| {
             self.config.linked.contains(id)
-                || self.config.detects_isolation && self.movable.contains(id)
+                || self.movable.contains(id)
                 || peer.alive_since_ms.is_some_and(|since| now_ms >= since + UNLINKED_MS)
         });
         let movable: BTreeSet<DirectorId> = movable.map(|(id, _)| id).collect();
@@ -310,9 +327,10 @@ impl Machine {
             // Postpone announcements if a peer's heartbeat is overdue and nothing else has arrived from the LAN since.
             // This director may have lost the LAN, and an announcement would then draw the hosts away from the new
             // holder.
-            match self.peers.any_unexplained(now_ms, self.lan_ms.unwrap_or(0)) {
-                true => self.addresses_due_ms = now_ms + 10,
-                false => self.poll_addresses(now_ms, &mut out),
+            if self.peers.any_unexplained(now_ms, self.lan_ms.unwrap_or(0)) {
+                self.addresses_due_ms = now_ms + 10
+            } else {
+                self.poll_addresses(now_ms, &mut out)
             }
         }
         if self.config.carrier {
@@ -328,7 +346,7 @@ impl Machine {
 
     /// The time until the next step is due.
     pub fn pause_ms(&self, now_ms: u64) -> u64 {
-        let mut due_ms = now_ms + URGENT_MS;
+        let mut due_ms = now_ms + HEARTBEAT_MS;
         if self.dirty {
             due_ms = now_ms;
         } else if self.table_requested || self.peers.any_overdue(now_ms) {
@@ -350,6 +368,9 @@ impl Machine {
         }
         let paused_ms = now_ms - std::mem::replace(&mut self.stepped_ms, now_ms);
         let stalled = paused_ms > STALL_MS + slack_ms && !alone;
+        if paused_ms >= OVERDUE_MS {
+            self.peers.discount_pause(paused_ms, now_ms);
+        }
         if stalled {
             // Advance `lan_ms` by the length of the stall. This director was not listening then, so that time must not
             // count as silence on the LAN.
@@ -437,14 +458,13 @@ impl Machine {
                 // A holder's newest sessions are lost if its VIP moves to a director that cannot query it. That is
                 // justified only if the new holder is still part of the cluster.
                 let may_move_from = |id| {
-                    let Config { linked, has_quorum, detects_isolation, .. } = &self.config;
+                    let Config { linked, has_quorum, .. } = &self.config;
                     let offer = others
                         .iter()
                         .find(|(other, _)| other == id)
                         .and_then(|(_, t)| t.get(ip)?.offer);
                     // A normal offer shows that this director reaches a majority, even during an election.
-                    let relieves = *detects_isolation
-                        && self.movable.contains(id)
+                    let relieves = self.movable.contains(id)
                         && entry.offer.is_some_and(|own| u32::from(own) < METRIC_WORSE)
                         && offer.is_some_and(|metric| {
                             (METRIC_WORSE..METRIC_DRAINING).contains(&u32::from(metric))
@@ -529,9 +549,8 @@ impl Machine {
         let is_defended = |ip: &IpAddr| any_silent && own_lips.contains(ip);
         let reserved =
             own_lips.iter().filter(|ip| any_silent && ip.is_ipv4()).take(ARP_RATE / 4).count();
-        let longest_pause_ms = |ip: &IpAddr| match is_defended(ip) {
-            true => OWN_LIP_MS * own_lips.len() as u64,
-            false => 6 * watch_ms,
+        let longest_pause_ms = |ip: &IpAddr| {
+            if is_defended(ip) { OWN_LIP_MS * own_lips.len() as u64 } else { 6 * watch_ms }
         };
         let frames = &mut self.arp_frames;
         frames.retain(|at_ms| now_ms < at_ms + 1_000);
@@ -551,11 +570,12 @@ impl Machine {
                     continue;
                 }
                 let before = (address.is_usable(), address.foreign());
-                let output = match probes {
-                    true => address.poll_probe(now_ms, watch_ms).then_some(Output::Probe(*ip)),
-                    false => address
+                let output = if probes {
+                    address.poll_probe(now_ms, watch_ms).then_some(Output::Probe(*ip))
+                } else {
+                    address
                         .poll_announcement(now_ms, longest_pause_ms(ip))
-                        .map(|form| Output::Announce(*ip, form)),
+                        .map(|form| Output::Announce(*ip, form))
                 };
                 frames.extend(output.as_ref().filter(|_| counts).map(|_| now_ms));
                 out.extend(output);
@@ -576,13 +596,13 @@ impl Machine {
     /// Sends the whole table if it is new or was requested, and otherwise one page in each interval.
     fn send_heartbeats(&mut self, now_ms: u64, out: &mut Vec<Output>) {
         let since_ms = now_ms.saturating_sub(self.heartbeat_ms);
-        let wants_reply = self.peers.any_overdue(now_ms) || self.peers.any_incomplete();
+        let wants_reply = self.peers.any_incomplete();
         let pages = self.table.len().div_ceil(PAGE_ENTRIES).max(1);
         let is_new = self.version != self.sent_version;
         let count = if is_new || (self.table_requested && since_ms >= RESEND_MS) {
             (self.sent_version, self.table_requested) = (self.version, false);
             pages.max(self.config.macs.len().saturating_sub(1))
-        } else if since_ms >= if wants_reply { URGENT_MS } else { HEARTBEAT_MS } {
+        } else if since_ms >= HEARTBEAT_MS {
             1
         } else {
             return;
@@ -615,7 +635,7 @@ impl Machine {
         let interval_ms = if silent_ms >= DETACHED_MS { LINK_CHECK_MS } else { URGENT_MS };
         if (overdue || silent_ms >= LINK_CHECK_MS) && now_ms >= self.link_check_ms + interval_ms {
             self.link_check_ms = now_ms;
-            let urgent = overdue || silent_ms >= LINK_CHECK_MS + HEARTBEAT_MS;
+            let urgent = overdue || silent_ms >= LINK_CHECK_MS + 2 * URGENT_MS;
             out.push(Output::CheckLink { urgent });
         }
     }

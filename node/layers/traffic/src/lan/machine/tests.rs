@@ -1,9 +1,10 @@
 //! Runs several machines on a simulated LAN with a gateway, one millisecond at a time.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::lan::peers::DEAD_MS;
 
 const GATEWAY: Mac = [2, 0, 0, 0, 9, 1];
 const FOREIGN: Mac = [2, 0, 0, 0, 9, 2];
@@ -88,7 +89,6 @@ impl Lan {
             linked: others.clone(),
             has_quorum: true,
             is_unconfirmed: false,
-            detects_isolation: true,
             others,
             addresses: (0..self.vips).map(|n| (vip(n), AddressKind::Vip)).collect(),
             carrier: true,
@@ -185,7 +185,9 @@ impl Lan {
                 if let Some(view) = director.machine.take_view() {
                     director.view = view;
                 }
-                outputs.into_iter().for_each(|output| self.send(n, output));
+                for output in outputs {
+                    self.send(n, output);
+                }
             }
         }
     }
@@ -225,12 +227,39 @@ fn addresses_are_probed_before_their_first_use() {
 fn silent_director_is_replaced_without_probing() {
     let mut lan = Lan::settled(2, 2);
     lan.directors[0].frozen = true;
-    lan.run(240);
+    lan.run(70);
     assert_eq!(lan.all_holders().concat(), [1]);
-    lan.run(130);
+    lan.run(45);
     assert_eq!(lan.all_holders(), [[1], [1]]);
     lan.run(10_000);
     assert_eq!(lan.all_holders(), [[1], [1]], "the gateway's replies keep the survivor attached");
+}
+
+#[test]
+fn director_that_has_paused_takes_nothing_from_its_peer() {
+    for pause_ms in [80, 150, 280] {
+        let mut lan = Lan::settled(2, 2);
+        lan.directors[0].frozen = true;
+        lan.run(pause_ms);
+        lan.directors[0].frozen = false;
+        for _ in 0..20 {
+            lan.run(1);
+            assert!(lan.directors[0].view.alive.contains(&DirectorId(1)), "{pause_ms} ms");
+        }
+        lan.run(2_000);
+        lan.assert_settled(&format!("{pause_ms} ms"));
+    }
+}
+
+#[test]
+fn arp_proxy_is_no_conflict() {
+    let mut lan = Lan::new(2, 2, 0);
+    lan.foreign = Some(vip(0));
+    lan.run(3_000);
+    assert!(lan.directors[0].machine.is_in_conflict(vip(0)));
+    lan.directors.iter_mut().for_each(|director| director.machine.on_proxy(FOREIGN));
+    lan.run(10_000);
+    lan.assert_settled("behind a proxy");
 }
 
 #[test]
@@ -238,9 +267,9 @@ fn slack_delays_the_failover() {
     let mut lan = Lan::settled(2, 2);
     lan.reconfigure(1, |config| config.slack_ms = 2_000);
     lan.directors[0].frozen = true;
-    lan.run(2_200);
+    lan.run(2_070);
     assert_eq!(lan.all_holders().concat(), [1]);
-    lan.run(200);
+    lan.run(45);
     assert_eq!(lan.all_holders(), [[1], [1]]);
 }
 
@@ -380,22 +409,6 @@ fn dead_or_drained_peer_is_no_successor() {
 }
 
 #[test]
-fn before_format_11_taking_a_vip_needs_a_quorum() {
-    let mut lan = Lan::settled(2, 2);
-    (0..2).for_each(|n| lan.reconfigure(n, |config| config.detects_isolation = false));
-    lan.run(8_000);
-    let before = lan.all_holders();
-    (0..2).for_each(|n| lan.reconfigure(n, |config| config.linked.clear()));
-    (0..2).for_each(|n| lan.reconfigure(n, |config| config.has_quorum = false));
-    lan.offer(1, 300);
-    lan.run(2_000);
-    assert_eq!(lan.all_holders(), before);
-    lan.reconfigure(0, |config| config.has_quorum = true);
-    lan.run(200);
-    assert_eq!(lan.all_holders(), [[0], [0]]);
-}
-
-#[test]
 fn foreign_address_is_taken_only_after_its_host_has_gone() {
     let mut lan = Lan::new(2, 2, 0);
     lan.foreign = Some(vip(0));
@@ -523,9 +536,10 @@ fn addresses_are_held_again_soon_after_a_pause_of_all_directors() {
 fn last_director_keeps_its_addresses_after_a_pause() {
     for other_is_dead in [true, false] {
         let mut lan = Lan::settled(2, 1);
-        match other_is_dead {
-            true => lan.directors[1].frozen = true,
-            false => lan.directors[1].machine.offer(0, &DesiredRoutes::new()),
+        if other_is_dead {
+            lan.directors[1].frozen = true
+        } else {
+            lan.directors[1].machine.offer(0, &DesiredRoutes::new())
         }
         lan.run(3_000);
         for pause_ms in [350, 350, 5_000] {
@@ -628,11 +642,9 @@ fn isolated_directors_lose_their_lips_only_briefly() {
         for (lip, n) in lips {
             lan.reconfigure(n, |config| _ = config.own_lips.insert(lip));
         }
-        for n in 0..2 {
+        for (n, director) in lan.directors[..2].iter_mut().enumerate() {
             let metrics = lips.map(|(lip, owner)| (lip, if owner == n { 100 } else { 200 }));
-            lan.directors[n]
-                .machine
-                .offer(0, &metrics.into_iter().chain([(vip(0), 100)]).collect());
+            director.machine.offer(0, &metrics.into_iter().chain([(vip(0), 100)]).collect());
         }
         lan.run(15_000 + seed * 263);
         (lan.hosts_reach_all, lan.directors[1].segment) = (true, 1);

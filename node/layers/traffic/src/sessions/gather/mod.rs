@@ -105,11 +105,7 @@ fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usi
         truncated |= held.truncated;
         let seen = held.client_seen_ms;
         for (index, (record, replicated)) in held.sessions.into_iter().enumerate() {
-            let seen_ms = match &seen {
-                Some(seen) => seen.get(index).copied().flatten(),
-                // An older release does not send `client_seen_ms`. Assume that the owner received the client's packets.
-                None => (record.owner == from).then_some(record.client.age_ms),
-            };
+            let seen_ms = seen.as_ref().and_then(|seen| *seen.get(index)?);
             // A replicated record has the approximate age of the client's last packet, but does not identify the
             // director that received the packet. If the responding director has received no packet from the client,
             // assume that the owner receives the client's packets.
@@ -154,10 +150,10 @@ impl Merged {
         self.holders.sort_unstable();
         self.replicated |= other.replicated;
         let flags = self.record.flags.with(other.record.flags);
-        let backend_seen = match other.record.backend_seen.age_ms < self.record.backend_seen.age_ms
-        {
-            true => other.record.backend_seen,
-            false => self.record.backend_seen,
+        let backend_seen = if other.record.backend_seen.age_ms < self.record.backend_seen.age_ms {
+            other.record.backend_seen
+        } else {
+            self.record.backend_seen
         };
         if is_better {
             (self.forwarder, self.seen_ms) = (other.forwarder, other.seen_ms);

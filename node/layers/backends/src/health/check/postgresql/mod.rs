@@ -142,7 +142,8 @@ async fn proof(
     scram: &Scram,
 ) -> Result<Vec<u8>, Failure> {
     let md5 = |first: &str, second: &[u8]| {
-        format!("{:x}", Md5::new().chain_update(first).chain_update(second).finalize())
+        let digest = Md5::new().chain_update(first).chain_update(second).finalize();
+        format!("{:032x}", u128::from_be_bytes(digest.into()))
     };
     match request {
         CLEARTEXT => Ok(format!("{password}\0").into()),

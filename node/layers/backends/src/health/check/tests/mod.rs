@@ -14,12 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::config::{CheckType, HealthCheck, HealthSpec};
+use holdfast_test_support::certificates::Certified;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::pki_types::PrivateKeyDer;
-use tokio_rustls::rustls::{ServerConfig, crypto};
 
 use super::{Checker, LocalSettings};
 use crate::health::failure::Failure;
@@ -116,23 +115,14 @@ async fn endless_server(start: &'static [u8], repeated: &'static [u8]) -> Socket
 
 /// A TLS server's configuration with a self-signed certificate for an unrelated name.
 fn acceptor(alpn_protocols: &[&[u8]]) -> TlsAcceptor {
-    let identity = rcgen::generate_simple_self_signed(["other.invalid".to_owned()]).unwrap();
-    acceptor_with(&identity.cert, &identity.signing_key, alpn_protocols)
+    acceptor_with(&Certified::self_signed("other.invalid"), alpn_protocols)
 }
 
-fn acceptor_with(
-    certificate: &rcgen::Certificate,
-    key: &rcgen::KeyPair,
-    alpn_protocols: &[&[u8]],
-) -> TlsAcceptor {
-    let key = PrivateKeyDer::Pkcs8(key.serialize_der().into());
-    let mut config =
-        ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()
-            .unwrap()
-            .with_no_client_auth()
-            .with_single_cert(vec![certificate.der().clone()], key)
-            .unwrap();
+fn acceptor_with(identity: &Certified, alpn_protocols: &[&[u8]]) -> TlsAcceptor {
+    let mut config = holdfast_common::tls::server_builder()
+        .with_no_client_auth()
+        .with_single_cert(vec![identity.der.clone()], identity.key_der())
+        .unwrap();
     config.alpn_protocols = alpn_protocols.iter().map(|name| name.to_vec()).collect();
     Arc::new(config).into()
 }

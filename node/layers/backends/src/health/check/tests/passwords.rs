@@ -1,5 +1,7 @@
 //! Tests that a failure message never shows the password, and that only a verified server receives the password.
 
+use holdfast_test_support::certificates::server_params;
+
 use super::*;
 use crate::health::check::Authority;
 
@@ -69,45 +71,26 @@ async fn unverified_mysql_gets_no_plain_password() {
 
 #[tokio::test]
 async fn only_a_verified_server_receives_the_password() {
-    let [ca, other] = [(); 2].map(|()| {
-        let mut params = rcgen::CertificateParams::default();
-        params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        rcgen::CertifiedIssuer::self_signed(params, rcgen::KeyPair::generate().unwrap()).unwrap()
-    });
-    let (key, folder) = (rcgen::KeyPair::generate().unwrap(), tempfile::tempdir().unwrap());
-    let mut params = rcgen::CertificateParams::new(["db.test".to_owned()]).unwrap();
+    let ca = Certified::ca("ca");
+    let mut params = server_params(&["db.test"]);
     params.serial_number = Some(7.into());
-    let certificate = params.signed_by(&key, &ca).unwrap();
-    let revoking = |serial: u64| {
-        let this_update = rcgen::date_time_ymd(2020, 1, 1);
-        let list = rcgen::CertificateRevocationListParams {
-            this_update,
-            next_update: rcgen::date_time_ymd(2120, 1, 1),
-            crl_number: 1.into(),
-            issuing_distribution_point: None,
-            revoked_certs: vec![rcgen::RevokedCertParams {
-                serial_number: serial.into(),
-                revocation_time: this_update,
-                reason_code: None,
-                invalidity_date: None,
-            }],
-            key_identifier_method: rcgen::KeyIdMethod::Sha256,
-        };
-        ca.pem() + &list.signed_by(&ca).unwrap().pem().unwrap()
-    };
+    let server = Certified::new(params, Some(&ca));
+    let revoking = |serial| ca.pem.clone() + &ca.revocation_list(1, &[serial], 2120);
+    let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join(PASSWORD_FILE), "hunter2").unwrap();
     let settings = LocalSettings { passwords: folder.path().into(), ..Default::default() };
     for (trusted, name, expected) in [
-        (ca.pem(), Some("db.test"), ""),
-        (ca.pem(), Some("*"), ""),
+        (ca.pem.clone(), Some("db.test"), ""),
+        (ca.pem.clone(), Some("*"), ""),
         (revoking(8), Some("*"), ""),
         (revoking(7), Some("db.test"), "is revoked"),
-        (certificate.pem(), None, ""),
-        (ca.pem(), None, "not valid for 127.0.0.1"),
-        (ca.pem(), Some("other.test"), "not valid for other.test"),
-        (other.pem(), Some("*"), "not signed by health `ca`"),
+        (revoking(7), Some("*"), "is revoked"),
+        (server.pem.clone(), None, ""),
+        (ca.pem.clone(), None, "not valid for 127.0.0.1"),
+        (ca.pem.clone(), Some("other.test"), "not valid for other.test"),
+        (Certified::ca("ca").pem, Some("*"), "not signed by health `ca`"),
     ] {
-        let acceptor = acceptor_with(&certificate, &key, &[]);
+        let acceptor = acceptor_with(&server, &[]);
         let (address, server) = serve_once(async move |stream| {
             let (mut stream, mut received) = (acceptor.accept(stream).await.ok()?, Vec::new());
             for reply in ["+OK\r\n", "+PONG\r\n"] {

@@ -4,6 +4,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hickory_proto::rr::rdata::tsig::TsigAlgorithm;
 use hickory_proto::rr::{Name, TSigner};
+use holdfast_config::decode;
 use holdfast_schema::pattern;
 
 use crate::site_certificates::inspect::Problem;
@@ -27,7 +28,7 @@ pub fn parse(file: &str) -> Result<TSigner, Problem> {
     if file.len() > MAX_BYTES {
         return Err(problem(&format!("is larger than {} KiB", MAX_BYTES >> 10)));
     }
-    let file = file.trim_start_matches('\u{feff}');
+    let file = decode(file.into()).map_err(|_| problem("is not UTF-8 text"))?;
     let token = pattern::compile(TOKEN).expect("the pattern is valid");
     let found = token.captures_iter(file.as_bytes()).filter_map(|c| c.get(1).or(c.get(2)));
     let words: Vec<(&str, usize)> = found.map(|word| (&file[word.range()], word.start())).collect();

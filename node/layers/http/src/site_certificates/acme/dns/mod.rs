@@ -14,6 +14,7 @@ use hickory_proto::op::update_message;
 use hickory_proto::rr::rdata::TXT;
 use hickory_proto::rr::{Name, RData, Record};
 use hickory_resolver::system_conf::parse_resolv_conf;
+use holdfast_common::text::abridged;
 use holdfast_schema::cluster::{AcmeSettings, DnsSettings, Sealed};
 use tokio::time::{sleep, timeout};
 
@@ -23,7 +24,7 @@ use holdfast_node_backends::health::failure::Failure;
 use holdfast_node_backends::health::program::Programs;
 use holdfast_node_cluster::Node;
 
-use super::{MAX_ERROR_CHARS, printable};
+use super::MAX_ERROR_CHARS;
 
 /// The `purpose` argument that the keyring needs to encrypt and decrypt TSIG key files.
 pub const TSIG_KEY: &str = "TSIG key";
@@ -122,7 +123,7 @@ impl Publisher {
         let queries = async {
             for record in records {
                 while let Err(error) = self.zones.confirm(record).await {
-                    let latest = printable(&format!("{error:#}"), MAX_ERROR_CHARS);
+                    let latest = abridged(&format!("{error:#}"), MAX_ERROR_CHARS);
                     if latest != cause {
                         tracing::info!(cause = latest, "waiting for a TXT record");
                         cause = latest;
@@ -140,7 +141,7 @@ impl Publisher {
         let removals = async {
             for (value, domain) in challenges {
                 if let Err(error) = self.change(Change::Remove, domain, value).await {
-                    let error = printable(&format!("{error:#}"), MAX_ERROR_CHARS);
+                    let error = abridged(&format!("{error:#}"), MAX_ERROR_CHARS);
                     tracing::warn!(domain, error, "cannot remove a TXT record");
                 }
             }
