@@ -33,7 +33,7 @@ table! {
     // Crashes
     Unprotected: Inherent("A director without a usable peer can only refuse new connections, or serve them without a copy."),
         "Connections that were reported as unprotected", "only the failed or isolated director had the session",
-        one_in: 50, rates: &[(TimedOut, 790, 12), (Reset, 160, 5), (Stalled, 5, 6)];
+        one_in: 50, rates: &[(TimedOut, 600, 12), (Reset, 130, 5), (Stalled, 5, 6)];
     BothCopiesLost: Inherent("Two copies survive only one failure."),
         "Unreplicated connections, when two directors fail together", "the director and its witness both failed",
         one_in: 500, rates: &[(TimedOut, 150, 5), (Reset, 120, 5)];
@@ -84,9 +84,9 @@ table! {
         "Clients that wait for a greeting, and whose ACK is lost in a heavy flood", "no director remembers the cookie",
         scope: NOT_PERMITTED;
     CookieLost: KnownFault, "Clients that wait for a greeting, and hang if their director dies before the cookie is claimed",
-        "only the issuer of a cookie probes its client", rates: &[(Stalled, 100, 3)];
+        "only the issuer of a cookie probes its client", rates: &[(Stalled, 40, 3)];
     Unregistered: KnownFault, "Handshakes with a cookie whose director dies or hangs, mostly in a pair or with a client that waits for a greeting",
-        "no other director has the session, and the cookie is spent or its client does not present it again", rates: &[(TimedOut, 20, 3), (Reset, 20, 3)];
+        "no other director has the session, and the cookie is spent or its client does not present it again", rates: &[(TimedOut, 20, 3), (Reset, 20, 3), (Stalled, 15, 1)];
     Unarbitrated: Inherent("The cookie may have been used, and a second use would run the request twice."),
         "Handshakes with a cookie that are in progress when a partition or a second outage begins, or that move during it",
         "too many of the directors that record the cookie's use are unreachable, or have lost their records",
@@ -97,6 +97,6 @@ table! {
         "The connections of a proxy that crashes or whose machine is lost", "the proxy terminates TCP and TLS",
         scope: "on the lost machine, until its repair";
     DrainDeadline: Inherent("A drain cannot both end in time and wait for an endless stream."),
-        "WebSockets and other streams at the deadline of a proxy's drain or upgrade", "the proxy exits",
-        scope: "on the drained proxy, from the deadline";
+        "WebSockets and other endless streams of a proxy that is drained or stopped", "the proxy exits",
+        scope: "on that proxy";
 }
