@@ -10,7 +10,7 @@ use crate::session::storage::record::{Record, half, high, low, word};
 
 /// This director adopts a session whose owner is still serving only if the owner has reported no client packet for this
 /// long.
-const OWNER_SILENT_MS: u64 = 10_000;
+pub(in crate::session) const OWNER_SILENT_MS: u64 = 10_000;
 
 /// The maximum number of adoptions that are proposed per second after an owner has stopped serving.
 const ADOPTIONS_PER_S: u64 = 20_000;

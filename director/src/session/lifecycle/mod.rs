@@ -1,6 +1,6 @@
 //! Implements the life cycle of a session on one director: opening, port reuse, expiry and removal.
 
-mod adoption;
+pub(super) mod adoption;
 mod binding;
 mod endpoint_probes;
 pub(super) mod finished;

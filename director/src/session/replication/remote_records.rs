@@ -9,6 +9,7 @@ use holdfast_schema::session::{
 
 use crate::session::EndReason;
 use crate::session::Slot;
+use crate::session::lifecycle::adoption::OWNER_SILENT_MS;
 use crate::session::lifecycle::idle_expiry::is_expiring;
 use crate::session::lifecycle::open::OpenError;
 use crate::session::state::{Initially, State, Transition};
@@ -248,7 +249,9 @@ impl<'t> Remote<'t> {
                 // Record that the store has these flags before setting them on the session. Otherwise the sweep
                 // would send the flags back to the store as a change.
                 self.note_stored_flags(record, remote.flags);
-                if remote.generation >= record.get(word::OWNER) as u32 {
+                if self.predates_adoption(record, remote, now) {
+                    self.table.apply_transition(record, Transition::Adopted);
+                } else if remote.generation >= record.get(word::OWNER) as u32 {
                     self.table.set_owner(record, remote.owner, remote.generation);
                 }
             }
@@ -257,6 +260,15 @@ impl<'t> Remote<'t> {
             Some(target.slot())
         })?;
         Ok(merged.flatten())
+    }
+
+    /// Whether the store's record still names the creator of a session that this director has just adopted. Every witness
+    /// proposes a failed director's sessions, and a delayed proposal seems to have the client's latest packet.
+    fn predates_adoption(self, record: Record<'_>, remote: &SessionRecord, now: u64) -> bool {
+        record.state().is_owned()
+            && remote.owner != self.table.me
+            && remote.owner == remote.incarnation.creator
+            && record.local_client_age(now).is_some_and(|age| u64::from(age) < OWNER_SILENT_MS)
     }
 
     /// Proposes the local session again, because the store keeps another session under the same key. The store chose

@@ -348,6 +348,25 @@ fn session_of_departed_owner_is_adopted_on_client_packet() {
     assert_eq!(session(1).owner(), ME);
 }
 
+/// Another witness has inherited the session too, and its proposal arrives last.
+#[test]
+fn late_creation_does_not_undo_adoption() {
+    let mut bench = Bench::new();
+    let table = bench.table.clone();
+    let stale = record(1, 1, 1_000, established());
+    table.tick(1_000);
+    table.created(&stale);
+    let session = table.session(lookup_slot(&table, &key(1)).unwrap().0);
+    session.touch(Side::Client, 1_500, 1, 1);
+    table.updated(&bench.updates(1_501, OTHER_GONE)[0]);
+    table.tick(2_000);
+    table.created(&SessionRecord { generation: 1, ..stale });
+    assert_eq!(session.owner(), ME);
+    let updates = bench.updates(2_001, OTHER_GONE);
+    assert_eq!(Vec::from_iter(updates.iter().map(SessionUpdate::new_owner)), [Some(ME)]);
+    assert_eq!(table.inspection().adopted_from(OTHER, |_| true), 1);
+}
+
 #[test]
 fn a_departing_director_adopts_nothing() {
     let mut bench = Bench::new();
