@@ -7,6 +7,7 @@ use holdfast_admin::{
     Endpoint, SESSION_STATES, SessionCount, SessionEntry, SessionList, SessionQuery,
 };
 use holdfast_schema::config::format_millis;
+use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::Context;
@@ -185,7 +186,8 @@ fn details(session: &SessionEntry) -> String {
     line("held by", holders.join(", "));
     line("age", compact_duration(record.created_age_ms));
     line("client", format!("last packet {} ago", compact_duration(record.client.age_ms)));
-    let answered = record.flags.established() || record.flags.has(SessionFlags::BACKEND_ANSWERED);
+    let answered = record.flags.has(SessionFlags::BACKEND_ANSWERED)
+        || record.flags.established() && record.key.protocol == Protocol::Tcp;
     line(
         "backend",
         match answered {

@@ -45,7 +45,8 @@ holdfast_schema::labels! {
         AnsweredTtl "answered_ttl" "Packets answered with ICMP time exceeded.";
         AnsweredProbe "answered_probe"
             "Client segments replaced by a probe for the backend's sequence numbers, because they were far from the \
-             recorded numbers, might belong to another backend's connection, or were unsafe with a PROXY header.";
+             recorded numbers, might belong to another backend's connection, or were unsafe with a PROXY header. \
+             Also SYNs answered with a probe, because their port had a connection to a dead backend.";
         ExpiredClientsReset "expired_clients_reset"
             "Resets sent to clients because the session expired and the backend did not answer a probe.";
         ExpiredBackendsReset "expired_backends_reset"

@@ -77,6 +77,8 @@ pub(crate) enum Obstacle {
     PeerGone,
     /// The segment is not safe to forward. A probe for the backend's sequence numbers is sent in its place.
     Probe,
+    /// The SYN may begin a new connection in place of one with a dead backend. The client is probed in reply.
+    ProbeClient,
     /// The connection has been reset, and the client's segment is answered with another reset.
     Reset,
     /// The backend has refused the SYN or has not answered it. The SYN can be retried on another backend.

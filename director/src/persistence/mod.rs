@@ -37,11 +37,13 @@ pub const MAX_PROLONG_INTERVAL_MS: u64 = 15_000;
 struct Entry {
     binding: Binding,
     expires_ms: u64,
+    /// The slot of one of the client's sessions with the bound server. That session may have ended.
+    anchor: Option<u32>,
 }
 
 impl Entry {
     fn new(binding: Binding, now_ms: u64) -> Entry {
-        Entry { binding, expires_ms: now_ms + u64::from(binding.ttl_ms) }
+        Entry { binding, expires_ms: now_ms + u64::from(binding.ttl_ms), anchor: None }
     }
 
     /// The time of the last use, if the client has no open session.
@@ -103,10 +105,12 @@ impl Set {
             Some(_) => None,
         };
         let places = self.0.iter_mut().filter_map(|place| Some((cost(place)?, place)));
-        places
-            .min_by_key(|(cost, _)| *cost)
-            .map(|(_, place)| *place = Some(Entry::new(binding, now_ms)))
-            .is_some()
+        let Some((_, place)) = places.min_by_key(|(cost, _)| *cost) else { return false };
+        let is_renewed =
+            |old: &Entry| old.binding.key == binding.key && old.binding.backend == binding.backend;
+        let anchor = place.filter(is_renewed).and_then(|old| old.anchor);
+        *place = Some(Entry { anchor, ..Entry::new(binding, now_ms) });
+        true
     }
 }
 
@@ -183,6 +187,27 @@ impl Bindings {
     /// Returns a client's binding. Never waits.
     pub fn try_get(&self, key: &BindingKey, now_ms: u64) -> Result<Option<Binding>, Locked> {
         Ok(self.set(key).try_lock().ok_or(Locked)?.get(key, now_ms))
+    }
+
+    /// Returns the anchor of a client's binding. Never waits.
+    pub(crate) fn try_anchor(&self, key: &BindingKey) -> Result<Option<u32>, Locked> {
+        let set = self.set(key).try_lock().ok_or(Locked)?;
+        Ok(set.0.iter().flatten().find(|entry| entry.binding.key == *key).and_then(|e| e.anchor))
+    }
+
+    /// Sets the anchor of a client's binding, if `replaces` accepts the bound backend and the current anchor.
+    pub(crate) fn set_anchor(
+        &self,
+        key: &BindingKey,
+        slot: u32,
+        replaces: impl FnOnce(BackendId, Option<u32>) -> bool,
+    ) {
+        let mut set = self.set(key).lock();
+        if let Some(entry) = set.0.iter_mut().flatten().find(|entry| entry.binding.key == *key)
+            && replaces(entry.binding.backend, entry.anchor)
+        {
+            entry.anchor = Some(slot);
+        }
     }
 
     /// Returns the client's binding if `usable` accepts its backend, and otherwise creates a tentative binding. Returns

@@ -14,7 +14,6 @@ use crate::session::storage::record::{
     Record, TIME_BASE_MS, half, high, low, pack, side_offset, word,
 };
 use crate::syn_cookie::Cookie;
-use crate::tables::ForwardingTables;
 
 /// A session in the slab.
 ///
@@ -114,7 +113,7 @@ impl Session<'_> {
         self.record.owner()
     }
 
-    /// The listener's idle timeout at the time of the session's creation.
+    /// The listener's idle timeout at the time of the session's creation. A UDP flow adopts a longer one.
     pub fn idle_timeout_ms(&self) -> u32 {
         high(self.record.get(word::TIMES))
     }
@@ -182,15 +181,6 @@ impl Session<'_> {
             0 => u64::MAX,
             seen_at => (now_ms + TIME_BASE_MS).saturating_sub(seen_at),
         }
-    }
-
-    /// Whether this is a UDP flow whose backend is gone. A backend is gone if it has vanished from its discovery source
-    /// and then sent nothing on this flow for the idle timeout.
-    pub(crate) fn is_abandoned(&self, tables: &ForwardingTables, now_ms: u64) -> bool {
-        tables.vanished_for_ms(self.backend(), now_ms).is_some_and(|vanished_ms| {
-            let silent_ms = self.cluster_idle_ms(Side::Backend, now_ms).min(vanished_ms);
-            self.key().protocol == Protocol::Udp && silent_ms >= u64::from(self.idle_timeout_ms())
-        })
     }
 
     /// The milliseconds since the session was created, regardless of which director created it.

@@ -63,6 +63,7 @@ mod state;
 mod stats;
 mod storage;
 mod table;
+mod tenure;
 #[cfg(test)]
 mod tests;
 mod udp_replies;
@@ -81,6 +82,7 @@ pub use handle::Session;
 pub use inspection::Inspection;
 #[cfg(feature = "simulation")]
 pub use leak_check::HeldResources;
+pub(crate) use lifecycle::binding::resolve_client;
 pub(crate) use lifecycle::finished::QUIET_MS;
 pub use lifecycle::forced_removal::Removal;
 pub use lifecycle::idle_expiry::{Expiry, PROBES_PER_SECOND, Probe};
@@ -102,6 +104,7 @@ pub use stats::{PassCounts, TableStats};
 pub use storage::half_open_reset::HalfOpenReset;
 pub use storage::quiescence::WorkerHandle;
 pub use table::{Lookup, SessionTable, TableHooks};
+pub(crate) use tenure::Tenure;
 
 /// The index of a session's record in the slab. A slot may outlive its session; see the module's documentation.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]

@@ -29,11 +29,13 @@ impl Session<'_> {
         add(cell.try_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?)
     }
 
-    /// Records a client's datagram that precedes the flow's first answer.
-    pub(crate) fn note_opening_datagram(&self) {
-        if !self.record.state().has_several_datagrams() {
-            self.table.apply_transition(self.record, Transition::OpeningDatagram);
-        }
+    /// Records a client's datagram that precedes the flow's first answer, and returns whether another one preceded it.
+    pub(crate) fn note_opening_datagram(&self) -> bool {
+        self.record.state().has_several_datagrams()
+            || self
+                .table
+                .apply_transition(self.record, Transition::OpeningDatagram)
+                .has_several_datagrams()
     }
 
     /// Whether this director has forwarded exactly one datagram before the flow's first answer.

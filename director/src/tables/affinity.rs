@@ -63,18 +63,28 @@ impl ForwardingTables {
         self.shortest_persistence_ms
     }
 
-    /// Determines where a listener sends a client that is bound to `backend`.
-    pub fn resolve_binding(&self, listener: &ListenerEntry, backend: BackendId) -> Bound {
-        let Some(bound) = self.backend(backend) else { return Bound::Released };
-        let own = match listener.group {
+    /// The backend of a listener's own group that is on the same server as `backend`.
+    pub(crate) fn own_backend(
+        &self,
+        listener: &ListenerEntry,
+        backend: BackendId,
+    ) -> Option<&BackendEntry> {
+        let bound = self.backend(backend)?;
+        match listener.group {
             Some(group) if group != bound.group => {
-                self.servers.get(&(group, bound.addr)).and_then(|id| self.backend(*id))
+                self.backend(*self.servers.get(&(group, bound.addr))?)
             }
             _ => Some(bound),
-        };
-        match own {
+        }
+    }
+
+    /// Determines where a listener sends a client that is bound to `backend`, and has no open session.
+    pub(crate) fn resolve_binding(&self, listener: &ListenerEntry, backend: BackendId) -> Bound {
+        let is_elsewhere =
+            |bound: &BackendEntry| bound.keeps_clients() && self.shares_table(listener, bound);
+        match self.own_backend(listener, backend) {
             Some(own) if own.keeps_clients() => Bound::To(own.id),
-            None if bound.keeps_clients() && self.shares_table(listener, bound) => Bound::Elsewhere,
+            None if self.backend(backend).is_some_and(is_elsewhere) => Bound::Elsewhere,
             _ => Bound::Released,
         }
     }
@@ -86,7 +96,7 @@ impl ForwardingTables {
             .is_some_and(|affinity| self.table_groups.contains(&(affinity.table, backend.group)))
     }
 
-    fn is_same_server(&self, one: BackendId, other: BackendId) -> bool {
+    pub(crate) fn is_same_server(&self, one: BackendId, other: BackendId) -> bool {
         let different_groups =
             |(a, b): (&BackendEntry, &BackendEntry)| a.addr == b.addr && a.group != b.group;
         one == other || self.backend(one).zip(self.backend(other)).is_some_and(different_groups)

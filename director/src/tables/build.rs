@@ -33,6 +33,7 @@ use super::next_hops::NextHops;
 use super::ports::PortCursors;
 use super::quic_lb::QuicLb;
 use super::schedule::Schedule;
+use super::standing::Standings;
 use super::syn_copies::SynCopies;
 use crate::persistence::Bindings;
 
@@ -146,6 +147,7 @@ impl ForwardingTables {
         };
         let new_copies =
             || listeners.iter().any(ListenerEntry::copies_syns).then(|| Arc::new(SynCopies::new()));
+        let standings = Standings::new(&listeners, &backends);
         let mut tables = ForwardingTables {
             revision: cluster.revision,
             settings_version: cluster.settings_version(),
@@ -160,14 +162,11 @@ impl ForwardingTables {
             membership_epoch: cluster.membership_epoch,
             vips,
             lips: cluster.lips.keys().map(|ip| Addr::from(*ip)).collect(),
-            configured: Arc::new(ConfiguredIds::from_cluster(cluster)),
+            configured: Arc::new(ConfiguredIds::from_cluster(cluster).with_dead(standings.dead())),
             own_lips,
             by_address: ListenerIndex::new(&listeners),
             by_id: listeners.iter().enumerate().map(|(index, l)| (l.id, index)).collect(),
-            dead: dead_backends(&backends),
-            dead_since: HashMap::default(),
-            vanished_since: HashMap::default(),
-            draining_since: HashMap::default(),
+            standings,
             edits_segments: listeners.iter().any(|l| {
                 l.options.mss.is_some() || l.options.client_address != ClientAddress::None
             }),
@@ -222,16 +221,6 @@ fn servers(
         backends.values().filter(|backend| groups.contains(&backend.group)).collect();
     members.sort_by_key(|backend| (backend.keeps_clients(), std::cmp::Reverse(backend.id)));
     members.into_iter().map(|backend| ((backend.group, backend.addr), backend.id)).collect()
-}
-
-/// Returns the unhealthy backends whose group has an eligible backend.
-fn dead_backends(
-    backends: &HashMap<BackendId, BackendEntry, RandomState>,
-) -> HashSet<BackendId, RandomState> {
-    let served: HashSet<GroupId> =
-        backends.values().filter(|b| b.eligible()).map(|b| b.group).collect();
-    let dead = backends.values().filter(|b| !b.healthy && served.contains(&b.group));
-    dead.map(|b| b.id).collect()
 }
 
 /// Adds a group's backends to `backends`, and builds the group's schedule. The previous schedule is reused if the

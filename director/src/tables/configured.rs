@@ -44,6 +44,8 @@ pub struct ConfiguredIds {
     client_limits: Option<(BucketKey, Vec<(ListenerId, u8)>)>,
     /// The listeners whose sessions are written to an access log, sorted.
     logged: Vec<ListenerId>,
+    /// The dead backends, sorted.
+    dead: Vec<BackendId>,
 }
 
 impl ConfiguredIds {
@@ -76,10 +78,21 @@ impl ConfiguredIds {
         logged.sort_unstable();
         ConfiguredIds {
             logged,
+            dead: Vec::new(),
             client_limits: (!limited.is_empty()).then_some((cluster.bucket_key, limited)),
             listeners: IdSet::new(listeners, cluster.next.listener),
             backends: IdSet::new(backends.map(|backend| backend.id.0), cluster.next.backend),
         }
+    }
+
+    pub(super) fn with_dead(mut self, dead: impl Iterator<Item = BackendId>) -> ConfiguredIds {
+        self.dead.extend(dead);
+        self.dead.sort_unstable();
+        self
+    }
+
+    pub(crate) fn is_dead(&self, backend: BackendId) -> bool {
+        self.dead.binary_search(&backend).is_ok()
     }
 
     /// Whether the listener or the backend was removed, which ends their sessions. A draining backend does not count as

@@ -32,6 +32,7 @@ fn revokes_permissions(old: &ForwardingTables, new: &ForwardingTables) -> bool {
     };
     new.access.may_deny_more_than(&old.access)
         || new.fences.revokes_since(&old.fences)
+        || new.standings.moves_flows_since(&old.standings)
         || new.listeners.iter().any(is_disabled)
 }
 

@@ -158,7 +158,7 @@ impl ForwardingTables {
 
     /// Whether any session can be fenced.
     #[inline]
-    pub(crate) fn has_fences(&self) -> bool {
+    pub(super) fn has_fences(&self) -> bool {
         !self.fences.leases.is_empty() || !self.fences.deadlines.is_empty()
     }
 
@@ -188,13 +188,9 @@ impl ForwardingTables {
         }
     }
 
-    /// The backends that are dead or draining, or have a deadline.
+    /// The backends that are dead, draining or outranked, or have a deadline.
     pub(crate) fn ending_backends(&self) -> impl Iterator<Item = BackendId> + Clone {
-        self.dead
-            .iter()
-            .chain(self.draining_since.keys())
-            .chain(self.fences.deadlines.keys())
-            .copied()
+        self.standings.backends().chain(self.fences.deadlines.keys().copied())
     }
 
     /// The backends for which this director has a lease, including leases that have expired.
@@ -208,8 +204,7 @@ impl ForwardingTables {
         let leases = &self.fences.leases;
         let is_standby =
             |group| matches!(leases.get(&group), Some(Some(lease)) if lease.backend != backend);
-        self.is_dead(backend)
-            || self.draining_since.contains_key(&backend)
+        !self.standing(backend).is_ordinary()
             || self.fences.deadlines.contains_key(&backend)
             || !leases.is_empty() && self.backend(backend).is_none_or(|b| is_standby(b.group))
     }

@@ -34,6 +34,7 @@ use super::ports::{CLASS_PORTS, PortCursors};
 use super::quic_lb::QuicLb;
 use super::routes::Routes;
 use super::schedule::Schedule;
+use super::standing::Standings;
 use super::syn_copies::SynCopies;
 use crate::persistence::Bindings;
 use crate::syn_cookie::FloodWatch;
@@ -205,8 +206,7 @@ pub struct ForwardingTables {
     pub(super) by_address: ListenerIndex,
     pub(super) by_id: HashMap<ListenerId, usize, RandomState>,
     pub(super) backends: HashMap<BackendId, BackendEntry, RandomState>,
-    /// Dead backends: those that are unhealthy while another backend of their group is eligible.
-    pub(super) dead: HashSet<BackendId, RandomState>,
+    pub(super) standings: Standings,
     /// Whether any listener has an option that modifies TCP segments.
     pub(super) edits_segments: bool,
     /// The source addresses of `dnat` replies, which are addressed to clients.
@@ -214,12 +214,6 @@ pub struct ForwardingTables {
     pub(super) dnat_replies: DnatReplies,
     pub(super) access: AccessLists,
     pub(super) fences: Fences,
-    /// The time at which each dead backend became dead, in milliseconds of `CLOCK_MONOTONIC`.
-    pub(super) dead_since: HashMap<BackendId, u64, RandomState>,
-    /// The time at which each backend vanished from its discovery source, in milliseconds of `CLOCK_MONOTONIC`.
-    pub(super) vanished_since: HashMap<BackendId, u64, RandomState>,
-    /// The time at which each draining backend began to drain. Includes the backends that have vanished from discovery.
-    pub(super) draining_since: HashMap<BackendId, u64, RandomState>,
     pub(super) schedules: HashMap<GroupId, Arc<Schedule>, RandomState>,
     /// The listeners and backends whose sessions a limit or a scheduler counts.
     pub(super) counted_listeners: Vec<ListenerId>,
@@ -244,70 +238,6 @@ impl ForwardingTables {
     pub fn with_health_version(mut self, version: u64) -> ForwardingTables {
         self.health_version = version;
         self
-    }
-
-    /// Records when each backend became dead, vanished or began to drain. The time is copied from `previous` if it is
-    /// known there, and is otherwise `now_ms` (CLOCK_MONOTONIC). A backend without a health check result does not count
-    /// as dead. Also starts new drain deadlines.
-    #[must_use]
-    pub fn with_dead_since(
-        mut self,
-        now_ms: u64,
-        has_health_result: impl Fn(BackendId) -> bool,
-        previous: Option<&ForwardingTables>,
-    ) -> ForwardingTables {
-        self.fences.start_deadlines(now_ms, previous.map(|p| &p.fences));
-        self.dead.retain(|id| has_health_result(*id));
-        let before = |id: &BackendId| previous.and_then(|p| p.dead_since.get(id).copied());
-        self.dead_since = self.dead.iter().map(|id| (*id, before(id).unwrap_or(now_ms))).collect();
-        let before = |id| previous.and_then(|p| p.vanished_since.get(&id).copied());
-        let vanished = self.backends.values().filter(|backend| backend.vanished);
-        self.vanished_since = vanished.map(|b| (b.id, before(b.id).unwrap_or(now_ms))).collect();
-        let before = |id| previous.and_then(|p| p.draining_since.get(&id).copied());
-        let draining =
-            self.backends.values().filter(|backend| backend.draining || backend.vanished);
-        self.draining_since = draining.map(|b| (b.id, before(b.id).unwrap_or(now_ms))).collect();
-        self
-    }
-
-    /// The milliseconds since a backend began to drain, or `None` if it is not draining.
-    pub(crate) fn draining_for_ms(&self, backend: BackendId, now_ms: u64) -> Option<u64> {
-        self.draining_since.get(&backend).map(|since| now_ms.saturating_sub(*since))
-    }
-
-    /// Whether any backend has vanished from its discovery source.
-    #[inline]
-    pub fn has_vanished(&self) -> bool {
-        !self.vanished_since.is_empty()
-    }
-
-    /// The milliseconds since a backend vanished from its discovery source, or `None` if it has not vanished.
-    pub fn vanished_for_ms(&self, backend: BackendId, now_ms: u64) -> Option<u64> {
-        self.vanished_since.get(&backend).map(|since| now_ms.saturating_sub(*since))
-    }
-
-    /// Whether the listener resets connections to this backend. It does so once the backend has been dead for the time
-    /// set by the listener's `reset-dead-after` option.
-    pub fn resets_dead_backend(
-        &self,
-        listener: ListenerId,
-        backend: BackendId,
-        now_ms: u64,
-    ) -> bool {
-        self.resetting_for_ms(listener, backend, now_ms).is_some()
-    }
-
-    /// The number of milliseconds since the listener began to reset connections to this backend, or `None` if it has
-    /// not begun.
-    pub fn resetting_for_ms(
-        &self,
-        listener: ListenerId,
-        backend: BackendId,
-        now_ms: u64,
-    ) -> Option<u64> {
-        let since = *self.dead_since.get(&backend)?;
-        let delay_ms = self.listener_by_id(listener)?.reset_dead_after_ms?;
-        now_ms.checked_sub(since + u64::from(delay_ms))
     }
 
     /// The listeners and backends that the tables were built from, for
@@ -394,18 +324,6 @@ impl ForwardingTables {
     /// The backend with this ID, whatever its state.
     pub fn backend(&self, id: BackendId) -> Option<&BackendEntry> {
         self.backends.get(&id)
-    }
-
-    /// Whether any backend is dead.
-    #[inline]
-    pub fn has_dead(&self) -> bool {
-        !self.dead.is_empty()
-    }
-
-    /// Whether a backend is dead: it is unhealthy, and another backend of its group is eligible.
-    #[inline]
-    pub fn is_dead(&self, id: BackendId) -> bool {
-        self.has_dead() && self.dead.contains(&id)
     }
 
     /// All backends, in no particular order.

@@ -28,6 +28,7 @@ mod quic_lb;
 mod requests;
 mod routes;
 mod schedule;
+mod standing;
 mod syn_copies;
 mod syn_defence;
 #[cfg(test)]

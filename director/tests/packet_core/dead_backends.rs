@@ -44,38 +44,13 @@ fn unanswered_syn_moves_to_a_healthy_backend() {
     assert_ne!(other, dead);
     lab.sent(&Packet::tcp(other, local, SYN | ACK, 7, 101).bytes());
     assert_eq!(lab.table.sessions(), 1);
-    // Once a backend has answered the SYN, the session stays on that backend even if the backend dies.
+    // The SYN-ACK of a backend that has just answered may still reach the client.
     let id = lab.table.session_of(syn.src, syn.dst).backend;
     set_health(&mut lab, &[id]);
+    lab.advance_ms(100);
     assert_eq!(verified_endpoints(&lab.sent(&syn.bytes())).1, other);
-}
-
-#[test]
-fn client_port_is_reusable_after_backend_death() {
-    let (client, vip) = (at(CLIENT, 40_000), at(VIP, WEB));
-    let syn = Packet::tcp(client, vip, SYN, 100, 0);
-    let (mut lab, local, dead, id) = open_session(&syn);
-    lab.sent(&Packet::tcp(dead, local, SYN | ACK, 7, 101).bytes());
-    lab.sent(&Packet::tcp(client, vip, ACK, 101, 8).bytes());
-    set_health(&mut lab, &[id]);
-    lab.advance_ms(3_000);
-    let again = Packet::tcp(client, vip, SYN, 900_000, 0);
-    let chosen_backend = |lab: &mut Lab| {
-        // Another director might have a newer session for this client port, so the SYN is held while the other
-        // directors are queried. In this test, no director has such a session.
-        assert_eq!(lab.process_one(&again.bytes()).0, Verdict::Parked);
-        lab.advance_ms(100);
-        let (verdict, sent) = lab.time_out().remove(0);
-        assert_eq!(verdict, Verdict::Transmit);
-        verified_endpoints(&sent).1
-    };
-    assert_eq!(chosen_backend(&mut lab), dead, "the backend may be alive and send a challenge ACK");
-    lab.sent(&Packet::tcp(dead, local, ACK, 8, 101).bytes());
     lab.advance_ms(1_000);
-    assert_eq!(chosen_backend(&mut lab), dead, "the backend sent a challenge ACK");
-    lab.advance_ms(1_000);
-    assert_ne!(chosen_backend(&mut lab), dead);
-    assert_eq!(lab.table.session_of(client, vip).incarnation.isn, 900_000);
+    assert_ne!(verified_endpoints(&lab.sent(&syn.bytes())).1, other);
 }
 
 /// The client of an established connection is reset once its backend has been dead for `reset-dead-after`.
@@ -131,31 +106,6 @@ fn dead_backend_connections_are_reset_after_configured_delay() {
             }
         }
     }
-}
-
-#[test]
-fn udp_flow_moves_away_from_a_dead_backend() {
-    let first = Packet::udp(at(CLIENT, 40_000), at(VIP, DNS));
-    let (mut lab, local, dead, id) = open_session(&first);
-    lab.sent(&Packet::udp(dead, local).bytes());
-    // Send enough packets for the flow to enter the fast lane.
-    for _ in 0..20 {
-        assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, dead);
-    }
-    set_health(&mut lab, &[id]);
-    assert_eq!(verified_endpoints(&lab.sent(&first.bytes())).1, dead, "the backend just answered");
-    lab.advance_ms(2_000);
-    lab.sent(&first.bytes());
-    let mut sweeper = Sweeper::new(&lab.table);
-    let (now_ms, policy) = (lab.now_ns / 1_000_000, SweepPolicy::STEADY);
-    sweeper.step(&lab.table, &lab.tables, now_ms, &policy, 64, &mut Vec::new());
-    let other = verified_endpoints(&lab.sent(&first.bytes())).1;
-    assert_ne!(other, dead);
-    assert_eq!(
-        verified_endpoints(&lab.sent(&first.bytes())).1,
-        other,
-        "the flow stays on the new backend"
-    );
 }
 
 #[test]

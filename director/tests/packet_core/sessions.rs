@@ -140,15 +140,17 @@ fn retransmission_after_both_fins_prolongs_linger() {
 }
 
 #[test]
-fn udp_session_is_established_by_first_backend_reply() {
-    let mut lab = Lab::new();
-    let client = at(CLIENT, 43_001);
-    let vip = at(VIP, DNS);
-    let (local, backend) = open(&mut lab, &Packet::udp(client, vip));
-    lab.sent(&Packet::udp(client, vip).bytes());
-    assert!(!lab.table.session_of(client, vip).flags.established());
-    lab.sent(&Packet::udp(backend, local).bytes());
-    assert!(lab.table.session_of(client, vip).flags.established());
+fn reply_or_second_datagram_establishes_a_flow() {
+    for is_answered in [true, false] {
+        let mut lab = Lab::new();
+        let client = at(CLIENT, 43_001);
+        let vip = at(VIP, DNS);
+        let (local, backend) = open(&mut lab, &Packet::udp(client, vip));
+        assert!(!lab.table.session_of(client, vip).flags.established());
+        let next = if is_answered { Packet::udp(backend, local) } else { Packet::udp(client, vip) };
+        lab.sent(&next.bytes());
+        assert!(lab.table.session_of(client, vip).flags.established());
+    }
 }
 
 #[test]

@@ -115,6 +115,7 @@ impl Search<'_> {
             let excluded = |id| {
                 tried.contains(&Some(id))
                     || request.refusals.backends().contains(&id)
+                    || ctx.tables.is_dead(id)
                     || ctx.tables.ends_sessions(request.listener.id, id, ctx.now_ms)
             };
             let chooser =

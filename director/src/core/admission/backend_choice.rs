@@ -33,7 +33,7 @@ use crate::core::query::outcome::Placed;
 use crate::core::waiting::Waiting;
 use crate::load::Counted;
 use crate::persistence::{BindingClaim, Locked};
-use crate::session::{Session, Slot};
+use crate::session::{Session, Slot, resolve_client};
 use crate::tables::{Affinity, Bound, ListenerEntry};
 
 /// Whether an established session of age `age_ms` has reached the listener's `replicate-after`.
@@ -59,7 +59,7 @@ impl Admission {
                 self.place(ctx, waiting, packet, listener, replaces).ok_or(Verdict::Parked)?
             }
             (None, Some(affinity)) => {
-                match place_persistent(ctx, waiting, packet, listener, affinity) {
+                match place_persistent(ctx, waiting, packet, listener, affinity, replaces) {
                     Ok(method) => method.ok_or(Verdict::Parked)?,
                     Err(Locked) => return Err(waiting.await_lock(ctx, packet)),
                 }
@@ -151,6 +151,7 @@ fn place_persistent(
     packet: &Packet,
     listener: &ListenerEntry,
     affinity: Affinity,
+    replaces: Option<Slot>,
 ) -> Result<Option<Method>, Locked> {
     let key = packet.key;
     let tables = ctx.tables;
@@ -158,7 +159,12 @@ fn place_persistent(
     let hash = hash(tables, listener, key);
     let Some(bindings) = tables.bindings() else { return Ok(Some(Method::Hash(hash))) };
     let resolve = |backend| tables.resolve_binding(listener, backend);
-    match bindings.try_get(&client, ctx.now_ms)?.map(|binding| resolve(binding.backend)) {
+    // A flow that a draining backend has refused takes its client along.
+    let is_refused =
+        !packet.is_tcp() && replaces.is_some_and(|old| ctx.session(old).flags().closing());
+    let resolved = resolve_client(ctx.sessions, tables, listener, &key.src, ctx.now_ms)?;
+    match resolved.map(|(binding, bound)| if is_refused { resolve(binding.backend) } else { bound })
+    {
         Some(Bound::To(backend)) => {
             ctx.add(Count::PersistenceHits, u64::from(ctx.placed().is_none()));
             return Ok(Some(Method::Bound(backend, hash)));

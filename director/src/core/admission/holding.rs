@@ -14,7 +14,7 @@ use super::limits::{connection_limit_reached, limit_reached};
 use crate::core::context::Context;
 use crate::core::waiting_room::Flow;
 use crate::load::Counted;
-use crate::session::Slot;
+use crate::session::{Slot, resolve_client};
 use crate::tables::{Bound, ListenerEntry};
 
 /// The maximum time for which a packet is held. It is longer than a pass of the sweep, so that a recent close has time
@@ -41,12 +41,11 @@ fn is_full(ctx: &Context, listener: &ListenerEntry, key: &FlowKey, counted: Coun
     // Full backends do not block a client with a persistence binding, because a backend's limit does not apply to the
     // clients that are bound to it.
     let is_bound = || {
-        let client = listener.affinity?.key(&key.src);
-        let binding = ctx.tables.bindings()?.try_get(&client, ctx.now_ms).ok()??;
-        Some(matches!(ctx.tables.resolve_binding(listener, binding.backend), Bound::To(_)))
+        let resolved = resolve_client(ctx.sessions, ctx.tables, listener, &key.src, ctx.now_ms);
+        matches!(resolved, Ok(Some((_, Bound::To(_)))))
     };
     connection_limit_reached(ctx, listener, &key.src, counted).is_some()
-        || Chooser::new(ctx, listener, key).all_are_full(counted) && is_bound() != Some(true)
+        || Chooser::new(ctx, listener, key).all_are_full(counted) && !is_bound()
 }
 
 /// The time until which a held flow may still wait. Returns `None` if there is capacity, or if the flow has waited long

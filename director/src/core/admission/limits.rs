@@ -2,7 +2,7 @@
 //! never affect a session that this director takes over from another director.
 
 use holdfast_schema::cluster::ListenerId;
-use holdfast_schema::flow::Addr;
+use holdfast_schema::flow::{Addr, Protocol};
 
 use crate::core::context::Context;
 use crate::drop_reason::DropReason;
@@ -48,9 +48,11 @@ pub(crate) fn limit_reached(
     replaces: Option<Slot>,
 ) -> Option<DropReason> {
     // Replacing an open session leaves the number of sessions unchanged. It is a new connection unless the client merely
-    // moves away from a dead backend.
+    // moves away from a dead backend, or a flow moves.
     let open = replaces.map(|old| ctx.session(old)).filter(|old| !old.flags().closing());
-    if open.as_ref().is_some_and(|old| ctx.tables.is_dead(old.backend())) {
+    if open
+        .is_some_and(|old| listener.protocol == Protocol::Udp || ctx.tables.is_dead(old.backend()))
+    {
         return None;
     }
     let rates = Limits {

@@ -3,15 +3,13 @@
 mod allocation;
 pub(super) mod backend_choice;
 mod choice;
-pub(super) mod dead_backend;
-pub(super) mod draining_backend;
-pub(super) mod fenced_backend;
 pub(super) mod handshake;
 mod hashed_ack;
 pub(super) mod hashed_syn;
 pub(super) mod holding;
 mod inspection;
 pub(super) mod limits;
+pub(super) mod lost_backend;
 pub(super) mod open_session;
 pub(super) mod overload;
 pub(super) mod prediction;

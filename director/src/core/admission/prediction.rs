@@ -14,7 +14,7 @@ use super::inspection::describe_choice;
 use crate::core::context::may_be_client;
 use crate::drop_reason::DropReason;
 use crate::load::{Cell, Counted};
-use crate::session::SessionTable;
+use crate::session::{SessionTable, resolve_client};
 use crate::tables::{BackendEntry, Bound, Fence, ForwardingTables, ListenerEntry};
 
 /// How often a persistence entry is looked up while another thread holds its lock.
@@ -107,14 +107,13 @@ impl Inquiry<'_> {
 
     /// The client's persistence entry, and its meaning for the listener.
     pub fn binding(&self) -> Option<(Binding, Bound)> {
-        let (client, bindings) =
-            (self.listener.affinity?.key(&self.key.src), self.tables.bindings()?);
+        let now_ms = self.now_ns / 1_000_000;
         let look_up = |_| {
-            let found = bindings.try_get(&client, self.now_ns / 1_000_000);
-            found.inspect_err(|_| std::thread::yield_now()).ok()
+            resolve_client(self.sessions, self.tables, self.listener, &self.key.src, now_ms)
+                .inspect_err(|_| std::thread::yield_now())
+                .ok()
         };
-        let binding = (0..LOOKUP_TRIES).find_map(look_up)??;
-        Some((binding, self.tables.resolve_binding(self.listener, binding.backend)))
+        (0..LOOKUP_TRIES).find_map(look_up)?
     }
 
     /// A backend's open sessions, if a scheduler or a limit counts them.

@@ -6,10 +6,8 @@
 use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::proxy_guard;
-use crate::core::admission::dead_backend::should_leave_dead_backend;
-use crate::core::admission::draining_backend::should_leave_draining_backend;
-use crate::core::admission::fenced_backend::check_fence;
 use crate::core::admission::handshake::check_handshake;
+use crate::core::admission::lost_backend::check_tenure;
 use crate::core::context::{Context, Found};
 use crate::core::packet::Packet;
 use crate::core::packet::local_reply::IcmpError;
@@ -116,8 +114,8 @@ pub(super) fn admit(
     if !found.is_from_client() && !flags.established() && !frame_ok(packet.bytes()) {
         return Err(Obstacle::Drop(DropReason::TransportChecksum));
     }
-    if ctx.tables.has_fences() {
-        check_fence(ctx, packet, found)?;
+    if ctx.tables.has_endings() || !tcp && found.is_from_client() {
+        check_tenure(ctx, packet, found)?;
     }
     if expiring && !opens && handle_expiring(ctx, found, segment) {
         return Err(Obstacle::PeerGone);
@@ -131,9 +129,6 @@ pub(super) fn admit(
     let mut foreign = opens && found.is_from_client() && segment.seq != isn;
     if foreign && (flags.closing() || expiring) {
         return Err(Obstacle::Reopen);
-    }
-    if found.is_from_client() {
-        check_backend(ctx, packet, session, flags)?;
     }
     if syn {
         foreign |= check_syn(ctx, segment, found, flags)?;
@@ -158,29 +153,6 @@ pub(super) fn admit(
     }
     let needs_edit = tcp && (ctx.tables.edits_segments() || proxied);
     Ok(Admitted { flags, mode, isn, foreign, half_open, undecided, needs_edit })
-}
-
-/// Checks that a client's packet may still go to its session's backend.
-#[inline]
-fn check_backend(
-    ctx: &Context,
-    packet: &Packet,
-    session: &Session<'_>,
-    flags: SessionFlags,
-) -> Result<(), Obstacle> {
-    let tables = ctx.tables;
-    if packet.is_tcp() && !packet.meta.opens() {
-        let is_dead = tables.has_dead()
-            && tables.resets_dead_backend(session.listener(), session.backend(), ctx.now_ms);
-        return if is_dead { Err(Obstacle::DeadBackend) } else { Ok(()) };
-    }
-    let may_be_drained = !packet.is_tcp() && (flags.closing() || tables.has_vanished());
-    if tables.has_dead() && should_leave_dead_backend(ctx, packet, session)
-        || may_be_drained && should_leave_draining_backend(ctx, session)
-    {
-        return Err(Obstacle::Reopen);
-    }
-    Ok(())
 }
 
 /// Checks a SYN or a SYN-ACK. Returns whether it is a SYN-ACK that belongs to a different handshake than the session's.

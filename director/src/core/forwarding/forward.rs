@@ -5,8 +5,8 @@ use super::Forwarding;
 use super::admit::admit;
 use super::listener_edits::edit_icmp_error;
 use super::send::rewrite_for_next_hop;
-use crate::core::admission::draining_backend::end_flow_of_draining_backend;
 use crate::core::admission::handshake::can_retry;
+use crate::core::admission::lost_backend::end_refused_flow;
 use crate::core::admission::udp_replies::count_datagram;
 use crate::core::context::{Context, Found};
 use crate::core::counters::Count;
@@ -75,9 +75,13 @@ impl Forwarding {
             ctx.udp_replies(packet.key, &found.session).map(|n| (n, packet.is_fragment()));
         let logged =
             ctx.sessions.access_log().tally(found.slot()).map(|t| (t, payload_len(packet)));
-        rewrite_for_next_hop(ctx, &mut support.egress, packet, found, &admitted)?;
+        // A packet without a next hop is lost as on a link, and still shows the state of its sender.
+        let sent = rewrite_for_next_hop(ctx, &mut support.egress, packet, found, &admitted);
+        if !matches!(sent, Ok(()) | Err(Obstacle::Drop(DropReason::NoRoute))) {
+            return sent;
+        }
         if let Some((tally, bytes)) = logged {
-            tally.add(found.side, bytes.into());
+            tally.add(found.side, if sent.is_ok() { bytes.into() } else { 0 });
             if packet.meta.is_reset() {
                 tally.expect_reset(match found.side {
                     Side::Client => EndReason::ClientReset,
@@ -89,7 +93,7 @@ impl Forwarding {
         if let Some((replies, is_fragment)) = counted {
             count_datagram(ctx, &mut support.protection, found, replies, is_fragment);
         }
-        Ok(())
+        sent
     }
 }
 
@@ -141,7 +145,7 @@ fn forward_error(
         .translate_error(packet.frame, &meta.shape(packet.key.protocol))
         .map_err(Obstacle::Drop)?;
     if is_refusal {
-        end_flow_of_draining_backend(ctx, &mut support.protection, &found.session);
+        end_refused_flow(ctx, &mut support.protection, &found.session);
     }
     ctx.count(Count::IcmpTranslated);
     Ok(())

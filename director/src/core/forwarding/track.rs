@@ -105,11 +105,16 @@ impl Forwarding {
             // If this director fails, the witnesses would otherwise replicate the session as an open one.
             support.protection.update(ctx, slot);
         }
+        if !tcp && !found.is_from_client() && newly_set(SessionFlags::BACKEND_ANSWERED) {
+            outcomes::note_reply(ctx, &found.session);
+            if flags.established() {
+                // The flow has no flow entry for its replies yet.
+                ctx.sessions.flow_entries().pause(slot);
+            }
+        }
         if newly_set(SessionFlags::ESTABLISHED) {
             if tcp {
                 report_connected(ctx, &found.session);
-            } else if !found.is_from_client() {
-                outcomes::note_reply(ctx, &found.session);
             }
             // Update the witnesses, because a director that takes the session over will not see the handshake.
             support.protection.update(ctx, slot);
@@ -227,10 +232,12 @@ fn two_way_flags(
     let completes = || completes_handshake(&session, segment.ack);
     let after = tcp_state::flags_after(flags, packet.key.protocol, side, segment, isn, completes);
     if !packet.is_tcp() {
-        if side == Side::Client && !flags.established() {
-            session.note_opening_datagram();
-        }
-        return Ok(Some(after));
+        // Many services never reply, so a client's second datagram establishes a flow too.
+        let continues = side == Side::Client
+            && !flags.established()
+            && session.note_opening_datagram()
+            && ctx.udp_replies(packet.key, &session).is_none();
+        return Ok(Some(if continues { after.with(SessionFlags::ESTABLISHED) } else { after }));
     }
     if half_open {
         return Ok(match side {

@@ -1,9 +1,8 @@
 //! Passes a packet that cannot be forwarded as it is to the part that can deal with it.
 
 use super::Pipeline;
-use crate::core::admission::dead_backend::reset_dead_connection;
-use crate::core::admission::fenced_backend::reset_fenced;
 use crate::core::admission::handshake::Retry;
+use crate::core::admission::lost_backend::{reset_dead_connection, reset_fenced};
 use crate::core::admission::open_session::reopen_for_port_reuse;
 use crate::core::context::{Context, Found};
 use crate::core::cookies::backend::end_if_overdue;
@@ -13,7 +12,7 @@ use crate::core::forwarding::fragmenter::fragment_packet;
 use crate::core::packet::Packet;
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::packet::packet_meta::{Class, classify};
-use crate::core::recovery::tcp_probe::{probe_backend, reset_end};
+use crate::core::recovery::tcp_probe::{probe_backend, probe_client, reset_end};
 use crate::core::step::{Obstacle, Step};
 use crate::drop_reason::DropReason;
 
@@ -49,6 +48,7 @@ impl Pipeline {
             Obstacle::Fenced => reset_fenced(ctx, &mut support.protection, packet, found),
             Obstacle::PeerGone => reset_end(ctx, packet, found),
             Obstacle::Probe => probe_backend(ctx, packet, session),
+            Obstacle::ProbeClient => probe_client(ctx, packet, session),
             Obstacle::Reset => repeat_reset(ctx, packet),
             Obstacle::Refused => self.retry_syn(ctx, packet.frame, found),
             Obstacle::Limit(_) if end_if_overdue(ctx, session) => repeat_reset(ctx, packet),

@@ -80,6 +80,18 @@ fn build_probe(session: &Session<'_>, side: Side, ack: Option<u32>) -> Option<Ba
     })
 }
 
+/// Builds the probe for a client whose backend may be dead. If that backend's last data were lost, their end lies inside
+/// the client's window, where a probe gets no reply.
+fn build_client_probe(session: &Session<'_>) -> Option<BareSegment> {
+    let mut segment = build_probe(session, Side::Client, None)?;
+    if session.flags().established()
+        && let [_, Some(acknowledged)] = idle_numbers(session, Side::Client).expected
+    {
+        segment.seq = acknowledged.wrapping_sub(1);
+    }
+    Some(segment)
+}
+
 /// Sends the probes for an expired session, unless the session was revived or freed in the meantime.
 pub(crate) fn send_probes(ctx: &Context, probe: &Probe, release: &mut Release<'_>) {
     if probe.client {
@@ -92,15 +104,11 @@ pub(crate) fn send_probes(ctx: &Context, probe: &Probe, release: &mut Release<'_
 
 fn send_probe(ctx: &Context, probe: &Probe, side: Side, release: &mut Release<'_>) -> Option<()> {
     let session = ctx.sessions.expiry().session_to_probe(probe)?;
-    let mut segment = build_probe(&session, side, None)?;
-    // If a dead backend's last data were lost, their end lies inside the client's window, where a probe gets no reply.
-    if side == Side::Client
-        && !probe.is_for_expiry()
-        && session.flags().established()
-        && let [_, Some(acknowledged)] = idle_numbers(&session, side).expected
-    {
-        segment.seq = acknowledged.wrapping_sub(1);
-    }
+    let segment = if side == Side::Client && !probe.is_for_expiry() {
+        build_client_probe(&session)?
+    } else {
+        build_probe(&session, side, None)?
+    };
     let (key, count) = match side {
         Side::Client => (session.key(), Count::ProbesToClient),
         Side::Backend => (session.reply(), Count::ProbesToBackend),
@@ -164,6 +172,19 @@ pub(crate) fn probe_backend(ctx: &Context, packet: &mut Packet, session: &Sessio
     match write_probe(ctx, packet.frame, session, None) {
         Some(()) => ctx.answer(Count::AnsweredProbe),
         None => ctx.drop(DropReason::ProxyHeader),
+    }
+}
+
+/// Answers a client's segment with a probe.
+#[cold]
+pub(crate) fn probe_client(ctx: &Context, packet: &mut Packet, session: &Session<'_>) -> Verdict {
+    let Some(hop) = ctx.tables.routes().reply_hop(packet.key) else {
+        return ctx.drop(DropReason::NoRoute);
+    };
+    let probe = build_client_probe(session);
+    match probe.and_then(|probe| local_reply::bare_segment(packet.frame, &probe, &hop)) {
+        Some(()) => ctx.answer(Count::AnsweredProbe),
+        None => ctx.drop(DropReason::OtherBackend),
     }
 }
 

@@ -64,8 +64,12 @@ impl EndReason {
         let is_unanswered =
             !flags.has(SessionFlags::BACKEND_ANSWERED) && !session.mode().is_direct();
         match self {
+            EndReason::Idle
+                if is_unanswered && (is_udp(session.record) || !flags.established()) =>
+            {
+                Some(EndReason::Unanswered)
+            }
             _ if flags.established() => Some(self),
-            EndReason::Idle if is_unanswered => Some(EndReason::Unanswered),
             EndReason::BackendReset => Some(EndReason::Refused),
             EndReason::Replaced if !is_udp(session.record) => None,
             _ => (flags.is_verified() || is_udp(session.record)).then_some(self),

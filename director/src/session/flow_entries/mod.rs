@@ -19,12 +19,13 @@ mod rewrites;
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_utils::CachePadded;
-use holdfast_schema::flow::{FlowKey, Protocol};
+use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionFlags;
 use parking_lot::RwLock;
 
 use crate::counter_slots::Path;
 use crate::fast_lane::{FastLane, FlowEntrySpec, LastPacket, Opening, StoredRewrite, event};
+use crate::session::lifecycle::tentative::is_udp;
 use crate::session::storage::record::{
     Record, TIME_BASE_MS, half, high, low, pack, side_offset, word,
 };
@@ -122,6 +123,10 @@ impl FlowEntries<'_> {
             if !flags.established() && opening.permitted == event::ANSWERED {
                 rewrites[0] = None;
             }
+        }
+        // A worker has to count a flow's first reply.
+        if opening.is_none() && is_udp(record) && !flags.has(SessionFlags::BACKEND_ANSWERED) {
+            rewrites[1] = None;
         }
         let lock = self
             .table
@@ -270,46 +275,6 @@ impl FlowEntries<'_> {
         let record = self.table.record(slot);
         record.clear_in_fast_lane();
         self.leave(record);
-    }
-
-    /// Removes a session with a dead backend from the fast lane if a worker has to act on its packets. A worker moves a
-    /// UDP flow to another backend. It resets a TCP connection once the backend has been dead for `reset-dead-after`.
-    #[cold]
-    pub(in crate::session) fn pause_if_backend_dead(
-        self,
-        tables: &ForwardingTables,
-        slot: Slot,
-        now_ms: u64,
-    ) {
-        let session = self.table.session(slot);
-        let backend = session.backend();
-        let should_pause = match session.key().protocol {
-            Protocol::Udp => tables.is_dead(backend),
-            Protocol::Tcp => tables.resets_dead_backend(session.listener(), backend, now_ms),
-        };
-        if should_pause {
-            self.pause(slot);
-        }
-    }
-
-    /// Removes a UDP flow from the fast lane if its backend is no longer listed by its discovery source and has stopped
-    /// replying. A worker then receives the next datagram, and moves the flow to another backend.
-    #[cold]
-    pub(in crate::session) fn pause_if_abandoned(
-        self,
-        tables: &ForwardingTables,
-        slot: Slot,
-        now_ms: u64,
-    ) {
-        let is_abandoned = || self.table.session(slot).is_abandoned(tables, now_ms);
-        // Collect the flow entry's activity and check again, because the backend's last datagram may be recorded only
-        // in the flow entry.
-        if is_abandoned() {
-            self.collect_activity(self.table.record(slot));
-            if is_abandoned() {
-                self.pause(slot);
-            }
-        }
     }
 
     fn remove(self, record: Record<'_>, entries: u64) {

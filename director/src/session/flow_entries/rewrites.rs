@@ -12,21 +12,17 @@ use crate::session::{Session, Side};
 use crate::tables::ForwardingTables;
 
 impl Session<'_> {
-    /// Whether the tables permit the fast lane to forward this session. The fast lane checks no access lists. If the
-    /// backend is dead or fenced, a worker must see the next packet to reschedule or reset the flow.
+    /// Whether the tables permit the fast lane to forward this session. The fast lane checks no access lists.
     pub(in crate::session) fn may_use_fast_lane(
         &self,
         tables: &ForwardingTables,
         now_ms: u64,
     ) -> bool {
         let key = self.key();
-        let listener = self.listener();
-        let backend = self.backend();
-        tables.listener_by_id(listener).is_none_or(|listener| listener.options.fast_lane)
+        tables.listener_by_id(self.listener()).is_none_or(|listener| listener.options.fast_lane)
             && tables.access().denying(&key).is_none()
-            && !(key.protocol == Protocol::Udp && tables.is_dead(backend))
-            && !tables.resets_dead_backend(listener, backend, now_ms)
-            && tables.fence(listener, backend, now_ms).is_none()
+            && (key.protocol == Protocol::Tcp && !tables.has_endings()
+                || self.tenure(tables, now_ms).permits_fast_lane(key.protocol))
     }
 
     /// Compiles the rewrite for each side whose packets pass through the director, the client's first. Returns `None`

@@ -10,8 +10,7 @@ use super::sweep::Step;
 use crate::session::EndReason;
 use crate::session::state::State;
 use crate::session::storage::record::{Record, TIME_BASE_MS};
-use crate::session::{Side, Slot};
-use crate::tables::Fence;
+use crate::session::{Side, Slot, Tenure};
 
 /// The time for which clients are probed every second once their backend has been dead for the listener's
 /// `reset-dead-after`. The time is longer if the table holds many sessions.
@@ -56,26 +55,39 @@ impl Step<'_> {
             && self.is_responsible(slot, state)
     }
 
-    /// Probes a client whose backend has been dead for the listener's `reset-dead-after`. The director answers the
-    /// client's reply with a reset. Without the probe, a client that only receives would never notice the failure.
-    #[cold]
-    pub(in crate::session) fn probe_client_of_dead_backend(
-        &mut self,
-        slot: Slot,
-        version: u64,
-        state: State,
-    ) {
-        if !self.probes_connection(slot, state) {
+    /// Acts on a session that may not keep its backend, without waiting for a packet.
+    pub(super) fn enforce_tenure(&mut self, slot: Slot, version: u64, state: State) {
+        let session = self.table.session(slot);
+        let protocol = session.key().protocol;
+        let is_unseen_flow = protocol == Protocol::Udp && state.is_in_fast_lane();
+        if is_unseen_flow {
+            self.table.flow_entries().collect_activity(session.record);
+        } else if !self.forwarding.has_endings() {
             return;
         }
-        let session = self.table.session(slot);
-        let now_ms = self.now - TIME_BASE_MS;
-        let abandoned_ms =
-            self.forwarding.resetting_for_ms(session.listener(), session.backend(), now_ms);
+        let tenure = session.tenure(self.forwarding, self.now - TIME_BASE_MS);
+        // The fast lane stops by itself when a lease ends.
+        if state.is_in_fast_lane()
+            && tenure != Tenure::Suspended
+            && !tenure.permits_fast_lane(protocol)
+        {
+            self.table.flow_entries().pause(slot);
+        }
+        match tenure {
+            _ if !self.is_probing_pass => {}
+            Tenure::Abandoned { for_ms } => self.probe_abandoned(slot, version, state, for_ms),
+            Tenure::Fenced { since_ms } => self.end_fenced(slot, version, state, since_ms),
+            _ => {}
+        }
+    }
+
+    /// Probes a client whose backend has been dead for the listener's `reset-dead-after`. The director answers the
+    /// client's reply with a reset. Without the probe, a client that only receives would never notice the failure.
+    fn probe_abandoned(&mut self, slot: Slot, version: u64, state: State, for_ms: u64) {
         // The probes never stop, because the client may be unreachable for a while, or may have just become this
         // director's responsibility.
-        let is_due = |for_ms| for_ms < self.probe_window_ms() || self.is_slow_probe_due(slot);
-        if abandoned_ms.is_some_and(is_due) && self.probe_budget.take(1) {
+        let is_due = for_ms < self.probe_window_ms() || self.is_slow_probe_due(slot);
+        if is_due && self.probes_connection(slot, state) && self.probe_budget.take(1) {
             self.probes.push(Probe::unexpired(slot, version, [true, false]));
         }
     }
@@ -125,18 +137,13 @@ impl Step<'_> {
         DEAD_BACKEND_PROBE_MS + u64::from(self.table.sessions()) * 2_000 / PROBES_PER_SECOND
     }
 
-    /// Ends a session if its backend is fenced, that is, may no longer receive traffic. One director probes the client
+    /// Ends a session whose backend is fenced, that is, may no longer receive traffic. One director probes the client
     /// and the backend. Each reply to a probe is answered with a reset. A session whose client does not reply ends
     /// after some probes.
-    pub(super) fn end_if_fenced(&mut self, slot: Slot, version: u64, state: State) {
+    fn end_fenced(&mut self, slot: Slot, version: u64, state: State, since_ms: u64) {
         let session = self.table.session(slot);
         let now_ms = self.now - TIME_BASE_MS;
-        let fence = self.forwarding.fence(session.listener(), session.backend(), now_ms);
-        let Some(Fence::Ended { since_ms }) = fence else { return };
-        if state.is_in_fast_lane() {
-            self.table.flow_entries().pause(slot);
-        }
-        if !self.is_probing_pass || state.is_detached() || !self.is_responsible(slot, state) {
+        if state.is_detached() || !self.is_responsible(slot, state) {
             return;
         }
         let flags = session.flags();

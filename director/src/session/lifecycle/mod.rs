@@ -1,9 +1,10 @@
 //! Implements the life cycle of a session on one director: opening, port reuse, expiry and removal.
 
 pub(super) mod adoption;
-mod binding;
+pub(super) mod binding;
 mod endpoint_probes;
 pub(super) mod finished;
+mod flow_timeout;
 pub(super) mod forced_removal;
 mod half_closed;
 mod holding;

@@ -219,19 +219,22 @@ impl Step<'_> {
     /// real. During a flood, promotion stops once established sessions fill a quarter of the table. Returns the
     /// session's next due time.
     pub(super) fn review_tentative(&mut self, slot: Slot, record: Record<'_>) -> u64 {
-        let half_open = self.table.counts.half_open.load(Ordering::Relaxed);
-        let has_room = self.table.room().live_sessions().saturating_sub(half_open)
-            < self.table.slab.capacity() / 4;
         if self.policy.expects_move() && self.table.tentative().flush_confirms(record.state())
             || self.now >= record.get(word::CREATED) + CONFIRM_AFTER_MS
                 && record.flags().established()
-                && (has_room || !self.flooded)
+                && (self.has_room_for_unconfirmed() || !self.flooded)
                 && self.may_confirm()
         {
             self.table.session(slot).confirm();
             return 0;
         }
         self.now + REPEAT_MS
+    }
+
+    /// Whether established sessions fill less than a quarter of the table.
+    pub(super) fn has_room_for_unconfirmed(&self) -> bool {
+        let half_open = self.table.counts.half_open.load(Ordering::Relaxed);
+        self.table.room().live_sessions().saturating_sub(half_open) < self.table.slab.capacity() / 4
     }
 
     fn may_confirm(&mut self) -> bool {

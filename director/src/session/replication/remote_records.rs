@@ -188,7 +188,10 @@ impl<'t> Remote<'t> {
                 let existing = (&occupant.incarnation, occupant.flags);
                 // Apply the same rule as the store, so that the table and the store choose the same session when two
                 // sessions have one key.
-                if !supersedes((&remote.incarnation, remote.flags), existing) {
+                if !supersedes((&remote.incarnation, remote.flags), existing)
+                    || remote.incarnation.is_duplicate_of(&occupant.incarnation)
+                        && self.is_dead_end(remote)
+                {
                     if source == Source::Store {
                         self.propose_over_stored(&occupant);
                     }
@@ -260,6 +263,14 @@ impl<'t> Remote<'t> {
             Some(target.slot())
         })?;
         Ok(merged.flatten())
+    }
+
+    /// Whether a handshake waits for a dead backend. Its repeated SYN may have opened a later session with a live one,
+    /// which must not yield to it.
+    pub(in crate::session) fn is_dead_end(self, remote: &SessionRecord) -> bool {
+        !remote.flags.is_verified()
+            && !remote.flags.has(SessionFlags::BACKEND_ANSWERED)
+            && self.table.configured.try_read().is_some_and(|ids| ids.is_dead(remote.backend))
     }
 
     /// Whether the store's record still names the creator of a session that this director has just adopted. Every witness

@@ -44,7 +44,8 @@ pub(in crate::session) mod word {
     /// Table time of creation. Fixed once the first packet has been forwarded.
     pub const CREATED: usize = 20;
     /// The idle timeout (high half) and the `replicate-after` delay (low half). A delay of
-    /// [`LISTENER_REPLICATE_AFTER`](super::LISTENER_REPLICATE_AFTER) selects the listener's setting. Fixed.
+    /// [`LISTENER_REPLICATE_AFTER`](super::LISTENER_REPLICATE_AFTER) selects the listener's setting. Fixed,
+    /// except that the idle timeout of a UDP flow can rise.
     pub const TIMES: usize = 21;
     /// The session's entries in the fast lane's table, for the client (high half) and the backend (low half). Each half
     /// holds the entry's index plus one, or 0 if there is no entry.

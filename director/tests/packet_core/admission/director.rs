@@ -13,8 +13,7 @@ pub use holdfast_director::core::{
 };
 use holdfast_director::load::LoadExchange;
 use holdfast_director::persistence::BindingClaim;
-use holdfast_director::session::SessionTable;
-use holdfast_director::session::Slot;
+use holdfast_director::session::{SessionTable, Slot, SweepPolicy, Sweeper};
 use holdfast_director::tables::{ForwardingTables, Leases, NextHop, NextHops, Route, TableInputs};
 use holdfast_schema::availability::Transitions;
 pub use holdfast_schema::cluster::*;
@@ -77,6 +76,10 @@ pub struct Director {
     pub lab: Lab,
     pub cluster: ClusterState,
     pub unhealthy: BTreeSet<u8>,
+    /// The backends without a next hop.
+    pub unresolved: BTreeSet<u8>,
+    /// The backends whose next hop is a router. That router has the backend's MAC address.
+    pub behind_router: BTreeSet<u8>,
     pub transitions: Transitions,
     pub leases: Leases,
     /// The destination and the protocol of the clients' packets.
@@ -127,6 +130,8 @@ impl Director {
             lab,
             cluster,
             unhealthy: BTreeSet::new(),
+            unresolved: BTreeSet::new(),
+            behind_router: BTreeSet::new(),
             transitions: Transitions::default(),
             leases: Leases::new(),
             vip: at(VIP, WEB),
@@ -154,7 +159,14 @@ impl Director {
         let hop = |dst_mac| NextHop { src_mac: MAC_ME, dst_mac, mtu: 1_500 };
         let neighbour = |number| {
             let prefix = format!("{}/32", backend_ip(number)).parse().unwrap();
-            (prefix, Route::Neighbour(hop([2, 0, 0, 0, 1, number])))
+            let hop = hop([2, 0, 0, 0, 1, number]);
+            if self.unresolved.contains(&number) {
+                (prefix, Route::Unusable)
+            } else if self.behind_router.contains(&number) {
+                (prefix, Route::Gateway([hop].into()))
+            } else {
+                (prefix, Route::Neighbour(hop))
+            }
         };
         let default = ("0.0.0.0/0".parse().unwrap(), Route::Gateway([hop(MAC_ROUTER)].into()));
         let inputs = TableInputs {
@@ -174,6 +186,24 @@ impl Director {
         self.lab.table.removal().configure(self.lab.tables.configured());
         self.lab.table.fast_lane().unwrap().prepare(&self.lab.tables);
         self.lab.table.flow_entries().revalidate(&self.lab.tables);
+    }
+
+    /// Runs one pass of the sweep.
+    pub fn sweep(&mut self) {
+        let lab = &self.lab;
+        let policy = SweepPolicy::STEADY;
+        Sweeper::new(&lab.table).step(
+            &lab.table,
+            &lab.tables,
+            self.now_ms(),
+            &policy,
+            64,
+            &mut Vec::new(),
+        );
+    }
+
+    pub fn listener(&mut self) -> &mut ListenerSpec {
+        &mut self.cluster.listeners.get_mut("main").unwrap().spec
     }
 
     pub fn group(&mut self) -> &mut Group {
@@ -202,7 +232,7 @@ impl Director {
     }
 
     pub fn set_options(&mut self, set: impl FnOnce(&mut ListenerOptions)) {
-        set(&mut self.cluster.listeners.get_mut("main").unwrap().spec.options);
+        set(&mut self.listener().options);
         self.install();
     }
 

@@ -24,7 +24,7 @@ fn backup_serves_only_without_primaries() {
         assert_eq!(director.connect(from), Ok(3));
         director.set_unhealthy(&[]);
         assert_eq!(director.shares(4), [2, 2, 0]);
-        assert_eq!(director.resume(from), Ok(3), "failing back moves no session: {kind:?}");
+        assert_eq!(director.resume(from) == Ok(3), kind.1 == Tcp, "only flows fail back: {kind:?}");
     }
 }
 

@@ -1,8 +1,10 @@
 //! Tests how the packet core admits a new session and chooses its backend.
 
+mod backend_events;
 mod director;
 mod draining_backends;
 mod fences;
+mod flow_lifetime;
 mod groups;
 mod holding;
 mod limits;

@@ -89,12 +89,26 @@ fn mismatching_syn_leaves_dead_backend_after_both_queries() {
         let (dead, syn) = (director.connect(from).unwrap(), director.packet(from, SYN, 1 << 30, 0));
         director.set_unhealthy(&[dead]);
         director.lab.advance_ms(1_000);
-        assert_eq!(destination(&director.send(&syn)), Ok(dead));
+        assert_eq!(verified_endpoints(&director.send(&syn).1).1, from, "the client is probed");
         director.lab.advance_ms(1_000);
         let before = director.count(Count::Questions);
         assert_ne!(destination(&director.send(&syn)).unwrap(), dead, "{mode:?}");
         assert_eq!(director.count(Count::Questions), before + 2);
         assert_eq!(director.session(from).incarnation.isn, 1 << 30);
+    }
+}
+
+#[test]
+fn repeated_syn_does_not_yield_to_its_first_session_with_a_dead_backend() {
+    for mode in MODES {
+        let ((mut one, mut other), from) = (pair(mode), client(1, 2_000));
+        let dead = one.open(from).unwrap();
+        other.set_unhealthy(&[dead]);
+        other.lab.advance_ms(1_000);
+        let live = other.open(from);
+        other.lab.table.duplicates().handle(&one.session(from));
+        other.lab.table.created(&one.session(from));
+        assert_eq!(other.complete(from), live, "{mode:?}");
     }
 }
 

@@ -307,18 +307,9 @@ impl Step<'_> {
             return None;
         }
         let flags = state.flags();
-        if self.forwarding.has_dead() {
-            if state.is_in_fast_lane() {
-                self.table.flow_entries().pause_if_backend_dead(
-                    self.forwarding,
-                    slot,
-                    self.now - TIME_BASE_MS,
-                );
-            }
-            if self.is_probing_pass {
-                self.probe_client_of_dead_backend(slot, version, state);
-            }
-        }
+        self.enforce_tenure(slot, version, state);
+        self.follow_idle_timeout(slot, state);
+        self.anchor_client(slot);
         if self.is_probing_pass && state.is_unconnected_cookie() {
             self.probe_unconnected_client(slot, version);
         }
@@ -328,16 +319,6 @@ impl Step<'_> {
         if self.is_probing_pass {
             self.probe_client_of_draining_backend(slot, version, state);
             self.probe_unconfirmed_backend(slot, version);
-        }
-        if self.forwarding.has_fences() {
-            self.end_if_fenced(slot, version, state);
-        }
-        if self.forwarding.has_vanished() && state.is_in_fast_lane() {
-            self.table.flow_entries().pause_if_abandoned(
-                self.forwarding,
-                slot,
-                self.now - TIME_BASE_MS,
-            );
         }
         let due = record.get(word::DUE);
         if self.now < due && !self.is_urgent(record, state, flags) {
@@ -425,6 +406,9 @@ impl Step<'_> {
             && let Some(recheck_at) = self.table.expiry().half_closed_recheck_at(record, self.now)
         {
             return recheck_at;
+        }
+        if self.now >= expires && self.establish_unanswered(slot, state) {
+            return 0;
         }
         if self.now >= expires && self.should_end(record, state, expires) {
             if !self.table.expiry().begin(record, self.now) {

@@ -26,15 +26,18 @@ pub(super) struct Schedule {
     departed: Vec<DirectorId>,
     ending_backends: Vec<BackendId>,
     leased_backends: Vec<BackendId>,
+    flow_settings: u64,
 }
 
 impl Schedule {
     /// Visits each slot in `slots` that has changed or is due.
     pub(super) fn visit(&mut self, step: &mut Step<'_>, slots: Range<usize>) {
+        let flow_settings = step.forwarding.flow_settings();
         // A new entry in one of these lists can affect any session, so all slots become due.
         if replace(&mut self.departed, step.policy.departed.iter().copied())
             | replace(&mut self.ending_backends, step.forwarding.ending_backends())
             | replace(&mut self.leased_backends, step.forwarding.leased_backends())
+            | (std::mem::replace(&mut self.flow_settings, flow_settings) != flow_settings)
             | step.table.copies.take_lost_owner()
         {
             self.deadlines.make_all_due();
@@ -115,5 +118,6 @@ impl Step<'_> {
             || state.is_inherited_handshake()
             || !self.flooded && super::split_handshake::is_unconfirmed(&self.table.session(slot))
             || self.forwarding.may_end_sessions(self.table.session(slot).backend())
+            || self.has_shortened_timeout(slot, state)
     }
 }

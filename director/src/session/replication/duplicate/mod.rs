@@ -214,7 +214,7 @@ impl Duplicates<'_> {
         }
         // Ignore an expired duplicate. If it replaced the local session, the next scan for expired sessions would free
         // it and leave no session at all.
-        if other.idle_ms() >= other.idle_limit_ms() {
+        if other.idle_ms() >= other.idle_limit_ms() || self.table.remote().is_dead_end(other) {
             return true;
         }
         let is_duplicate = other.incarnation.is_duplicate_of(&local.incarnation);

@@ -286,7 +286,7 @@ mod tests {
             );
             assert!(!tables.backend(proxy).unwrap().eligible());
             assert_eq!(
-                tables.resets_dead_backend(cluster.listeners["site"].id, proxy, mono_ms()),
+                tables.resetting_for_ms(cluster.listeners["site"].id, proxy, mono_ms()).is_some(),
                 !passes
             );
         }
