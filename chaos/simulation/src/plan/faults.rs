@@ -37,6 +37,8 @@ pub enum Fault {
     WallClock(u32, i64),
     /// A backend gets no new sessions.
     DrainBackend(u32),
+    /// A backend's machine is off, and starts without its connections when the fault ends.
+    BackendOff(u32),
     /// An operator sets the schedulers of the TCP and the UDP listener.
     Reschedule(Scheduler, Scheduler),
     /// An operator sets a backend's weight.

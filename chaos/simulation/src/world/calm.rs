@@ -70,6 +70,7 @@ impl Calm {
                 Fault::SlowDisk(..)
                 | Fault::StallDisk(_)
                 | Fault::DrainBackend(_)
+                | Fault::BackendOff(_)
                 | Fault::Flood(_)
                 | Fault::StrayFlood(..) => {
                     unsettled.push(whole);

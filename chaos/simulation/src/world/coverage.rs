@@ -160,6 +160,8 @@ pub enum CoveragePoint {
     BackendKeptAfterStart,
     /// A client with a live persistence entry got another backend, because its backend was drained.
     ClientReleased,
+    /// A SYN or datagram went to another backend while one was known to be dead.
+    DeadBackendAvoided,
     /// A director found that no host replies on its second interface.
     SecondLinkSilent,
     /// One director of a pair took over from the other.
@@ -234,7 +236,7 @@ pub enum CoveragePoint {
 
 impl CoveragePoint {
     /// All coverage points.
-    pub const ALL: [CoveragePoint; 105] = [
+    pub const ALL: [CoveragePoint; 106] = [
         CoveragePoint::MissFound,
         CoveragePoint::MissDenied,
         CoveragePoint::AuthorityWithheld,
@@ -305,6 +307,7 @@ impl CoveragePoint {
         CoveragePoint::BackendKept,
         CoveragePoint::BackendKeptAfterStart,
         CoveragePoint::ClientReleased,
+        CoveragePoint::DeadBackendAvoided,
         CoveragePoint::SecondLinkSilent,
         CoveragePoint::PairTakeOver,
         CoveragePoint::OrderlyStop,
@@ -367,6 +370,7 @@ impl CoveragePoint {
 
     /// Coverage points that barely one seed in ten thousand reaches. Regression or unit tests must cover them.
     pub const TEST_ONLY: &[CoveragePoint] = &[
+        CoveragePoint::DeadBackendAvoided,
         CoveragePoint::LackedOnlyEndedSessions,
         CoveragePoint::WitnessesStalled,
         CoveragePoint::ResumedAfterDenial,

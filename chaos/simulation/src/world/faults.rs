@@ -84,6 +84,7 @@ impl World {
                 }
             }
             Fault::DrainBackend(backend) => self.drain_backend(backend),
+            Fault::BackendOff(backend) => self.switch_backend_off(backend),
             Fault::Reschedule(tcp, udp) => {
                 self.plan.scheduling = Scheduling { tcp, udp, ..self.plan.scheduling };
                 self.configure();
@@ -157,6 +158,7 @@ impl World {
             }
             Fault::StallDisk(id) => self.stall_disk(id, false),
             Fault::DataLinkDown(_) => drop(self.data_links_down.remove(&n)),
+            Fault::BackendOff(backend) => drop(self.dead_backends.off.remove(&backend)),
             Fault::Loss(_) => self.conditions.lost = self.plan.conditions.lost,
             Fault::Drain(id) => self.set_member_state(id, MemberState::Active),
             Fault::SlowDisk(id, _) => self.director(id).disk_us = DISK_US,

@@ -42,15 +42,34 @@ fn client_socket(location: Location, event: &endpoint::Event) -> Option<SocketAd
     matches!(location, Location::Client(_)).then_some(event.local)
 }
 
+fn tcp_config() -> TcpConfig {
+    TcpConfig {
+        retransmit_max_us: 2_000_000,
+        give_up_syn_us: 30_000_000,
+        give_up_us: 30_000_000,
+        time_wait_us: 60_000_000,
+        ..TcpConfig::default()
+    }
+}
+
+fn start_backend(plan: &Plan, n: u32, seed: u64) -> Host<Backend> {
+    let at = plan.forwarding.service_address(n);
+    let config = BackendConfig {
+        identity: n + 1,
+        address: at.ip(),
+        tcp_ports: vec![at.port()],
+        udp_ports: vec![at.port()],
+        tcp: tcp_config(),
+        expects_address: plan.client_address == ClientAddress::Toa,
+        greets: plan.greetings,
+        keep_alive_us: plan.steady.map_or(0, |steady| steady.keep_alive_us()),
+        expects_header: plan.client_address == ClientAddress::ProxyV2,
+    };
+    Host { host: Backend::new(config, seed), wake_us: None }
+}
+
 impl Hosts {
     pub(super) fn new(plan: &Plan) -> Hosts {
-        let tcp = TcpConfig {
-            retransmit_max_us: 2_000_000,
-            give_up_syn_us: 30_000_000,
-            give_up_us: 30_000_000,
-            time_wait_us: 60_000_000,
-            ..TcpConfig::default()
-        };
         let target = |address, transport, idle_ms: u32| Target {
             address,
             transport,
@@ -69,7 +88,7 @@ impl Hosts {
                 connections: each,
                 first_id: u64::from(1 + n * each),
                 begin_us: (plan.clients_from_us, plan.heal_us),
-                tcp,
+                tcp: tcp_config(),
                 stall_timeout_us: plan.stall_timeout_us(),
             };
             let mut drawn = ClientPlan::draw(&params, rng.draw());
@@ -94,23 +113,14 @@ impl Hosts {
             Host { host: Client::new(drawn, rng.draw()), wake_us: None }
         });
         let clients = clients.collect();
-        let backends = (0..plan.backends).map(|n| {
-            let at = plan.forwarding.service_address(n);
-            let config = BackendConfig {
-                identity: n + 1,
-                address: at.ip(),
-                tcp_ports: vec![at.port()],
-                udp_ports: vec![at.port()],
-                tcp,
-                expects_address: plan.client_address == ClientAddress::Toa,
-                greets: plan.greetings,
-                keep_alive_us: plan.steady.map_or(0, |steady| steady.keep_alive_us()),
-                expects_header: plan.client_address == ClientAddress::ProxyV2,
-            };
-            Host { host: Backend::new(config, rng.draw()), wake_us: None }
-        });
+        let backends = (0..plan.backends).map(|n| start_backend(plan, n, rng.draw()));
         let wraps = Wraps::new(Rng::new(plan.seed, "wraps").draw());
         Hosts { clients, backends: backends.collect(), wraps }
+    }
+
+    /// Makes a backend forget all its connections.
+    pub(super) fn wipe_backend(&mut self, plan: &Plan, n: u32) {
+        self.backends[n as usize] = start_backend(plan, n, Rng::new(plan.seed, "reboot").draw());
     }
 
     /// Whether all client connections have ended.
@@ -225,6 +235,9 @@ impl World {
         if frame::flags(packet).is_none() && self.flow_of(packet).is_some_and(is_flood) {
             return; // The service ignores a flood's datagrams.
         }
+        if self.dead_backends.off.contains(&n) {
+            return;
+        }
         let may_wrap = self.may_wrap(n, packet);
         let attacker =
             frame::tuple(packet).is_some_and(|(src, ..)| cluster::is_attacker(*src.ip()));
@@ -316,6 +329,7 @@ impl World {
             && let (Location::Client(_), Some(flow)) = (location, flow)
         {
             self.losses.begin(flow, event.connection);
+            self.dead_backends.begin(flow);
             self.paths.begin(flow);
             self.protected.begin(flow);
             if !self.sockets_used.insert(flow) {
@@ -347,6 +361,10 @@ impl World {
             _ => false,
         };
         if moves && flow.is_some_and(|flow| self.oracle.has_moved(flow)) {
+            return;
+        }
+        let ends = event.kind.loss().is_some() || matches!(event.kind, EventKind::Misrouted(_));
+        if ends && flow.is_some_and(|flow| self.dead_backends.is_doomed(flow)) {
             return;
         }
         if !event.kind.is_fault() {

@@ -5,6 +5,7 @@ mod calm;
 mod cookies;
 pub mod coverage;
 mod datagrams;
+mod dead_backends;
 mod disk_faults;
 mod faults;
 mod holders;
@@ -153,6 +154,7 @@ pub struct World {
     hashes: BTreeMap<(u64, u64, u32), u64>,
     /// Backends that are draining.
     draining: Vec<u32>,
+    dead_backends: dead_backends::DeadBackends,
     /// The tokens whose removal a director has applied.
     revoked: BTreeSet<String>,
     healed: bool,
@@ -248,6 +250,7 @@ impl World {
             stored_at_join: BTreeMap::new(),
             hashes: BTreeMap::new(),
             draining: Vec::new(),
+            dead_backends: Default::default(),
             revoked: BTreeSet::new(),
             healed: false,
             losses: LossTracker::default(),
@@ -436,6 +439,7 @@ impl World {
         }
         let is_idle = self.healed && self.hosts.all_closed();
         let cut = !self.healed && self.director(id).cut_since.is_some();
+        let unhealthy = dead_backends::unhealthy_bits(&self.plan, id, now_us);
         let director = self.director(id);
         director.turn_us = u64::MAX;
         if !director.is_running() {
@@ -444,6 +448,7 @@ impl World {
         let local_us = director.clock.local_us(now_us);
         let Some(process) = &mut director.process else { return };
         let mut effects = Effects::default();
+        process.unhealthy = unhealthy;
         process.turn(local_us, &mut effects);
         let max_us = if is_idle { 5 * TURN_US } else { TURN_US };
         let next_us = process.next_in_us(local_us, max_us);

@@ -267,16 +267,10 @@ impl Oracle {
     }
 
     /// Records that a client's datagram is forwarded to a backend. Returns an error description if the backend is
-    /// wrong. `may_move` is called with the flow's previous and new backend, and decides whether that change is
-    /// allowed.
-    fn datagram(
-        &mut self,
-        flow: FlowId,
-        backend: u32,
-        may_move: impl Fn(u32, u32) -> bool,
-    ) -> Option<String> {
+    /// wrong. `may_move` permits a change of the backend.
+    fn datagram(&mut self, flow: FlowId, backend: u32, may_move: bool) -> Option<String> {
         let before = self.flows.insert(flow, backend).filter(|before| *before != backend)?;
-        if may_move(before, backend) {
+        if may_move {
             self.moved.insert(flow);
             return None;
         }
@@ -418,18 +412,19 @@ impl World {
         let (Some(backend), Some(flow)) = (sent.backend, self.flow_of(before)) else {
             return waited;
         };
+        self.check_backend(id, flow, backend, packet);
         self.check_persistence(id, before, backend, self.oracle.role(flow, backend, packet));
         let error = match fingerprint(packet) {
             Fingerprint::Segment(seq, _, flags, _) => {
                 self.oracle.segment(flow, backend, seq, Flags(flags))
             }
             Fingerprint::Datagram(_) => {
-                let draining = &self.draining;
-                let previous =
-                    self.oracle.flows.get(&flow).filter(|previous| **previous != backend);
-                let is_free = previous.is_some() && self.may_reschedule(id, flow, before);
-                let may_move =
-                    |a: u32, b: u32| is_free || draining.contains(&a) || draining.contains(&b);
+                let previous = self.oracle.flows.get(&flow).copied().filter(|old| *old != backend);
+                let may_move = previous.is_some_and(|previous| {
+                    self.may_reschedule(id, flow, before)
+                        || self.has_released_clients(previous)
+                        || self.has_released_clients(backend)
+                });
                 self.oracle.datagram(flow, backend, may_move)
             }
             Fingerprint::Other => None,
@@ -515,10 +510,10 @@ mod tests {
     #[test]
     fn udp_flow_may_change_backend_only_when_allowed() {
         let mut oracle = Oracle::default();
-        assert_eq!(oracle.datagram(7, 1, |_, _| false), None);
-        assert_eq!(oracle.datagram(7, 1, |_, _| false), None);
-        assert!(oracle.datagram(7, 2, |_, _| false).is_some() && !oracle.has_moved(7));
-        assert_eq!(oracle.datagram(7, 1, |from, to| (from, to) == (2, 1)), None);
+        assert_eq!(oracle.datagram(7, 1, false), None);
+        assert_eq!(oracle.datagram(7, 1, false), None);
+        assert!(oracle.datagram(7, 2, false).is_some() && !oracle.has_moved(7));
+        assert_eq!(oracle.datagram(7, 1, true), None);
         assert!(oracle.has_moved(7));
     }
 }

@@ -147,7 +147,7 @@ impl World {
             let restarted = self.director(id).started_us > promise.during_us.start;
             self.coverage.reach(CoveragePoint::BackendKept, 1);
             self.coverage.reach(CoveragePoint::BackendKeptAfterStart, u64::from(restarted));
-        } else if self.draining.contains(&promise.backend) {
+        } else if self.has_released_clients(promise.backend) {
             self.coverage.reach(CoveragePoint::ClientReleased, 1);
         } else {
             let description = format!(
@@ -155,6 +155,11 @@ impl World {
             );
             self.violate(Rule::Persistence, description, Some(flow));
         }
+    }
+
+    /// Whether a backend is draining, or has been off.
+    pub(super) fn has_released_clients(&self, backend: u32) -> bool {
+        self.draining.contains(&backend) || self.dead_backends.failed.contains(&backend)
     }
 
     /// Whether a UDP flow may change its backend, although no backend was drained. That requires another session, and a

@@ -41,6 +41,8 @@ pub enum Rule {
     Justified,
     /// A client with a live persistence entry keeps its backend, unless that backend has released its clients.
     Persistence,
+    /// A director sends no SYN and no datagram to a backend that it knows to be dead.
+    LiveBackend,
     /// After all clients have left, no session state remains.
     Conservation,
     /// When all faults have healed, every director returns to service and every connection ends.
@@ -105,6 +107,7 @@ impl fmt::Display for Rule {
             Rule::SecondCopy => "protection: a connected client keeps one session, with two copies",
             Rule::Justified => "protection: a director with a usable peer protects its sessions",
             Rule::Persistence => "persistence: a client with a live entry keeps its backend",
+            Rule::LiveBackend => "health: no new connection or datagram goes to a dead backend",
             Rule::Conservation => "conservation: no state remains after all clients have left",
             Rule::Liveness => "liveness: when faults have healed, everything converges",
             Rule::Readable => {

@@ -82,3 +82,17 @@ fn drained_backend_releases_its_clients() {
         Plan { scheduling: persistent(60_000), ..plan.during(5_000..5_000, Fault::DrainBackend(0)) }
     });
 }
+
+#[test]
+fn clients_leave_a_backend_whose_machine_is_off() {
+    for mode in [ForwardingMode::FullNat, ForwardingMode::Dnat, ForwardingMode::DsrL2] {
+        assert_passes(&[CoveragePoint::DeadBackendAvoided, CoveragePoint::KeyReused], |seed| {
+            let plan = Plan::scheduled(seed, 3, 120, 2_000..20_000)
+                .with_forwarding(Forwarding { mode, ..Forwarding::default() })
+                .during(6_000..16_000, Fault::BackendOff(0))
+                .during(11_000..12_000, Fault::Kill(1));
+            let scheduling = if seed == 1 { persistent(60_000) } else { plan.scheduling };
+            Plan { scheduling, ..plan }
+        });
+    }
+}

@@ -25,7 +25,9 @@ use holdfast_node_traffic::precautions::RevisionAge;
 use holdfast_node_traffic::resolver::{Resolver, View};
 use holdfast_node_traffic::sessions::pass::{self, Pass};
 use holdfast_schema::bucket::{ShardId, ShardSet};
-use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId, PlannedChange};
+use holdfast_schema::cluster::{
+    BackendId, ClusterState, ControlCommand, DirectorId, PlannedChange,
+};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::protection::{Protection, SecondCopy};
@@ -182,6 +184,8 @@ pub struct Process {
     pub store_events: Arc<StoreEvents>,
     /// The forwarding tables.
     pub tables: Arc<ForwardingTables>,
+    /// The unhealthy backends, with one bit for each. This is also the health version.
+    pub unhealthy: u64,
     packets: PacketPath,
     /// Simulates the XDP program's handling of SYNs. Until that program is configured, this is `None` and the workers
     /// handle all SYNs.
@@ -220,7 +224,8 @@ pub struct Process {
 }
 
 /// Builds a director's next hops. Every host is reached through the router, except backends on the directors' subnet.
-fn next_hops(me: DirectorId, cluster: &ClusterState) -> Arc<NextHops> {
+/// These answer no ARP request while they are unhealthy.
+fn next_hops(me: DirectorId, cluster: &ClusterState, unhealthy: u64) -> Arc<NextHops> {
     let hop_via = |dst_mac| Some(NextHop { src_mac: mac(me.0), dst_mac, mtu: 9_000 });
     let all =
         ["0.0.0.0/0", "::/0"].map(|all| (all.parse().expect("valid prefix"), hop_via(ROUTER_MAC)));
@@ -230,9 +235,25 @@ fn next_hops(me: DirectorId, cluster: &ClusterState) -> Arc<NextHops> {
     let near = addresses.filter(|ip| connected.iter().any(|prefix| prefix.contains(*ip)));
     let near = near.filter_map(|ip| {
         let backend = cluster::backend_at(canonical_ip(ip))?;
-        Some((Prefix::host(ip), hop_via(backend_mac(backend))))
+        Some((
+            Prefix::host(ip),
+            hop_via(backend_mac(backend)).filter(|_| unhealthy & 1 << backend == 0),
+        ))
     });
     Arc::new(NextHops::new(near.chain(all).collect()))
+}
+
+fn build_tables(
+    me: DirectorId,
+    cluster: &ClusterState,
+    unhealthy: u64,
+    now_ms: u64,
+    previous: Option<&ForwardingTables>,
+) -> ForwardingTables {
+    let is_healthy = |id: BackendId| unhealthy & 1 << (id.0 - 1) == 0;
+    ForwardingTables::build(cluster, me, &is_healthy, next_hops(me, cluster, unhealthy), previous)
+        .with_health_version(unhealthy)
+        .with_dead_since(now_ms, |_| true, previous)
 }
 
 impl Process {
@@ -254,8 +275,7 @@ impl Process {
         }
         let saved = params.disks.identity.borrow().cluster.clone();
         let cluster = saved.expect("a member has a saved cluster state");
-        let tables =
-            ForwardingTables::build(&cluster, me, &|_| true, next_hops(me, &cluster), None);
+        let tables = build_tables(me, &cluster, 0, now_ms, None);
         tables.ports().set_incarnation(incarnation);
         let (key, shards) = tables.cluster_keys();
         table.set_cluster(key, shards);
@@ -326,6 +346,7 @@ impl Process {
             stage: "down",
             is_detached: false,
             tables: Arc::new(tables),
+            unhealthy: 0,
             cluster,
             table,
             sink,
@@ -519,7 +540,7 @@ impl Process {
             self.stable_for_ms(now_ms).min(self.revision_age.observe(&cluster, now_ms));
         self.packets.set_udp_ask(unchanged_ms < UDP_QUERY_PERIOD_MS);
         self.grant_ports(now_ms);
-        if Arc::ptr_eq(&cluster, &self.cluster) {
+        if Arc::ptr_eq(&cluster, &self.cluster) && self.unhealthy == self.tables.health_version {
             return;
         }
         let has_ended =
@@ -527,13 +548,8 @@ impl Process {
         out.planned_ended = self.cluster.planned.iter().any(has_ended);
         self.cluster = cluster;
         out.witnesses_changed = self.apply_membership(now_ms);
-        let tables = ForwardingTables::build(
-            &self.cluster,
-            self.me,
-            &|_| true,
-            next_hops(self.me, &self.cluster),
-            Some(&self.tables),
-        );
+        let previous = Some(&*self.tables);
+        let tables = build_tables(self.me, &self.cluster, self.unhealthy, now_ms, previous);
         out.tables = Some((tables.revision, tables.health_version, tables.hash));
         self.packets.fast_lane().prepare(&tables);
         self.packets.fast_lane().activate(&tables);
