@@ -80,3 +80,4 @@ mod top_and_bundle;
 mod two_interfaces;
 mod unusable_backends;
 mod upgrade;
+mod withdrawal;

@@ -73,6 +73,9 @@ pub struct Explanation {
     /// The reasons why one failure can break a new connection to the listener.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unprotected: Vec<Unprotected>,
+    /// Whether the directors have withdrawn the VIP by `no-backend = "withdraw"`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub vip_withdrawn: bool,
 }
 
 /// A director that did not take part in a request.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use holdfast_schema::cluster::{ClusterState, MAX_LAN_DIRECTORS, is_lan_marker};
-use holdfast_schema::config::{ClusterSpec, ListenerSpec};
+use holdfast_schema::config::{ClusterSpec, ListenerSpec, NoBackend};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 
@@ -54,6 +54,12 @@ pub(super) fn check_addresses(
     };
     for listener in &spec.listeners {
         let (name, vip) = (&listener.name, listener.vip);
+        if listener.options.no_backend == NoBackend::Withdraw {
+            invalid.push(format!(
+                "listener {name}: `no-backend = \"withdraw\"` needs BGP, because no other site can take over an \
+                 address of a LAN"
+            ));
+        }
         let problem = match subnets(connected).find(|subnet| subnet.contains(vip)) {
             _ if connected.contains(&Prefix::host(vip)) => format!(
                 "is an address of director {director}: remove it from that machine, or choose a free address"

@@ -11,9 +11,18 @@ use super::{age, shown};
 /// `vip` is the state of the VIP in LAN mode.
 pub fn paragraphs(explanation: &Explanation, vip: Option<&LanAddress>) -> Vec<String> {
     let mut paragraphs: Vec<String> = vip.map(holder).into_iter().collect();
+    if explanation.vip_withdrawn {
+        paragraphs.push(
+            "The directors have withdrawn the VIP, because none of its listeners could serve (`no-backend`). \
+             Connections go to another site that announces it, or fail."
+                .to_owned(),
+        );
+    }
     match &explanation.listener {
-        // Without a holder, no packet reaches a director, so a prediction would mislead.
-        Some(listener) if vip.is_some_and(|vip| vip.holder.is_none()) => {
+        // Without a route or a holder, no packet reaches a director, so a prediction would mislead.
+        Some(listener)
+            if explanation.vip_withdrawn || vip.is_some_and(|vip| vip.holder.is_none()) =>
+        {
             let last = explanation.connections.first();
             paragraphs.extend(last.map(|connection| last_connection(connection, listener)));
         }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use arc_swap::ArcSwap;
 use holdfast_admin::{Announcement, Finding};
 use holdfast_node_os::clock::{mono_ms, unix_ms};
-use holdfast_schema::cluster::{DirectorId, Member};
+use holdfast_schema::cluster::{ClusterState, DirectorId, Member};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::protection::Protection;
@@ -65,6 +65,9 @@ pub struct Summary {
     /// The VIPs with a healthy backend that clients cannot reach through the director.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub impaired_vips: BTreeSet<IpAddr>,
+    /// The VIPs that the director has withdrawn by `no-backend = "withdraw"`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub withdrawn_vips: BTreeSet<IpAddr>,
     /// The configuration revision of the director's forwarding tables.
     pub revision: u64,
     /// The health version of the director's forwarding tables.
@@ -264,6 +267,24 @@ impl Summaries {
         })
     }
 
+    /// The VIPs that this director has not withdrawn. Probes for the other VIPs would be lost, or reach another site.
+    pub fn offered_vips(&self, cluster: &ClusterState) -> Vec<IpAddr> {
+        let own = self.own.load();
+        cluster.vips().into_iter().filter(|vip| !own.withdrawn_vips.contains(vip)).collect()
+    }
+
+    /// The VIPs that every announcing director has withdrawn by `no-backend = "withdraw"`.
+    pub fn withdrawn_vips(&self) -> BTreeSet<IpAddr> {
+        let now_ms = mono_ms();
+        let own = self.own.load_full();
+        let received = self.received.lock();
+        let fresh = received.values().filter(|(_, at_ms)| now_ms < at_ms + SUMMARY_LIFETIME_MS);
+        let all = fresh.map(|(summary, _)| summary).chain([&own]);
+        let announcing =
+            all.filter(|s| s.announcement.is_some_and(|a| a != Announcement::Withdrawn));
+        announcing.map(|s| s.withdrawn_vips.clone()).reduce(|a, b| &a & &b).unwrap_or_default()
+    }
+
     /// Whether another director is ready, announces its routes, and has healthy backends for this VIP.
     pub fn any_serves(&self, vip: IpAddr) -> bool {
         let now_ms = mono_ms();
@@ -306,6 +327,22 @@ mod tests {
         for announcement in [Some(Announcement::Worse), Some(Announcement::Withdrawn), None] {
             assert!(!serves(true, announcement), "{announcement:?}");
         }
+    }
+
+    #[test]
+    fn vip_is_withdrawn_once_no_director_announces_it() {
+        let vips = BTreeSet::from([IpAddr::from([203, 0, 113, 10])]);
+        let announcing =
+            Summary { announcement: Some(Announcement::Announced), ..Summary::default() };
+        let summaries = Summaries::default();
+        summaries
+            .own
+            .store(Arc::new(Summary { withdrawn_vips: vips.clone(), ..announcing.clone() }));
+        summaries.put(DirectorId(2), announcing);
+        assert!(summaries.withdrawn_vips().is_empty());
+        let drained = Summary { announcement: Some(Announcement::Withdrawn), ..Summary::default() };
+        summaries.put(DirectorId(2), drained);
+        assert_eq!(summaries.withdrawn_vips(), vips);
     }
 
     #[test]

@@ -76,6 +76,7 @@ impl SummaryBuilder {
                 .flat_map(|c| self.health.unreached(c))
                 .map(|u| u.vip)
                 .collect(),
+            withdrawn_vips: announced.withdrawn_vips.clone(),
             healthy_vips: cluster
                 .map_or_else(BTreeSet::new, |c| (*self.health.healthy_vips(&c)).clone()),
             revision: tables.as_ref().map_or(0, |t| t.revision),

@@ -184,7 +184,9 @@ settings! {
         "retries" retries: Option<u8> => Kind::Integer(limits::RETRIES),
             only(&[TCP, Only::Is("mode", &["full-nat"])]), absent("2");
         /// The action for a new connection when no backend is available. `drop`: the client retries until it times
-        /// out. `reject`: the client receives a TCP reset or an ICMP port unreachable error.
+        /// out. `reject`: the client receives a TCP reset or an ICMP port unreachable error. `withdraw`: as
+        /// `drop`, and with BGP the VIP is withdrawn while none of its listeners has an available backend. See
+        /// docs/how-to/anycast.md.
         "no-backend" no_backend: NoBackend => Kind::OneOf(NoBackend::WORDS);
     }
     since 6 {
@@ -568,6 +570,8 @@ pub enum NoBackend {
     Drop,
     /// Answer with a TCP reset or an ICMP port unreachable error.
     Reject,
+    /// Drop the packet, and withdraw the VIP's routes while none of its listeners can serve.
+    Withdraw,
 }
 
 /// When a listener uses SYN cookies.
@@ -587,7 +591,7 @@ keywords!(SynCookies { Auto = "auto", Always = "always", Never = "never", });
 keywords!(UnknownSession { Reset = "reset", Drop = "drop", });
 keywords!(NewUdp { Schedule = "schedule", Ask = "ask", });
 keywords!(Tunnel { Ipip = "ipip", Gre = "gre", Gue = "gue", });
-keywords!(NoBackend { Drop = "drop", Reject = "reject", });
+keywords!(NoBackend { Drop = "drop", Reject = "reject", Withdraw = "withdraw" since 9, });
 keywords!(ClientAddress { None = "none", Toa = "toa", ProxyV1 = "proxy-v1" since 4, ProxyV2 = "proxy-v2", });
 keywords!(Scheduler {
     Maglev = "maglev",

@@ -1,6 +1,7 @@
 //! Tests the rules for a cluster in LAN mode.
 
 use holdfast_schema::cluster::lan_marker;
+use holdfast_schema::config::NoBackend;
 use holdfast_schema::format::Format;
 
 use super::*;
@@ -45,6 +46,14 @@ fn only_free_addresses_of_the_subnet_are_accepted() {
         assert!(message.contains(expected), "{message}");
     }
     cluster().configure(lan_spec("10.0.0.99", "10.0.0.64/28")).unwrap();
+}
+
+#[test]
+fn withdrawal_of_vips_is_refused() {
+    let mut spec = lan_spec("10.0.0.99", "10.0.0.64/28");
+    spec.listeners[0].options.no_backend = NoBackend::Withdraw;
+    let message = cluster().configure(spec).unwrap_err().message;
+    assert!(message.contains("`no-backend = \"withdraw\"` needs BGP"), "{message}");
 }
 
 #[test]

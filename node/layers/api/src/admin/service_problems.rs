@@ -83,10 +83,9 @@ pub(super) fn observed(
         });
         let observed = || {
             let mut listeners = service.spec.listeners.iter();
-            let message = (service
-                .vips
-                .iter()
-                .find_map(|vip| Some(delivery.obstacle(*vip)?.explanation)))
+            let message = (service.vips.iter().find_map(|vip| {
+                Some(delivery.with_withdrawal(*vip, delivery.obstacle(*vip))?.explanation)
+            }))
             .or_else(|| findings.iter().find_map(|finding| effect(finding, service)))
             .or_else(|| listeners.find_map(|l| has_failing_clients(name.qualify(&l.name))))?;
             Some(ServiceProblem { listener: None, message })

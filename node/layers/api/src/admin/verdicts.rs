@@ -3,7 +3,7 @@
 //! A verdict comes from the outcome of recent attempts. Clients whose packets reach no director, and clients who have
 //! yet to try, are covered by what the cluster knows: whether the VIP is attracted, and whether a backend is available.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -52,6 +52,7 @@ fn worst(obstacles: impl IntoIterator<Item = Option<Obstacle>>) -> Option<Obstac
 /// What the directors know about the delivery of the VIPs.
 pub(super) struct Delivery {
     undelivered: BTreeMap<IpAddr, bool>,
+    withdrawn: BTreeSet<IpAddr>,
     lan: HashMap<IpAddr, (AddressState, bool)>,
 }
 
@@ -59,7 +60,21 @@ impl Delivery {
     pub(super) fn new(api: &Api, undelivered: BTreeMap<IpAddr, bool>) -> Delivery {
         let addresses = api.lan.iter().flat_map(|lan| lan::report::status(lan).addresses);
         let lan = addresses.map(|a| (a.address, (a.state, a.holder.is_some()))).collect();
-        Delivery { undelivered, lan }
+        Delivery { undelivered, withdrawn: api.node.summaries.withdrawn_vips(), lan }
+    }
+
+    /// Adds the withdrawal of a VIP, if there is one, to the other reason why its clients fail.
+    pub(super) fn with_withdrawal(&self, vip: IpAddr, other: Option<Obstacle>) -> Option<Obstacle> {
+        const WITHDRAWN: &str = "`no-backend` has withdrawn the VIP";
+        const REMEDY: &str = "the VIP returns once one of its listeners has had an available backend for 10 to 80 s; \
+                              see `holdfast backend list`";
+        if !self.withdrawn.contains(&vip) {
+            return other;
+        }
+        let Some(Obstacle { explanation, remedy, .. }) = other else {
+            return obstacle(Served::Down, WITHDRAWN, REMEDY);
+        };
+        obstacle(Served::Down, format!("{explanation}; {WITHDRAWN}"), &remedy)
     }
 
     /// Why the clients of a VIP reach no director.
@@ -263,6 +278,8 @@ pub(super) fn judge(
             entry.proxied.and_then(|_| content_obstacle(cluster.as_written(listener))),
             traffic.obstacle(&subjects[0], listener.spec.mode),
         ]);
+        let own = delivery.with_withdrawal(listener.spec.vip, own);
+        let front = delivery.with_withdrawal(listener.spec.vip, front);
         let verdict = traffic.verdict(&entry.name, &subjects, own.as_ref());
         name_cookie_failure(entry, &verdict);
         status.verdicts.push(verdict);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use holdfast_node_backends::health::aggregate::HealthVersion;
 use holdfast_schema::availability::RAMP_STEPS;
 use holdfast_schema::cluster::{Backend, BackendId, ClusterState, Group, PROXY_GROUP};
-use holdfast_schema::config::{ClusterSpec, GroupSpec, ListenerSpec, SiteSpec, UsedKey};
+use holdfast_schema::config::{ClusterSpec, GroupSpec, ListenerSpec, NoBackend, SiteSpec, UsedKey};
 use holdfast_schema::format::Format;
 use holdfast_schema::proxy::{ProxyBackend, ProxyConfig, ProxyGroup, Reserve};
 
@@ -126,8 +126,11 @@ pub fn unsupported_key(spec: &ClusterSpec, level: u16) -> Option<UsedKey> {
 /// directors cannot see the addresses of clients behind a trusted proxy.
 fn without_access_lists(listener: &ListenerSpec) -> ListenerSpec {
     let mut listener = listener.clone();
-    // Reset `syn_cookies`, because only directors apply this key and a proxy of an older release would refuse it.
+    // Reset these values, because only directors apply them and a proxy of an older release would refuse them.
     listener.options.syn_cookies = Default::default();
+    if listener.options.no_backend == NoBackend::Withdraw {
+        listener.options.no_backend = NoBackend::Drop;
+    }
     if listener.options.http.trusted_proxies.is_empty() {
         (listener.options.allow, listener.options.deny) = Default::default();
     }
@@ -206,6 +209,14 @@ pub(super) mod tests {
         assert_eq!((site.group.as_str(), site.options.http.rules.len()), ("web", 1));
         assert!(site.options.deny.is_empty());
         assert_eq!(used_groups(site), ["web", "api"]);
+    }
+
+    #[test]
+    fn withdrawal_needs_new_directors_but_no_new_proxies() {
+        let mut spec = cluster().spec;
+        spec.listeners[0].options.no_backend = NoBackend::Withdraw;
+        assert_eq!(spec.keys_above(8)[0].key, "no-backend");
+        assert_eq!(unsupported_key(&spec, 8), None);
     }
 
     #[test]

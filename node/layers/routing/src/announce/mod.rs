@@ -7,9 +7,11 @@
 //!
 //! [`preparation`] precedes each planned change. [`others`] checks whether other directors serve traffic.
 //! `sole_director` keeps the routes across a restart of the daemon if the cluster has only one member.
+//! `needs` and `withdrawal` decide which VIPs are withdrawn by `no-backend = "withdraw"`.
 
 pub mod desired;
 pub mod machine;
+mod needs;
 pub mod others;
 pub mod preparation;
 pub mod shell;
@@ -18,3 +20,4 @@ pub mod state;
 pub mod steps;
 mod unserved;
 pub mod view;
+mod withdrawal;

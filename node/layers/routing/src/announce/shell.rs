@@ -30,12 +30,14 @@ use super::desired::{
     demote_standby, demoted, yield_lips,
 };
 use super::machine::{ClusterRequest, Inputs, Machine, Stage};
+use super::needs::{Backends, Needs};
 use super::others;
 use super::preparation::Preparation;
 use super::sole_director::SoleDirector;
 use super::state::{Announcer, AnnouncerStatus};
 use super::unserved::Unserved;
 use super::view::{InputBuilder, Observations, command};
+use super::withdrawal::Withdrawals;
 use crate::outages::handover::Handover;
 use crate::outages::handover_probes::HandoverProbes;
 use crate::readiness::{Blockers, Readiness};
@@ -60,6 +62,9 @@ struct Shell {
     readiness: Arc<Readiness>,
     sessions: Arc<Sessions>,
     unserved: Unserved,
+    withdrawals: Withdrawals,
+    /// A cache of the VIPs' needs, with the cluster state from which they were computed.
+    needs: Option<(Arc<ClusterState>, Needs)>,
     machine: Machine,
     preparation: Preparation,
     input_builder: InputBuilder,
@@ -148,6 +153,8 @@ pub async fn run(
         readiness,
         sessions,
         unserved: Unserved::default(),
+        withdrawals: Withdrawals::default(),
+        needs: None,
         machine,
         preparation: Preparation::default(),
         input_builder: InputBuilder::default(),
@@ -202,6 +209,28 @@ impl Shell {
         withheld
     }
 
+    /// Updates the VIPs that are withdrawn by `no-backend = "withdraw"`.
+    fn follow_backends(&mut self, cluster: &Arc<ClusterState>, now_ms: u64) {
+        let health = &self.readiness.health;
+        let backends = Backends {
+            decided: &health.current(),
+            own: &health.runner.report(),
+            has_leader: self.node.has_leader(),
+            lacks_lease: self.lacks_lease(),
+        };
+        self.needs.take_if(|(of, _)| !Arc::ptr_eq(of, cluster));
+        let (_, needs) = self.needs.get_or_insert_with(|| (cluster.clone(), Needs::of(cluster)));
+        let vips = cluster.vips().into_iter();
+        let conditions = vips.map(|vip| (vip, needs.condition(vip, cluster, &backends)));
+        self.withdrawals.observe(conditions, now_ms);
+    }
+
+    /// Whether this director has lost the lease of a group with `single-active`, and cannot renew it.
+    fn lacks_lease(&self) -> bool {
+        !self.node.store.has_majority()
+            && self.shared.forwarder.get().is_some_and(|f| f.tables().lacks_lease(mono_ms()))
+    }
+
     /// Runs one step. Returns the interval until the next step, unless an input changes earlier.
     async fn step(&mut self) -> Duration {
         let now_ms = mono_ms();
@@ -214,7 +243,11 @@ impl Shell {
             0
         });
         let cluster = self.node.cluster();
-        let withheld = cluster.as_ref().map(|c| self.withheld(c, now_ms)).unwrap_or_default();
+        if let Some(cluster) = cluster.as_ref().filter(|_| self.machine.is_routed) {
+            self.follow_backends(cluster, now_ms);
+        }
+        let unserved = cluster.as_ref().map(|c| self.withheld(c, now_ms)).unwrap_or_default();
+        let withheld = &unserved | &self.withdrawals.withdrawn();
         self.sole_director.update(&self.shared, cluster.as_deref());
         let mut inputs = self.inputs(now_ms, cluster.as_deref(), &withheld);
         inputs.is_stopping = self.node.has_begun(Shutdown::HandingOver);
@@ -255,8 +288,9 @@ impl Shell {
         if self.publish(&inputs) || self.shared.awaits_peers.load(Ordering::Relaxed) {
             return BUSY_INTERVAL;
         }
-        let is_settled = withheld.is_empty()
+        let is_settled = unserved.is_empty()
             && !self.unserved.is_pending(now_ms)
+            && !self.withdrawals.is_pending()
             && (!out.guard
                 || inputs.guard && self.applied.is_some() == self.announcements.is_some());
         match self.machine.stage() {
@@ -440,10 +474,7 @@ impl Shell {
         withheld: &BTreeSet<IpAddr>,
     ) -> DesiredRoutes {
         let mut routes = desired.routes(cluster, me, withheld);
-        if desired.vips == Level::Worse
-            && !self.node.store.has_majority()
-            && self.shared.forwarder.get().is_some_and(|f| f.tables().lacks_lease(mono_ms()))
-        {
+        if desired.vips == Level::Worse && self.lacks_lease() {
             yield_lips(&mut routes, cluster, me);
         }
         routes
@@ -607,6 +638,7 @@ impl Shell {
             drain_failure: self.machine.drain_failure.clone(),
             quiet_ms: inputs.quiet_clients_ms,
             routes: self.applied.as_ref().map_or(0, |(_, routes)| routes.len()),
+            withdrawn_vips: self.withdrawals.withdrawn(),
         };
         if let Some(lan) = &self.shared.lan {
             self.describe_lan(lan, &mut announced);

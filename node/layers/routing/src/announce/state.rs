@@ -1,5 +1,7 @@
 //! Defines the announcer's handles, and the state that it shares with the rest of the daemon.
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -47,6 +49,8 @@ pub struct AnnouncerStatus {
     pub quiet_ms: u64,
     /// The number of routes that are installed for BIRD to announce.
     pub routes: usize,
+    /// The VIPs that are withdrawn by `no-backend = "withdraw"`.
+    pub withdrawn_vips: BTreeSet<IpAddr>,
 }
 
 /// The announcer's handles and state.

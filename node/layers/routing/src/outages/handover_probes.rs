@@ -41,7 +41,8 @@ fn probe(node: &Node, sender: &watch::Sender<Handover>) -> io::Result<()> {
     while let (Some(cluster), Some(me), false) = (node.cluster(), node.me(), sender.is_closed()) {
         let network = node.network.borrow().clone();
         let routers = prober.routers(&network, node.spec.announce.as_ref())?;
-        let addresses = (cluster.vips(), Vec::from_iter(cluster.lips.keys().copied()));
+        let vips = node.summaries.offered_vips(&cluster);
+        let addresses = (vips, Vec::from_iter(cluster.lips.keys().copied()));
         // Start over when the addresses change, because the probes for a removed address would count as lost.
         probed.take_if(|(earlier, ..)| *earlier != addresses);
         let (_, evidence, token) = probed.get_or_insert_with(|| {

@@ -440,8 +440,9 @@ impl Watch {
             bird.routes.contains_key(&vip)
                 || !(1..announce.peers.len()).contains(&announce.excluded_peers(vip))
         };
+        let vips = context.node.summaries.offered_vips(context.cluster);
         let is_connected = !bird.established.is_empty()
-            && context.cluster.vips().into_iter().all(|vip| has_router(vip) && has_session(vip));
+            && vips.into_iter().all(|vip| has_router(vip) && has_session(vip));
         for finding in self.sessions.findings() {
             let has_other =
                 finding.kind == FindingKind::BgpDown || bird.bfd.iter().any(|s| s.is_up());
@@ -513,7 +514,7 @@ impl Watch {
         let mut targets = Targets { routers: routers.ok()?, ..Targets::default() };
         // A probe may reach any director, and one that is starting does not answer.
         if !context.has_starting_director {
-            targets.vips = cluster.vips();
+            targets.vips = node.summaries.offered_vips(cluster);
             targets.lips = cluster.lips_of(*me).collect();
             targets.standby = crate::standby::addresses(cluster, &node.spec);
             targets.other_lips = in_service.flat_map(|(id, _)| cluster.lips_of(*id)).collect();

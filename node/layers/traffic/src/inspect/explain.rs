@@ -76,6 +76,7 @@ pub async fn explain(
         directors,
         missing,
         unprotected: Vec::new(),
+        vip_withdrawn: inspector.node.summaries.withdrawn_vips().contains(&flow.vip.ip()),
     }
 }
 
