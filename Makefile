@@ -220,6 +220,7 @@ test-upgrade: lab-requirements packages ## Test upgrades from the previous relea
 
 .PHONY: test-release
 test-release: lab-requirements packages build ## Run the labs with the release build, all ignored tests and the fuzz targets (RELEASE_STAGES)
+	$(if $(filter ignored,$(RELEASE_STAGES)),@deploy/packages.sh recipes)
 	@STAGES="release $(RELEASE_STAGES)" tests/run.sh
 
 .PHONY: test-all

@@ -9,6 +9,7 @@
 #   release  build all packages from existing binaries
 #   watch    show a lab in dashboards
 #   test     run the tests (the default)
+#   recipes  run the real servers of the manual's recipes; the packages of `test` are needed too
 #   bench    run the benchmarks; includes the packages of `test` and `kernels`
 #   kernels  test on real kernels; includes the packages of `lab` and `deb`
 #
@@ -79,6 +80,16 @@ test|openssl|openssl|generates RSA keys in the tests
 test|chromium|chromium|opens the web console, the HTML report and an HTTPS site in the tests
 test|python3-venv|/usr/share/python-wheels|installs the linter, the type checker and the API fuzzer for Python
 test|keepalived|keepalived|is the baseline of the failover on a LAN
+recipes|rsyslog|rsyslogd|is the server of the recipe for syslog
+recipes|unbound|unbound|is the server of the recipe for DNS
+recipes|freeradius|freeradius|is the server of the recipe for RADIUS
+recipes|freeradius-utils|radclient|is the client of the recipe for RADIUS
+recipes|wireguard-go|wireguard-go|runs the tunnels of the recipe for WireGuard
+recipes|wireguard-tools|wg|configures the tunnels of the recipe for WireGuard
+recipes|postfix|postfix|is the server of the recipe for mail
+recipes|nfs-ganesha|ganesha.nfsd|is the server of the recipe for NFS
+recipes|nfs-ganesha-mem|/usr/lib/*/ganesha/libfsalmem.so|holds the files of the recipe for NFS
+recipes|libnfs-utils|nfs-ls|is the client of the recipe for NFS
 bench|conntrackd|conntrackd|copies the connections of kernel NAT to a backup in the benchmarks
 bench|wrk|wrk|sends requests in the benchmarks
 bench|ipvsadm|ipvsadm|configures IPVS, a baseline in the benchmarks
@@ -88,6 +99,7 @@ test|iptables|iptables|is one of the two modes of kube-proxy
 kernels|cpio|cpio|packs the initial RAM disk of the guests
 kernels|curl|curl|is the client of the quick start
 '
+options=
 case "${1:-test}" in
     build) wanted=' build ' ;;
     lab) wanted=' build lab ' ;;
@@ -96,10 +108,12 @@ case "${1:-test}" in
     watch) wanted=' watch ' ;;
     test) wanted=' build lab fabric deb image release test ' ;;
     bench) wanted=' build lab fabric deb image release test bench kernels ' ;;
+    # Postfix would replace the machine's mail server.
+    recipes) wanted=' recipes ' options=--no-remove ;;
     image) wanted=' image ' ;;
     release) wanted=' deb image release ' ;;
     kernels) wanted=' build lab fabric deb kernels ' ;;
-    *) echo "usage: $0 [build | lab | fabric | deb | image | release | watch | test | bench | kernels]" >&2; exit 2 ;;
+    *) echo "usage: $0 [build | lab | fabric | deb | image | release | watch | test | recipes | bench | kernels]" >&2; exit 2 ;;
 esac
 
 present() {
@@ -163,4 +177,4 @@ chmod 755 "$policy"
 export DEBIAN_FRONTEND=noninteractive
 echo "installing: ${missing[*]}"
 apt-get update -qq
-apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+apt-get install -y -qq --no-install-recommends $options "${missing[@]}" >/dev/null

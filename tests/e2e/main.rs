@@ -65,6 +65,7 @@ mod protection;
 mod proxy_management;
 mod quickstart;
 mod real_clients;
+mod recipes;
 mod recovery;
 mod remote_access;
 mod scenario;
