@@ -8,6 +8,7 @@ use holdfast_node_cluster::format::unsupported_key;
 use holdfast_schema::cluster::{ClusterState, Member};
 use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::config::keys::KEY_LEVEL;
+use holdfast_schema::format::Format;
 
 use super::error::ApiError;
 
@@ -16,9 +17,13 @@ fn level(node: &Node, cluster: &ClusterState, member: &Member) -> u16 {
     match node.summaries.get(member.id) {
         _ if node.me() == Some(member.id) => KEY_LEVEL,
         Some(summary) => summary.key_level.unwrap_or_default(),
-        // A member that does not report supports at least the keys of the cluster's format.
-        None => cluster.format.0,
+        None => least_level(cluster.format),
     }
+}
+
+/// The key level of the oldest release that can be a member of a cluster in this format.
+fn least_level(format: Format) -> u16 {
+    if format < Format::TWELFTH { 8 } else { 9 }
 }
 
 /// Fails unless every member supports every key of `spec`.
@@ -75,7 +80,7 @@ fn unsupported(spec: &ClusterSpec, members: &[(&str, u16)]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use holdfast_config::{parse_cluster, reference::EXAMPLE_CLUSTER};
-    use holdfast_schema::config::{Scheduler, Value};
+    use holdfast_schema::config::{NoBackend, Scheduler, Value};
 
     use super::*;
 
@@ -100,6 +105,14 @@ mod tests {
         let expected = "`scheduler` of listener \"web\" is not supported by director d2, d3";
         assert_eq!(unsupported(&spec, &members).as_deref(), Some(expected));
         assert_eq!(unsupported(&spec, &members[..1]), None);
+    }
+
+    #[test]
+    fn silent_member_may_run_the_previous_release() {
+        let mut spec = parse_cluster(EXAMPLE_CLUSTER, "").unwrap();
+        spec.listeners[0].options.no_backend = NoBackend::Withdraw;
+        let refuses = |format| unsupported(&spec, &[("d2", least_level(format))]).is_some();
+        assert_eq!([Format::OLDEST_SERVED, Format::NEWEST].map(refuses), [true, false]);
     }
 
     #[test]
