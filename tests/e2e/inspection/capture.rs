@@ -144,9 +144,11 @@ pub fn bounds_and_pipe_end_capture(setup: &Setup<'_>) -> Result<()> {
         bash.args(["-o", "pipefail", "-c", pipeline]).arg(binary("holdfast"));
         run(bash.env("HOLDFAST_SOCKET", &setup.cluster.live()[0].admin_socket), TIMEOUT)
     };
-    let lengths = shell(
-        "\"$0\" capture tcp port 9005 -c 7 -s 64 -w - | tshark -nr - -T fields -e frame.cap_len",
-    )?
+    // The server's port would also match the shorter segments of health checks.
+    let port = exchange.client.port();
+    let lengths = shell(&format!(
+        "\"$0\" capture tcp port {port} -c 7 -s 64 -w - | tshark -nr - -T fields -e frame.cap_len",
+    ))?
     .ok()?;
     ensure!(lengths == "64\n".repeat(7), "{lengths}");
     let closed = shell("\"$0\" capture listener mirror -w - | head -c 1000 >/dev/null")?;
