@@ -383,7 +383,7 @@ impl Director {
         accepted
     }
 
-    /// Asks a worker to send a health check to a direct-server-return backend over the path that client packets take.
+    /// Asks a worker to send a health check to a backend over the path that client packets take.
     /// The result appears in [`SessionTable::reach`]. Returns false if the worker's queue is full. Never blocks.
     pub fn check_reach(&self, check: ReachCheck) -> bool {
         let worker = usize::from(check.local_port()) % self.workers.len().max(1);

@@ -102,8 +102,8 @@ holdfast_schema::labels! {
         IcmpNoRoute "icmp_no_route" "A router has reported that it has no route for a SYN; the client repeats the SYN.";
         IcmpDenied "icmp_denied" "The session that an ICMP error refers to was authoritatively denied.";
         ReachAnswer "reach_answer"
-            "A backend refused a health check sent over the client path, or replied to a port from which no check was \
-             sent.";
+            "A backend answered a UDP health check sent over the client path, refused a TCP check, or replied to a port \
+             from which no check was sent.";
         EndAtRest "end_at_rest"
             "Always 0, because an idle endpoint's reply to a probe is forwarded.";
         CookieHandshake "cookie_handshake"

@@ -44,6 +44,11 @@ fn assignments<T: Settings>(settings: &T, defaults: &T) -> Vec<(&'static str, St
     .collect()
 }
 
+fn inline_table(assignments: Vec<(&str, String)>) -> String {
+    let assignments = Vec::from_iter(assignments.into_iter().map(|(_, assignment)| assignment));
+    format!("{{ {} }}", assignments.join(", "))
+}
+
 /// Formats a table. `comment` precedes the key that holds the table's address or status.
 fn table<T: Settings>(settings: &T, defaults: &T, comment: &str) -> String {
     let line = |(key, line): (&str, String)| match key {
@@ -105,9 +110,12 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
         if group.health.timeout_ms > group.health.interval_ms {
             defaults.timeout_ms = group.health.interval_ms;
         }
-        let health = assignments(&group.health, &defaults);
-        let health: Vec<String> = health.into_iter().map(|(_, assignment)| assignment).collect();
-        out += &format!("health = {{ {} }}\n", health.join(", "));
+        let health = assignments(&group.health.with_only(group.health.check.clone()), &defaults);
+        let also = group.health.also.iter().map(|check| assignments(check, &Default::default()));
+        out += &match &Vec::from_iter([health].into_iter().chain(also).map(inline_table))[..] {
+            [check] => format!("health = {check}\n"),
+            checks => format!("health = [\n    {},\n]\n", checks.join(",\n    ")),
+        };
         out.extend(
             group.backends.iter().map(|b| table(b, &Default::default(), &comment(b.address.ip()))),
         );

@@ -55,8 +55,7 @@ holdfast_schema::labels! {
             "Backend replies to health checks sent over the client path. Each was answered with a reset that closes \
              the check's connection.";
         ReachChecks "reach_checks"
-            "Health checks sent over the client path to backends that use direct server return (not counted as \
-             answered).";
+            "Health checks sent over the client path, from a LIP (not counted as answered).";
         ProbesToClient "probes_to_client" "Probes sent to clients whose session expired, or whose handshake with a SYN cookie is incomplete.";
         ProbesToBackend "probes_to_backend" "Probes sent to backends whose session expired.";
         ExpiriesRefuted "expiries_refuted" "Packets that showed an expired session to be still in use.";

@@ -220,7 +220,7 @@ impl Core {
         self.batch(tables, now_ns, |_, ctx| send_probes(ctx, probe, release));
     }
 
-    /// Sends the SYN of a health check, or records that the SYN could not be sent.
+    /// Sends the SYN or the datagram of a health check, or records that it could not be sent.
     pub fn check_reach(
         &mut self,
         tables: &ForwardingTables,

@@ -1,21 +1,26 @@
-//! Checks that direct-server-return backends are reachable over the path that clients use.
+//! Checks that backends are reachable over the path that clients use.
 //!
-//! Such a backend can pass its health check and still be unusable, because it does not decapsulate tunnelled packets or
+//! A direct-server-return backend can pass its health check and still be unusable, because it does not decapsulate tunnelled packets or
 //! does not have the VIP configured. The director therefore sends a SYN from one of its own local IPs (LIPs), and
 //! forwards that SYN to the backend like a client's packet. The backend's reply returns to the LIP. Each running check
 //! occupies a slot in a fixed array, and the slot's index determines the SYN's source port.
 //!
-//! A backend that the director reaches through its own kernel gets a similar check, because the machine's firewall treats
-//! forwarded packets differently from a health check. That SYN goes to the backend's own address.
+//! A backend of a full-NAT listener gets a similar check, because firewalls, routes and servers may treat a LIP
+//! differently from the director's address. That SYN, or a [datagram](Datagrams), goes to the backend's own address.
 //!
 //! A router may deliver the reply to a nearer director, which stores it. The director that sent the SYN then requests
 //! the reply from there.
 #![forbid(unsafe_code)]
 
+mod datagrams;
+
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::flow::Addr;
+use holdfast_schema::flow::{Addr, Protocol};
+
+pub use self::datagrams::{Datagrams, MAX_DATAGRAM};
 
 /// Maximum number of concurrent checks.
 const SLOTS: usize = 1_024;
@@ -52,6 +57,8 @@ struct CheckSlot {
 #[derive(Debug)]
 pub struct ReachChecks {
     slots: Vec<CheckSlot>,
+    /// Allocated at the first use, because most clusters have no check that needs it.
+    datagrams: OnceLock<Datagrams>,
 }
 
 /// A running check.
@@ -69,6 +76,8 @@ pub struct ReachCheck {
     pub resets: bool,
     /// Whether `vip` and `port` are the backend's own address and port.
     pub is_translated: bool,
+    /// With UDP, the check sends its request from [`Datagrams`]. That requires `is_translated`.
+    pub protocol: Protocol,
     slot: usize,
 }
 
@@ -92,7 +101,8 @@ pub enum ReachResult {
 
 impl Default for ReachChecks {
     fn default() -> ReachChecks {
-        ReachChecks { slots: std::iter::repeat_with(CheckSlot::default).take(SLOTS).collect() }
+        let slots = std::iter::repeat_with(CheckSlot::default).take(SLOTS).collect();
+        ReachChecks { slots, datagrams: OnceLock::new() }
     }
 }
 
@@ -112,7 +122,46 @@ impl ReachChecks {
         taken.backend.store(backend.0.wrapping_add(1), Ordering::Relaxed);
         taken.state.store(u64::from(isn) << 32 | WAITING, Ordering::Release);
         let (vip, port) = vip;
-        Some(ReachCheck { vip, port, backend, isn, resets: false, is_translated: false, slot })
+        let protocol = Protocol::Tcp;
+        Some(ReachCheck {
+            vip,
+            port,
+            backend,
+            isn,
+            resets: false,
+            is_translated: false,
+            protocol,
+            slot,
+        })
+    }
+
+    /// Like [`ReachChecks::begin`], for a check that sends `request` to a backend's own UDP port. Also returns `None` if
+    /// the request is too long.
+    pub fn begin_datagram(
+        &self,
+        server: (Addr, u16),
+        backend: BackendId,
+        random: u32,
+        request: &[u8],
+    ) -> Option<ReachCheck> {
+        if request.len() > MAX_DATAGRAM {
+            return None;
+        }
+        // Prefer the upper half of the ports, because DNS and NTP servers ignore some of the lowest.
+        let check = self.begin(server, backend, random | (SLOTS / 2) as u32)?;
+        let check = ReachCheck { is_translated: true, protocol: Protocol::Udp, ..check };
+        self.datagrams().store_request(check.local_port(), request);
+        Some(check)
+    }
+
+    /// The requests and replies of UDP checks. The workers keep replies only after the first call.
+    pub fn datagrams(&self) -> &Datagrams {
+        self.datagrams.get_or_init(Datagrams::new)
+    }
+
+    /// Like [`ReachChecks::datagrams`], but never allocates or waits.
+    pub(crate) fn existing_datagrams(&self) -> Option<&Datagrams> {
+        self.datagrams.get()
     }
 
     /// Returns the result of a check, if there is one yet.

@@ -361,6 +361,47 @@ fn reach_check_uses_client_path_and_resets_its_connection() {
 }
 
 #[test]
+fn udp_check_leaves_from_lip_and_its_reply_is_kept() {
+    for ipv6 in family_pairs() {
+        let mut case = Case::new(ForwardingMode::DsrTunnel, ipv6, ListenerOptions::default());
+        let table = case.lab.table.clone();
+        let server = (case.server.ip().into(), 1812);
+        assert_eq!(table.reach().begin_datagram(server, BackendId(20), 3, &[0; 1_201]), None);
+        let check = table.reach().begin_datagram(server, BackendId(20), 3, b"odd").unwrap();
+        let mut sent = Vec::new();
+        case.lab.core.check_reach(&case.lab.tables, case.lab.now_ns, &check, &mut |frame, _| {
+            sent = frame.packet().to_vec();
+        });
+        let request = read(&sent);
+        assert_eq!((request.dst.ip(), request.dst.port()), (case.server.ip(), 1812));
+        assert!(case.lab.tables.is_lip(&request.src.ip().into()) && sent.ends_with(b"odd"));
+        assert_eq!(request.src.port(), 515);
+
+        let reply = PacketSpec {
+            src: request.dst,
+            dst: request.src,
+            protocol: Protocol::Udp,
+            tcp: (0, 0, 0),
+            payload: b"accepted",
+        };
+        assert_eq!(case.lab.process_one(&write(&reply)).0, Verdict::Drop(DropReason::ReachAnswer));
+        let key = holdfast_schema::flow::FlowKey {
+            src: server.0,
+            dst: request.src.ip().into(),
+            src_port: 1812,
+            dst_port: 515,
+            protocol: Protocol::Udp,
+        };
+        let datagrams = table.reach().datagrams();
+        let other_server = holdfast_schema::flow::FlowKey { src_port: 1813, ..key };
+        assert_eq!(datagrams.take_reply(&other_server), None);
+        assert_eq!(datagrams.take_reply(&key).as_deref(), Some(&b"accepted"[..]));
+        assert_eq!(datagrams.take_reply(&key), None);
+        case.lab.check_counters();
+    }
+}
+
+#[test]
 fn session_continues_after_its_port_leaves_the_listener() {
     for mode in [ForwardingMode::DsrL2, ForwardingMode::DsrTunnel] {
         let mut case = Case::new(mode, (false, false), ListenerOptions::default());

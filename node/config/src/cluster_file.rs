@@ -4,8 +4,8 @@ use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
 use holdfast_schema::config::{
-    ClusterSpec, GroupSpec, ListenerSpec, Location, RuleSpec, SessionCopies, Settings, SiteSpec,
-    SpecError, keys, validate, warnings,
+    ClusterSpec, GroupSpec, Keys, ListenerSpec, Location, RuleSpec, SessionCopies, Settings,
+    SiteSpec, SpecError, keys, validate, warnings,
 };
 
 use super::error::{ConfigError, ConfigErrors};
@@ -232,8 +232,14 @@ impl Reader {
     fn group(&mut self, table: &Table<'_, '_>) {
         let index = self.spec.groups.len();
         let mut group: GroupSpec = table.settings();
-        let health = table.table("health");
+        let before = table.report.count();
+        let (health, also) = table.health().unzip();
+        // After an error, a further check may lack keys, and validation would report that too.
+        let also = also.flatten().filter(|_| table.report.count() == before);
         group.health = health.as_ref().and_then(read_complete).unwrap_or_default();
+        if let Some(also) = also {
+            group.health.set("also", Some(&also));
+        }
         if group.name.is_empty() {
             // The group is dropped, but the errors in its tables are still reported.
             self.has_unnamed_group = true;
@@ -248,6 +254,8 @@ impl Reader {
         for table in [Some(table), health.as_ref()].into_iter().flatten() {
             self.note_spans(table, Location::Group(index, ""));
         }
+        // A list of checks sets `also` without naming it.
+        self.spans.entry(Location::Group(index, "also")).or_insert(table.span_of("health"));
         group.backends =
             self.items(table, "backend", |position| Location::Backend(index, position, "")).into();
         group.discovery =

@@ -54,7 +54,9 @@ pub fn parse_flag(key: &Key, text: &str) -> Result<Value, String> {
         }
         Kind::Tables(_) if !key.is_nested() => {
             let list = if text.starts_with('[') { text.to_owned() } else { format!("[{text}]") };
-            read_inline(&format!("steps = {list}"), &HEALTH, |table| table.steps())?
+            read_inline(&format!("{} = {list}", key.name), &HEALTH, |table| {
+                table.inline_tables(key.name)
+            })?
         }
         Kind::Table(_) | Kind::Tables(_) | Kind::Overrides(_) => {
             return Err("it is a table".to_owned());

@@ -9,7 +9,9 @@ use std::path::PathBuf;
 
 use holdfast_schema::config::keys::{self, Key, Kind, Presence};
 use holdfast_schema::config::values::{EMPTY_CONDITION_HINT, ValueError, list, problem};
-use holdfast_schema::config::{CheckStep, Fields, Setting, Settings, Value, closest, limits};
+use holdfast_schema::config::{
+    CheckStep, Fields, HealthCheck, Setting, Settings, Value, closest, limits,
+};
 use holdfast_schema::prefix::Prefix;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
@@ -467,10 +469,12 @@ impl<'r, 'd> Table<'r, 'd> {
                     let texts = all.into_iter().map(|(prefix, _)| Value::text(prefix.unmapped()));
                     Value::List(texts.collect())
                 }),
-                Kind::Tables(_) => Some(self.steps()),
-                Kind::Overrides(_) => {
-                    self.table(key.name).map(|table| Value::Table(table.fields()))
-                }
+                Kind::Tables(_) => Some(self.inline_tables(key.name)),
+                Kind::Overrides(_) => self.health().map(|(first, also)| {
+                    let mut fields = first.fields();
+                    fields.extend(also.map(|also| ("also".to_owned(), also)));
+                    Value::Table(fields)
+                }),
                 _ => self.value(key.name, |value, key| read_value(key, value)),
             };
             if key.name == "host" && value == Some(Value::List(Vec::new())) {
@@ -481,12 +485,34 @@ impl<'r, 'd> Table<'r, 'd> {
         fields
     }
 
-    /// Reads the `steps` of a health check.
-    pub(super) fn steps(&self) -> Value {
-        let steps = self.tables("steps");
-        Value::List(
-            steps.iter().filter_map(|step| step.settings::<CheckStep>().to_value()).collect(),
-        )
+    /// Reads the key `steps` or `also` of a health check.
+    pub(super) fn inline_tables(&self, name: &str) -> Value {
+        let tables = self.tables(name);
+        if name == "also" { list_of::<HealthCheck>(&tables) } else { list_of::<CheckStep>(&tables) }
+    }
+
+    /// Returns the table of the key `health`. If the key is a list, returns its first table, and the others as the value
+    /// of `also`.
+    pub(super) fn health(&self) -> Option<(Table<'r, 'd>, Option<Value>)> {
+        let Some(items) = self.table.get("health").and_then(|value| value.get_ref().as_array())
+        else {
+            return Some((self.table("health")?, None));
+        };
+        let Some((first, further)) = items.split_first() else {
+            self.invalid("health", "is empty", "for no check, write health = { type = \"none\" }");
+            return None;
+        };
+        let first = self.item("health", first, &keys::HEALTH)?;
+        if first.has("also") {
+            first.invalid(
+                "also",
+                "cannot be used in a list of checks",
+                "add its checks to the list",
+            );
+        }
+        let further = further.iter().take_while(|_| !self.report.is_full());
+        let further = further.filter_map(|item| self.item("health", item, &keys::FURTHER_CHECK));
+        Some((first, Some(list_of::<HealthCheck>(&Vec::from_iter(further)))))
     }
 
     /// Reads all keys of the table, except nested tables. After an error, the affected key has its default value.
@@ -640,7 +666,7 @@ impl<'r, 'd> Table<'r, 'd> {
         let Some(value) = self.table.get(name) else { return Vec::new() };
         let Some(items) = value.get_ref().as_array() else {
             let message = format!("must be a list of tables, not {}", type_name(value.get_ref()));
-            let brackets = if name == "steps" { "" } else { " with double brackets" };
+            let brackets = if self.key(name).is_nested() { " with double brackets" } else { "" };
             self.invalid(name, &message, format!("write {}{brackets}", section.title));
             return Vec::new();
         };
@@ -649,25 +675,27 @@ impl<'r, 'd> Table<'r, 'd> {
             self.invalid(name, &message, "split the services over several clusters");
             return Vec::new();
         }
-        let mut tables = Vec::new();
-        for item in items.iter().take_while(|_| !self.report.is_full()) {
-            match item.get_ref().as_table() {
-                Some(table) => tables.push(Table::new(
-                    self.report,
-                    table,
-                    item.span(),
-                    section,
-                    self.context.clone(),
-                )),
-                None => {
-                    let message = format!(
-                        "`{name}` must be a list of tables, not of {}",
-                        type_name(item.get_ref())
-                    );
-                    self.report.invalid(&item.span(), message, format!("write {}", section.title));
-                }
-            }
-        }
-        tables
+        let items = items.iter().take_while(|_| !self.report.is_full());
+        items.filter_map(|item| self.item(name, item, section)).collect()
     }
+
+    /// Returns one table in the list that is the value of a key.
+    fn item(
+        &self,
+        name: &str,
+        item: &'d Spanned<DeValue<'d>>,
+        section: &'static keys::Section,
+    ) -> Option<Table<'r, 'd>> {
+        let Some(table) = item.get_ref().as_table() else {
+            let message =
+                format!("`{name}` must be a list of tables, not of {}", type_name(item.get_ref()));
+            self.report.invalid(&item.span(), message, format!("write {}", section.title));
+            return None;
+        };
+        Some(Table::new(self.report, table, item.span(), section, self.context.clone()))
+    }
+}
+
+fn list_of<T: Settings + Setting>(tables: &[Table<'_, '_>]) -> Value {
+    Value::List(tables.iter().filter_map(|table| table.settings::<T>().to_value()).collect())
 }

@@ -3,7 +3,9 @@
 
 use std::fmt::Write;
 
-use holdfast_schema::config::keys::{CLUSTER, Key, Kind, Only, Presence, SITE, Section};
+use holdfast_schema::config::keys::{
+    CLUSTER, FURTHER_CHECK, Key, Kind, Only, Presence, SITE, Section,
+};
 use holdfast_schema::config::values::list;
 use holdfast_schema::config::{
     BackendSpec, CheckStep, DiscoverySpec, GroupSpec, HealthSpec, Keys, ListenerSpec, OwnerSpec,
@@ -166,6 +168,9 @@ fn kind(kind: &Kind) -> String {
         Kind::Path => "absolute path".to_owned(),
         Kind::Interface => "interface".to_owned(),
         Kind::Table(section) => format!("table: `{}`", section.title),
+        Kind::Tables(section) if std::ptr::eq(*section, &FURTHER_CHECK) => {
+            "list of checks".to_owned()
+        }
         Kind::Tables(section) => format!("tables: `{}`", section.title),
     }
 }

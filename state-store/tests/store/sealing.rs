@@ -28,6 +28,7 @@ async fn change_secret(lab: &Lab) {
     let (expected, mut group) = (revision(&lab.nodes[0].store), GroupSpec::new("api"));
     let path = format!("{SECRET}-{expected}");
     group.health.check = HealthCheck { path, ..HealthCheck::new(CheckType::Http) };
+    group.health.also = vec![group.health.check.clone()];
     let spec = Box::new(ClusterSpec { groups: vec![group], ..ClusterSpec::default() });
     lab.control(ControlCommand::Configure { expected, spec, force: None }).await;
 }

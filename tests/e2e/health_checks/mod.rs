@@ -1,6 +1,7 @@
 //! Tests every type of health check against a real server. The daemon runs with the capabilities that its systemd unit
 //! grants.
 
+mod evidence;
 mod servers;
 
 use std::path::Path;

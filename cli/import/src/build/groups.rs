@@ -142,7 +142,7 @@ fn loses_check(context: &mut Context<'_>, server: &Server, shared: &HealthSpec) 
         _ => format!("gets the group's check and loses its own {}", keys.join(", ")),
     };
     let reason = format!("{result}, because a host name cannot have a check of its own");
-    let is_weaker = own.check.kind != CheckType::None && own.check != shared.check;
+    let is_weaker = own.check.kind != CheckType::None && !own.checks().eq(shared.checks());
     if is_weaker {
         context.note_closure(&server.origin, &reason)
     } else {
@@ -151,11 +151,10 @@ fn loses_check(context: &mut Context<'_>, server: &Server, shared: &HealthSpec) 
     is_weaker
 }
 
-/// Adapts a server's port and its health check's port to the listeners. Returns false if the check has no port and was
+/// Adapts a server's port and its health checks' ports to the listeners. Returns false if a check has no port and was
 /// replaced by a ping.
 fn fit_ports(context: &mut Context<'_>, server: &mut Server, listeners: &[&ListenerSpec]) -> bool {
-    let check = &mut server.health.check;
-    let mut checked_port = check.port.or(Some(server.port).filter(|port| *port != 0));
+    let given_port = Some(server.port).filter(|port| *port != 0);
     let keeps_port =
         |l: &ListenerSpec| matches!(l.mode, ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel);
     if server.port != 0
@@ -166,23 +165,25 @@ fn fit_ports(context: &mut Context<'_>, server: &mut Server, listeners: &[&Liste
         server.port = 0;
     }
     let is_srv = matches!(&server.host, Host::Name(name) if name.starts_with('_'));
-    if checked_port.is_none()
-        && !is_srv
-        && !matches!(check.kind, CheckType::None | CheckType::Icmp | CheckType::Program)
-    {
-        checked_port = listeners.first().and_then(|listener| listener.ports().only());
-        if checked_port.is_none() {
-            context.note_closure(&server.origin, "the check has no port, so it became a ping");
-            *check = HealthCheck::new(CheckType::Icmp);
-            return false;
-        }
-    }
-    // Omit the check's port if it equals the server's port. Keep it for a TCP check of a UDP service, because the
-    // cluster file requires an explicit port in that case.
     let is_udp = listeners.iter().all(|listener| listener.transport() == Protocol::Udp);
-    let is_explicit = is_udp && !matches!(check.kind, CheckType::Udp | CheckType::Program);
-    check.port = checked_port.filter(|port| *port != server.port || is_explicit);
-    true
+    let mut has_ports = true;
+    for check in std::iter::once(&mut server.health.check).chain(&mut server.health.also) {
+        let mut checked_port = check.port.or(given_port);
+        if checked_port.is_none() && !is_srv && check.kind.protocol().is_some() {
+            checked_port = listeners.first().and_then(|listener| listener.ports().only());
+            if checked_port.is_none() {
+                context.note_closure(&server.origin, "the check has no port, so it became a ping");
+                *check = HealthCheck::new(CheckType::Icmp);
+                has_ports = false;
+                continue;
+            }
+        }
+        // Omit the check's port if it equals the server's port. Keep it for a TCP check of a UDP service, because the
+        // cluster file requires an explicit port in that case.
+        let is_explicit = is_udp && !matches!(check.kind, CheckType::Udp | CheckType::Program);
+        check.port = checked_port.filter(|port| *port != server.port || is_explicit);
+    }
+    has_ports
 }
 
 /// Clamps the values of a server's check to Holdfast's limits.
@@ -198,6 +199,9 @@ fn fit_check(context: &mut Context<'_>, server: &mut Server) {
     health.rise = clamp(context, origin, "rise", health.rise.into(), &limits::HEALTH_COUNT) as u8;
     health.fall = clamp(context, origin, "fall", health.fall.into(), &limits::HEALTH_COUNT) as u8;
     health.reset_ineffective(&|_| false);
+    for check in &mut health.also {
+        check.reset_ineffective(&|_| false);
+    }
 }
 
 /// Merges the servers that have the same address. If they have the same role (primary, backup or drained), their

@@ -1,4 +1,4 @@
-//! Reads the health check of a keepalived `real_server`.
+//! Reads the health checks of a keepalived `real_server`.
 
 use std::collections::{HashMap, HashSet};
 
@@ -66,20 +66,52 @@ impl<'s> Inherited<'s> {
     }
 }
 
-/// Translates the first check of a real server. Statements without a translation remain unused.
+/// Translates the checks of a real server, which must all pass. Statements without a translation remain unused.
 pub fn read<'s>(
     context: &mut Context<'_>,
     server: &'s Statement,
-    inherited: Inherited<'s>,
+    inherited: &Inherited<'s>,
     vips: &HashSet<&Host>,
     programs: &mut Programs,
 ) -> Option<HealthSpec> {
-    let block =
-        server.all(CHECKS).find(|block| !is_one_of(block.keyword(), "BFD_CHECK FILE_CHECK"))?;
-    let settings = inherited.with(block);
+    let blocks = server.all(CHECKS).filter(|b| !is_one_of(b.keyword(), "BFD_CHECK FILE_CHECK"));
+    let mut all: Option<HealthSpec> = None;
+    for block in blocks.take(limits::HEALTH_CHECKS) {
+        let settings = inherited.clone().with(block);
+        let Some(next) = read_one(context, [server, block], &settings, vips, programs) else {
+            continue;
+        };
+        match &mut all {
+            None => all = Some(next),
+            Some(all) => append(context, block, all, next),
+        }
+    }
+    all
+}
+
+/// Adds a check to a list. The checks of a list share one schedule, which must fail no server that passed before.
+fn append(context: &mut Context<'_>, block: &Statement, all: &mut HealthSpec, next: HealthSpec) {
+    if all.with_only(next.check.clone()) != next {
+        let reason = "the checks of a server share the shortest interval, the longest timeout and the most retries";
+        context.note(&block.origin(), Class::Approximated, reason);
+    }
+    all.interval_ms = all.interval_ms.min(next.interval_ms);
+    all.timeout_ms = all.timeout_ms.max(next.timeout_ms);
+    all.fall = all.fall.max(next.fall);
+    all.also.push(next.check);
+}
+
+/// Translates the check in `block`, which belongs to `server`.
+fn read_one(
+    context: &mut Context<'_>,
+    [server, block]: [&Statement; 2],
+    settings: &Inherited<'_>,
+    vips: &HashSet<&Host>,
+    programs: &mut Programs,
+) -> Option<HealthSpec> {
     let (mut check, default_retry) = match block.keyword() {
-        "HTTP_GET" => (http(block, CheckType::Http, &settings), 1),
-        "SSL_GET" => (http(block, CheckType::Https, &settings), 1),
+        "HTTP_GET" => (http(block, CheckType::Http, settings), 1),
+        "SSL_GET" => (http(block, CheckType::Https, settings), 1),
         "SMTP_CHECK" => (HealthCheck::new(CheckType::Smtp), 1),
         "PING_CHECK" => (HealthCheck::new(CheckType::Icmp), 1),
         "UDP_CHECK" => (udp(block), 1),

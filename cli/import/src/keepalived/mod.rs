@@ -363,7 +363,7 @@ fn servers(
         inhibit_on_failure(context, real, has_persistence);
         context.spend_bytes(real.place, inherited.virtual_host.as_ref().map_or(0, String::len))?;
         if let Some(health) =
-            checks::read(context, real, inherited.clone().with(real), &vips, programs)
+            checks::read(context, real, &inherited.clone().with(real), &vips, programs)
         {
             server.health = health;
         }

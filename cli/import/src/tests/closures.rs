@@ -344,7 +344,8 @@ fn unlisted_keepalived_setting_closes_listener() {
     let url = |lines: &str| format!("HTTP_GET {{\nurl {{\n{lines}\n}}\n}}");
     for lines in [
         "weight $UNSET".to_owned(),
-        "TCP_CHECK {\n}\nPING_CHECK {\n}".to_owned(),
+        "TCP_CHECK {\n}\n".repeat(9),
+        "TCP_CHECK {\n}\nFILE_CHECK {\ntrack_file a\n}".to_owned(),
         "FILE_CHECK {\ntrack_file a\n}".to_owned(),
         "UDP_CHECK {\nrequire_reply\n}".to_owned(),
         url("path /a\n}\nurl {\npath /b"),
@@ -390,6 +391,24 @@ fn dpvs_address_groups_become_lists() {
     .has(r#"allow = ["10.1.0.0/16"]; deny = ["10.1.0.7/32", "10.1.0.8/32"]"#);
     let text = "deny_address_group bad {\nipset:a\n}\nvirtual_server 10.9.0.1 80 {\ndaddr_group_name bad\n}";
     assert_closed(text, &imported(text));
+}
+
+#[test]
+fn several_keepalived_checks_become_a_list() {
+    let text = "virtual_server 10.9.0.1 514 {\nprotocol UDP\n\
+        real_server 10.9.1.1 514 {\nUDP_CHECK {\n}\nPING_CHECK {\nconnect_timeout 9\n}\n}\n\
+        real_server 10.9.1.2 514 {\nUDP_CHECK {\n}\nTCP_CHECK {\nconnect_port 22\n}\n}\n}";
+    let result = imported(text);
+    result.has("health = [").notes(6, Approximated, "longest timeout");
+    assert!(result.spec.listeners[0].options.deny.is_empty());
+    let group = &result.spec.groups[0];
+    let checks = |index: usize| {
+        let health = group.health_of(&group.backends[index]);
+        let checks = Vec::from_iter(health.checks().map(|check| (check.kind.word(), check.port)));
+        (checks, health.timeout_ms)
+    };
+    assert_eq!(checks(0), (vec![("udp", None), ("icmp", None)], 9_000));
+    assert_eq!(checks(1), (vec![("udp", None), ("tcp", Some(22))], 5_000));
 }
 
 #[test]

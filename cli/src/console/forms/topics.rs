@@ -6,7 +6,7 @@ pub const TOPICS: [(&str, &str); 15] = [
     ("Actions", "split redirect rewrite body content-type"),
     (
         "Request and reply",
-        "send expect reject digest status steps service program arguments user password database writable",
+        "send expect reject digest status steps also service program arguments user password database writable",
     ),
     (
         "Scheduling",
@@ -57,6 +57,7 @@ pub fn label(key: &str) -> String {
         "new-udp" => "new UDP flows",
         "ports" => "several ports",
         "reset-dead-after" => "reset connections to a dead backend after",
+        "also" => "further checks",
         "track" => "follow another backend",
         "client-address" => "pass the client's address",
         other => other,

@@ -89,7 +89,9 @@ pub async fn list(visit: &Visit) -> Result<Page, Problem> {
             tr id={ "group-" (group.name) } {
                 th scope="row" { a href=(child("/groups", &group.name)) { (group.name) } }
                 td { (badge(tally.state())) }
-                td.wide title=(diff::health(&group.health)) { (group.health.check.kind.word()) }
+                td.wide title=(diff::health(&group.health)) {
+                    (Vec::from_iter(group.health.checks().map(|check| check.kind.word())).join(" + "))
+                }
                 td.wide { (links("/listeners", users.get(group.name.as_str()).map_or(&[][..], Vec::as_slice))) }
                 (listing.numbers(row))
             }

@@ -13,6 +13,7 @@ use crate::core::packet::cookie_syn::write_syn;
 use crate::core::packet::frame::{Frame, HEADROOM, Release, Verdict, emit};
 use crate::core::packet::packet_meta::{Class, classify};
 use crate::core::probes::reach_check::{handle_reach_reply, is_reach_reply};
+use crate::core::probes::reach_datagram::keep_reply;
 use crate::core::step::{Refusal, Step};
 use crate::drop_reason::DropReason;
 use crate::session::{Side, Slot};
@@ -89,6 +90,9 @@ impl Pipeline {
         }
         if is_reach_reply(ctx, packet) {
             return handle_reach_reply(ctx, packet);
+        }
+        if let Some(verdict) = keep_reply(ctx, packet) {
+            return verdict;
         }
         self.recovery.handle_reply(ctx, &mut self.support.waiting, packet, denied)
     }

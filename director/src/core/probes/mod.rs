@@ -2,3 +2,4 @@
 
 pub(super) mod echo;
 pub(super) mod reach_check;
+pub(super) mod reach_datagram;

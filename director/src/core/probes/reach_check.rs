@@ -3,6 +3,7 @@
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::{FlowKey, Protocol};
 
+use super::reach_datagram::send_datagram;
 use crate::core::context::Context;
 use crate::core::counters::Count;
 use crate::core::packet::Packet;
@@ -14,8 +15,11 @@ use crate::rewrite::{Direction, Rewrite, own_lip};
 use crate::wire::TcpFlags;
 use crate::wire::emit::{BARE_FRAME, BareSegment, bare_frame};
 
-/// Sends the SYN of a health check, or records that the SYN could not be sent.
+/// Sends the SYN or the datagram of a health check, or records that it could not be sent.
 pub(crate) fn send_check(ctx: &Context, check: &ReachCheck, release: &mut Release<'_>) {
+    if check.protocol == Protocol::Udp {
+        return send_datagram(ctx, check, release);
+    }
     let mut chunk = [0; HEADROOM + BARE_FRAME];
     let mut frame = Frame::new(&mut chunk, HEADROOM, BARE_FRAME);
     let sent = own_lip(ctx.tables, &check.vip).and_then(|lip| {

@@ -209,3 +209,57 @@ fn password_without_ca_causes_a_warning() {
         assert_eq!(result.contains("without verifying"), warns, "{text}");
     }
 }
+
+/// Like [`file`], with a list of checks.
+fn file_with_list(checks: &str, backend: &str) -> String {
+    file("port = 80", "", backend).replace("health = {  }", &format!("health = [{checks}]"))
+}
+
+#[test]
+fn list_of_checks_survives_writing_and_needs_level_9() {
+    let checks =
+        "{ type = 'udp', rise = 5 }, { type = 'tcp' }, { type = 'https', path = '/up', ca = 'a' }";
+    for (backend, expected) in [
+        ("", "udp tcp https"),
+        ("health = { type = 'icmp' }", "icmp tcp https"),
+        ("health = { type = 'none' }", "none"),
+        ("health = [{ port = 9 }]", "udp"),
+        ("health = [{}, { type = 'smtp', ca = 'b' }]", "udp smtp"),
+    ] {
+        let spec = parse_cluster(&file_with_list(checks, backend), "c.toml").expect(backend);
+        let health = spec.groups[0].health_of(&spec.groups[0].backends[0]);
+        let kinds = Vec::from_iter(health.checks().map(|check| check.kind.word()));
+        assert_eq!((kinds.join(" ").as_str(), health.rise), (expected, 5));
+        assert!(!spec.to_toml().contains("also"));
+        assert_eq!(parse_cluster(&spec.to_toml(), "").as_ref(), Ok(&spec));
+        assert_eq!(spec.keys_above(8)[0].key, "also");
+        let uses = holdfast_schema::cluster::certificate_uses(&spec);
+        assert_eq!(uses.len(), if backend.contains("ca =") { 2 } else { 1 });
+    }
+}
+
+#[test]
+fn invalid_list_of_checks_is_refused() {
+    for (further, cause) in [
+        ("{ type = 'tcp', interval = '1s' }", "`interval`"),
+        ("{ type = 'none' }", "cannot be \"none\""),
+        ("{ port = 80 }", "`type` is missing"),
+        ("{ type = 'tcp', track = 'default/b1' }", "cannot be used in a list"),
+        ("{ type = 'redis', writable = true }", "only in the first check"),
+        ("{ type = 'tcp', path = '/a' }", "has no effect"),
+        ("{ type = 'http', path = '/a b' }", "`path` of check 2"),
+        ("{ type = 'tcp', expect-regex = '+' }", "`expect-regex` of check 2"),
+        ("{ type = 'program' }", "`program` of check 2"),
+        (&"{ type = 'tcp' }, ".repeat(8), "the limit is 8"),
+        ("7", "must be a list of tables"),
+    ] {
+        let checks = format!("{{ type = 'tcp' }}, {further}");
+        let error = only_error(&file_with_list(&checks, ""));
+        assert!(error.message.contains(cause) && error.line == 9, "{further}: {error:?}");
+        let error = only_error(&file("port = 80", "type = 'tcp'", &format!("health = [{checks}]")));
+        assert!(error.message.contains(cause) && error.line == 13, "{further}: {error:?}");
+    }
+    assert!(only_error(&file_with_list("", "")).message.contains("is empty"));
+    let error = only_error(&file_with_list("{ type = 'none' }, { type = 'tcp' }", ""));
+    assert!(error.message.contains("has no effect"), "{error:?}");
+}

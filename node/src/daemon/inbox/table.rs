@@ -62,6 +62,7 @@ pub const REQUESTS: &Table<Responder> = &[
     (&["claim"], Immediate(|to, _, request| persistence(to, request))),
     (&["active-backends"], Immediate(leases)),
     (&["check-reply"], Immediate(check_reply)),
+    (&["check-datagram"], Immediate(check_datagram)),
     (&["standing"], Async(|to, request| Box::pin(standing(to, request)))),
     (&["archive"], Async(|to, request| Box::pin(archive(to, request)))),
     (&["sessions", "count", "live"], Blocking(sessions)),
@@ -99,6 +100,11 @@ fn leases(to: &Receivers, from: DirectorId, request: &[u8]) -> Answer {
 fn check_reply(to: &Receivers, _: DirectorId, request: &[u8]) -> Answer {
     let reach::Request::CheckReply(isn) = from_slice(request)?;
     encode(to.api.forwarder.get().and_then(|f| f.sessions().reach().was_accepted(isn)))
+}
+
+fn check_datagram(to: &Receivers, _: DirectorId, request: &[u8]) -> Answer {
+    let request: reach::from_lip::Request = from_slice(request)?;
+    encode(to.api.forwarder.get().and_then(|forwarder| request.take_reply(forwarder)))
 }
 
 async fn standing(to: &Receivers, request: &[u8]) -> Answer {

@@ -428,10 +428,13 @@ pub fn certificate_uses(spec: &ClusterSpec) -> Vec<CertificateUse<'_>> {
         if let Some(name) = &group.backend_certificate {
             add(name, "group", &group.name, "backend-certificate");
         }
-        let check = &group.health.check;
-        for (key, inherited) in [("ca", &check.ca), ("certificate", &check.certificate)] {
-            let overrides = group.backends.iter().filter_map(|b| b.health.get(key)?.as_text());
-            for name in BTreeSet::from_iter(overrides.chain(inherited.as_deref())) {
+        let cas = group.health.checks().filter_map(|check| check.ca.as_deref());
+        let presented = group.health.checks().filter_map(|check| check.certificate.as_deref());
+        for (key, mut names) in
+            [("ca", BTreeSet::from_iter(cas)), ("certificate", presented.collect())]
+        {
+            names.extend(group.backends.iter().flat_map(|backend| backend.check_texts(key)));
+            for name in names {
                 add(name, "group", &group.name, key);
             }
         }

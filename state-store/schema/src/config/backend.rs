@@ -7,7 +7,7 @@ use super::keys::{HEALTH, Kind, Section, Unsupported};
 use super::listener::CLIENT_ADDRESS_HINT;
 use super::settings::{nested_table, section, settings};
 use super::values::{ValueError, problem};
-use super::{Fields, Settings, limits};
+use super::{Fields, Settings, Value, limits};
 
 /// The keys of a `[[group.backend]]` in a cluster file.
 pub static BACKEND: Section = Section {
@@ -81,6 +81,19 @@ impl BackendSpec {
     /// A backend with the default weight.
     pub fn new(name: impl Into<String>, address: SocketAddr) -> BackendSpec {
         BackendSpec { name: name.into(), address, ..Default::default() }
+    }
+
+    /// The texts that the backend's own `health` gives a key, in any of its checks.
+    pub fn check_texts(&self, key: &str) -> impl Iterator<Item = &str> {
+        let also = match self.health.get("also") {
+            Some(Value::List(also)) => &also[..],
+            _ => &[],
+        };
+        let further = also.iter().filter_map(move |check| match check {
+            Value::Table(fields) => fields.get(key),
+            _ => None,
+        });
+        self.health.get(key).into_iter().chain(further).filter_map(Value::as_text)
     }
 
     /// The bytes of `server-id`, if it is set and valid.

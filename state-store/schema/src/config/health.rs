@@ -5,21 +5,37 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::keys::{Kind, Only, Section};
+use super::keys::{Kind, Only, Section, Unsupported};
 use super::settings::{nested_table, section, settings};
 use super::value::keywords;
 use super::values::{ValueError, problem};
-use super::{Fields, Keys, ListenerSpec, NumberSet, Settings, limits};
+use super::{Fields, Keys, ListenerSpec, NumberSet, Setting, Settings, Value, limits};
 use crate::flow::Protocol;
 
 /// The keys of a group's `health` table.
 pub static HEALTH: Section = Section {
     title: "health = { ... }",
     intro: "How the backends of a group are checked; also written as a table `[group.health]`. Every director checks \
-            every backend. See docs/how-to/health-checks.md.",
+            every backend. A list of such tables stands for its first table, with the others as `also`. See \
+            docs/how-to/health-checks.md.",
     parts: &[HealthCheck::KEYS, HealthSpec::KEYS],
     unsupported: &[],
 };
+
+/// The keys of each check but the first in a list of checks.
+pub static FURTHER_CHECK: Section = Section {
+    title: "also = [{ ... }]",
+    intro: "",
+    parts: &[HealthCheck::KEYS],
+    unsupported: &[
+        Unsupported { name: "interval", hint: SHARED_KEY_HINT },
+        Unsupported { name: "timeout", hint: SHARED_KEY_HINT },
+        Unsupported { name: "rise", hint: SHARED_KEY_HINT },
+        Unsupported { name: "fall", hint: SHARED_KEY_HINT },
+    ],
+};
+
+const SHARED_KEY_HINT: &str = "set it in the first check, whose value applies to all checks";
 
 /// The keys of one item of a health check's `steps`.
 pub static STEP: Section = Section {
@@ -47,6 +63,15 @@ settings! {
         /// Failures in a row that make a backend unhealthy.
         "fall" fall: u8 = 3 => Kind::Integer(limits::HEALTH_COUNT);
     }
+    since 9 {
+        /// Further checks that must pass too, as a list of tables. They share the first check's `interval`, `timeout`,
+        /// `rise`, `fall` and `skip-vip-check`, and cannot have `track` or `writable`.
+        "also" also: Vec<HealthCheck> => Kind::Tables(&FURTHER_CHECK), absent("none"),
+            only(&[Only::Is(
+                "type",
+                &["tcp", "http", "https", "udp", "icmp", "grpc", "redis", "mysql", "postgresql", "smtp", "program"],
+            )]);
+    }
     nested {
         /// The check.
         check: HealthCheck
@@ -62,8 +87,8 @@ settings! {
     /// What a single check sends and expects.
     pub struct HealthCheck {
         /// The kind of check. `tcp`: a connection can be opened, and the server replies to `send` with `expect`.
-        /// `http`, `https`: a request returns the expected status and body. `udp`: a datagram causes no error, or the
-        /// expected reply. `icmp`: the host answers a ping. `grpc`: the standard health service reports `SERVING`.
+        /// `http`, `https`: a request returns the expected status and body. `udp`: a datagram causes the expected
+        /// reply, or else no error while the host is up. `icmp`: the host answers a ping. `grpc`: the standard health service reports `SERVING`.
         /// `redis`, `mysql`, `postgresql`, `smtp`: the server answers in that protocol. `program`: a program exits with
         /// 0. `none`: the backend is always healthy.
         #[serde(rename = "type")]
@@ -145,8 +170,8 @@ settings! {
         /// check, they send nothing and all examine the body.
         "steps" steps: Vec<CheckStep> => Kind::Tables(&STEP), only(&[Only::Is("type", &["tcp", "http", "https"])]),
             absent("none");
-        /// Whether to omit the second check, which connects from a LIP: to the VIP with direct server return, and to
-        /// a backend that a director reaches through its own kernel. Set it if the backends accept only certain clients.
+        /// Whether to omit the second check, which comes from a LIP: to the VIP with direct server return, and to the
+        /// backend with full NAT. Set it if the backends serve clients, but ignore that check.
         "skip-vip-check" skip_vip_check: bool => Kind::Bool;
         /// The backend, as `GROUP/BACKEND`, whose check replaces this check. The table then has no other keys, not even
         /// `type`.
@@ -170,6 +195,11 @@ settings! {
         /// takes the server's address can then obtain the password.
         "unverified-password" unverified_password: bool => Kind::Bool,
             only(&[Only::Is("type", &["grpc", "mysql", "postgresql"]), Only::With("password-file"), Only::Without("ca")]);
+    }
+    other {
+        /// See [`Settings::unknown`]. Only a check in [`HealthSpec::also`] has such keys.
+        #[serde(skip)]
+        unknown: Fields,
     }
 }
 
@@ -243,29 +273,63 @@ impl Settings for HealthSpec {
     }
 
     fn conflict(&self, key: &str) -> Option<ValueError> {
-        let check = &self.check;
-        match (key, check.kind) {
-            _ if check.track.is_some() && key != "track" => Some(problem(
-                "has no effect with `track`",
-                "omit it, or set it in the check of the tracked backend",
-            )),
-            ("user", CheckType::Redis) if check.password_file.is_none() => Some(problem(
-                "has no effect with type = \"redis\" without `password-file`",
-                "omit it, or set `password-file`",
-            )),
-            ("tls", CheckType::Mysql | CheckType::Postgresql) => Some(problem(
-                format!("has no effect with type = \"{}\"", check.kind.word()),
-                "use `starttls`, because this server switches to TLS within its protocol",
-            )),
-            ("starttls", CheckType::Smtp) if check.starttls && check.tls => {
-                Some(problem("cannot be combined with `tls`", "omit one of them"))
-            }
-            _ => None,
+        if self.check.track.is_some() && key != "track" {
+            let hint = "omit it, or set it in the check of the tracked backend";
+            return Some(problem("has no effect with `track`", hint));
         }
+        self.check.contradiction(key)
     }
 }
 
 nested_table!(HealthSpec);
+
+impl HealthSpec {
+    /// The checks that a backend must all pass, in their order.
+    pub fn checks(&self) -> impl Iterator<Item = &HealthCheck> {
+        std::iter::once(&self.check).chain(&self.also)
+    }
+
+    /// A single check with the schedule of this one.
+    pub fn with_only(&self, check: HealthCheck) -> HealthSpec {
+        let HealthSpec { interval_ms, timeout_ms, rise, fall, .. } = *self;
+        HealthSpec { interval_ms, timeout_ms, rise, fall, check, ..Default::default() }
+    }
+}
+
+/// The rules for a check in [`HealthSpec::also`].
+impl Settings for HealthCheck {
+    section!(FURTHER_CHECK);
+
+    fn conflict(&self, key: &str) -> Option<ValueError> {
+        match key {
+            "type" if self.kind == CheckType::None => {
+                Some(problem("cannot be \"none\" in a list of checks", "omit this check"))
+            }
+            "track" => Some(problem("cannot be used in a list of checks", "omit it")),
+            "writable" | "skip-vip-check" => {
+                Some(problem("is allowed only in the first check", "move it there"))
+            }
+            _ => self.contradiction(key),
+        }
+    }
+}
+
+impl Setting for HealthCheck {
+    /// The value includes `type` even at its default, because a file requires that key.
+    fn to_value(&self) -> Option<Value> {
+        let mut fields = self.to_fields("");
+        fields.entry("type".to_owned()).or_insert_with(|| Value::text(self.kind.word()));
+        Some(Value::Table(fields))
+    }
+
+    fn from_value(value: &Value) -> Option<HealthCheck> {
+        Fields::from_value(value).map(HealthCheck::from_fields)
+    }
+
+    fn since(&self) -> u16 {
+        self.key_level()
+    }
+}
 
 impl HealthCheck {
     /// The maximum length of a chain of backends that `track` each other, counted in `track` keys.
@@ -274,6 +338,24 @@ impl HealthCheck {
     /// A check of this type, with defaults for all other settings.
     pub fn new(kind: CheckType) -> HealthCheck {
         HealthCheck { kind, ..Default::default() }
+    }
+
+    /// The reason why a key contradicts the check's type or its other keys, if it does.
+    fn contradiction(&self, key: &str) -> Option<ValueError> {
+        match (key, self.kind) {
+            ("user", CheckType::Redis) if self.password_file.is_none() => Some(problem(
+                "has no effect with type = \"redis\" without `password-file`",
+                "omit it, or set `password-file`",
+            )),
+            ("tls", CheckType::Mysql | CheckType::Postgresql) => Some(problem(
+                format!("has no effect with type = \"{}\"", self.kind.word()),
+                "use `starttls`, because this server switches to TLS within its protocol",
+            )),
+            ("starttls", CheckType::Smtp) if self.starttls && self.tls => {
+                Some(problem("cannot be combined with `tls`", "omit one of them"))
+            }
+            _ => None,
+        }
     }
 
     /// Whether the connection begins with a TLS handshake.

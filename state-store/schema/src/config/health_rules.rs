@@ -21,6 +21,9 @@ const MAX_STEPS: usize = 32;
 /// The length of an MD5 digest and of a SHA-256 digest, in bytes.
 const DIGEST_BYTES: [usize; 2] = [16, 32];
 
+/// The keys whose values may contain regular expressions.
+pub(super) const PATTERN_KEYS: [&str; 3] = ["expect-regex", "reject-regex", "steps"];
+
 impl Validator<'_> {
     /// Checks the values of a health check. `item` describes the group or backend that has the check.
     pub(super) fn check_health_values(
@@ -42,7 +45,7 @@ impl Validator<'_> {
     pub(super) fn check_patterns_and_steps(&mut self) {
         for (index, group) in self.spec.groups.iter().enumerate() {
             let name = &group.name;
-            for key in ["expect-regex", "reject-regex", "steps"] {
+            for key in PATTERN_KEYS {
                 if let Some(error) = group.health.get(key).and_then(|v| pattern_error(key, &v)) {
                     let message = format!("health `{key}` of group \"{name}\" {}", error.message);
                     self.add(Location::Group(index, key), message, error.hint);
@@ -108,13 +111,14 @@ impl Validator<'_> {
             check.password_file.is_some() && check.ca.is_none() && !check.withholds_password()
         };
         for (index, group) in self.spec.groups.iter().enumerate() {
-            let overriding =
-                |b: &BackendSpec| !b.health.is_empty() && is_unverified(&group.health_of(b).check);
+            let overriding = |b: &BackendSpec| {
+                !b.health.is_empty() && group.health_of(b).checks().any(is_unverified)
+            };
             let inherited = !group.discovery.is_empty()
                 || group.backends.is_empty()
                 || group.backends.iter().any(|backend| backend.health.is_empty());
             let location = match group.backends.iter().position(overriding) {
-                _ if inherited && is_unverified(&group.health.check) => {
+                _ if inherited && group.health.checks().any(is_unverified) => {
                     Location::Group(index, "password-file")
                 }
                 Some(position) => Location::Backend(index, position, "health"),
@@ -257,7 +261,7 @@ pub(super) fn check_step_list(steps: &[Value]) -> Result<(), ValueError> {
 }
 
 /// The first error in a pattern or in a list of steps.
-fn pattern_error(key: &str, value: &Value) -> Option<ValueError> {
+pub(super) fn pattern_error(key: &str, value: &Value) -> Option<ValueError> {
     if let Value::Text(text) = value {
         return step_value(key, text);
     }

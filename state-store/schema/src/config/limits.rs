@@ -85,6 +85,8 @@ pub const HEALTH_INTERVAL_MS: RangeInclusive<u32> = 50..=3_600_000;
 pub const HEALTH_TIMEOUT_MS: RangeInclusive<u32> = 10..=60_000;
 /// The range of `rise` and `fall`, the numbers of consecutive check results that change a backend's health.
 pub const HEALTH_COUNT: RangeInclusive<u32> = 1..=100;
+/// The maximum length of a list of health checks.
+pub const HEALTH_CHECKS: usize = 8;
 /// The range of HTTP status codes (RFC 9110 section 15).
 pub const HTTP_STATUS: RangeInclusive<u32> = 100..=599;
 /// The range of a director's number of worker threads.

@@ -13,6 +13,7 @@ mod duration;
 mod encoding;
 mod first_keys;
 mod forwarding;
+mod further_checks;
 mod group;
 mod group_rules;
 mod health;

@@ -111,6 +111,7 @@ pub fn validate_for(
     if !restrictions.only_first_keys {
         validator.check_newer_keys();
         validator.check_patterns_and_steps();
+        validator.check_further_checks();
         validator.check_tracking();
         validator.check_sites();
     }

@@ -154,6 +154,9 @@ impl Key {
                 "shorten it",
             )),
             (Kind::Texts, Value::List(items)) => items.iter().try_for_each(|item| self.check(item)),
+            (Kind::Tables(_), Value::List(checks)) if self.name == "also" => {
+                super::further_checks::check_list(checks)
+            }
             (Kind::Tables(_), Value::List(steps)) if !self.is_nested() => {
                 super::health_rules::check_step_list(steps)
             }

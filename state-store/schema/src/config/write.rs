@@ -96,7 +96,15 @@ fn in_order(section: &Section, fields: &Fields) -> Vec<(&'static Key, Value)> {
     section.keys().filter_map(|key| Some((key, fields.get(key.name)?.clone()))).collect()
 }
 
-fn inline_table(entries: Vec<(&Key, Value)>) -> String {
+fn inline_table(mut entries: Vec<(&Key, Value)>) -> String {
+    // A health check with `also` is written as a list of checks.
+    if let Some(at) = entries.iter().position(|(key, _)| key.name == "also")
+        && let (key, Value::List(also)) = entries.remove(at)
+    {
+        let further: String =
+            also.iter().map(|check| format!(", {}", key.kind.toml(check))).collect();
+        return format!("[{}{further}]", inline_table(entries));
+    }
     let pairs =
         entries.iter().map(|(key, value)| format!("{} = {}", key.name, key.kind.toml(value)));
     format!("{{ {} }}", pairs.collect::<Vec<_>>().join(", "))

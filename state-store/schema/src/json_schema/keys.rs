@@ -12,7 +12,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use super::{Name, named_schema, with_null};
-use crate::config::keys::{BACKEND, CLUSTER, HEALTH, Key, Kind, LISTENER, Only, Presence, Section};
+use crate::config::keys::{
+    BACKEND, CLUSTER, FURTHER_CHECK, HEALTH, Key, Kind, LISTENER, Only, Presence, Section,
+};
 use crate::config::{
     BackendSpec, CheckStep, ClusterSpec, DiscoverySpec, GroupSpec, HealthCheck, HealthSpec, Keys,
     ListenerSpec, NumberSet, OwnerSpec, RuleSpec, Settings, SiteSpec, SplitSpec, limits,
@@ -33,6 +35,9 @@ macro_rules! objects {
             $(if section.title == <$type>::section().title {
                 return generator.subschema_for::<$type>().into();
             })*
+            if section.title == FURTHER_CHECK.title {
+                return generator.subschema_for::<HealthCheck>().into();
+            }
             assert_eq!(section.title, HEALTH.title, "this section has no object");
             generator.subschema_for::<HealthSpec>().into()
         }

@@ -177,8 +177,8 @@ fn reserved_key(group: &GroupSpec) -> Option<&'static str> {
         ("single-active", group.single_active),
         ("backend-tls", group.backend_tls),
     ])
-    .or_else(|| of_check(&group.health.check))
-    .or_else(|| overriding.find_map(|backend| of_check(&group.health_of(backend).check)))
+    .or_else(|| group.health.checks().find_map(of_check))
+    .or_else(|| overriding.find_map(|backend| group.health_of(backend).checks().find_map(of_check)))
 }
 
 /// Checks that the cluster would stay within its limits if `new` replaced the running items that match `is_replaced`.

@@ -12,7 +12,7 @@ use holdfast_admin::Role;
 use holdfast_node_backends::discovery::report::with_discovered;
 use holdfast_schema::cluster::ClusterState;
 use holdfast_schema::config::{
-    ClusterSpec, DiscoverySpec, EtcdEndpoint, GroupSpec, HealthCheck, ListenerSpec,
+    ClusterSpec, DiscoverySpec, EtcdEndpoint, GroupSpec, HealthCheck, HealthSpec, ListenerSpec,
     implied_check_port, parse_endpoint,
 };
 use holdfast_schema::flow::Protocol;
@@ -55,8 +55,19 @@ fn served(cluster: &ClusterState) -> ClusterSpec {
 
 fn has_secret_check(group: &GroupSpec) -> bool {
     let mut overriding = group.backends.iter().filter(|backend| !backend.health.is_empty());
-    file_key(&group.health.check).is_some()
-        || overriding.any(|backend| file_key(&group.health_of(backend).check).is_some())
+    secret_key(&group.health).is_some()
+        || overriding.any(|backend| secret_key(&group.health_of(backend)).is_some())
+}
+
+/// The first [`file_key`] in a list of checks.
+fn secret_key(health: &HealthSpec) -> Option<&'static str> {
+    health.checks().find_map(file_key)
+}
+
+/// Whether every check of `new` that uses a file is also a check of `old`.
+fn keeps_secret_checks(old: &HealthSpec, new: &HealthSpec) -> bool {
+    let mut secret = new.checks().filter(|check| file_key(check).is_some());
+    secret.all(|check| old.checks().any(|before| before == check))
 }
 
 /// The configuration key, if any, that makes a check use a file on the director.
@@ -100,16 +111,16 @@ fn added(old: Option<&GroupSpec>, new: &GroupSpec) -> Option<String> {
     };
     let known: HashMap<_, _> = before.iter().map(|b| (b.name.as_str(), b)).collect();
     for backend in after {
-        let check = new.health_of(backend).check;
-        let Some(key) = file_key(&check) else { continue };
+        let health = new.health_of(backend);
+        let Some(key) = secret_key(&health) else { continue };
         let before = known.get(backend.name.as_str()).filter(|b| b.address == backend.address);
-        if before.is_none_or(|before| old.health_of(before).check != check) {
+        if before.is_none_or(|before| !keeps_secret_checks(&old.health_of(before), &health)) {
             let name = &backend.name;
             return Some(format!("a new or changed check with `{key}` for backend {group}/{name}"));
         }
     }
-    let check_key = file_key(&new.health.check);
-    if let Some(key) = check_key.filter(|_| old.health.check != new.health.check) {
+    let check_key = secret_key(&new.health);
+    if let Some(key) = check_key.filter(|_| !keeps_secret_checks(&old.health, &new.health)) {
         return Some(format!("a new or changed check with `{key}` for group {group}"));
     }
     new.discovery.iter().find_map(|source| {
@@ -153,8 +164,8 @@ impl<'s> Recipients<'s> {
     fn of(spec: &'s ClusterSpec, restorable: &'s [GroupSpec]) -> Recipients<'s> {
         let mut all = Recipients::default();
         for group in spec.groups.iter().chain(restorable).filter(|group| has_secret_check(group)) {
-            let mut add = |check: &HealthCheck, servers: &[IpAddr], has_port: bool| {
-                if file_key(check).is_some() {
+            let mut add = |health: &HealthSpec, servers: &[IpAddr], has_port: bool| {
+                for check in health.checks().filter(|check| file_key(check).is_some()) {
                     let servers = servers.iter().chain(&check.address);
                     all.addresses.extend(servers.map(|ip| (ip.to_canonical(), &*group.name)));
                     all.implied_ports
@@ -163,14 +174,10 @@ impl<'s> Recipients<'s> {
             };
             for backend in &group.backends {
                 let address = backend.address;
-                add(&group.health_of(backend).check, &[address.ip()], address.port() != 0);
+                add(&group.health_of(backend), &[address.ip()], address.port() != 0);
             }
             for source in &group.discovery {
-                add(
-                    &group.health.check,
-                    &Vec::from_iter(servers_of(source)),
-                    source.port.is_some(),
-                );
+                add(&group.health, &Vec::from_iter(servers_of(source)), source.port.is_some());
             }
         }
         all.implied_ports.dedup();
@@ -312,9 +319,13 @@ mod tests {
 
     #[test]
     fn new_files_and_programs_are_found() {
-        let changes: [Change; 5] = [
+        let changes: [Change; 6] = [
             |g| g.health.check.password_file = Some("db".to_owned()),
             |g| g.health.check.program = Some("check".to_owned()),
+            |g| {
+                g.health.also =
+                    vec![HealthCheck { program: Some("check".to_owned()), ..Default::default() }]
+            },
             |g| drop(g.backends[0].health.insert("password-file".to_owned(), Value::text("db"))),
             |g| g.discovery[0].file = Some("etcd.key".to_owned()),
             |g| g.discovery[0].key_file = Some("etcd.key".to_owned()),

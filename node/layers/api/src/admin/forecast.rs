@@ -101,7 +101,7 @@ fn due_checks(api: &Api, [old, new]: [&ClusterState; 2], healthy: &mut Healthy) 
                 Some(target)
                     if before
                         .as_ref()
-                        .is_some_and(|old| old.health.check == target.health.check)
+                        .is_some_and(|old| old.health.checks().eq(target.health.checks()))
                         && health.has(backend.id, Finding::LoginRefused) => {}
                 Some(target) => {
                     let rank = (!healthy.contains(&backend.id), due.len() - first);

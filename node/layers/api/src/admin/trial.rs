@@ -41,6 +41,7 @@ pub fn tls_group(cluster: &ClusterState, old: &Group, new: &Group) -> Option<Gro
     // The hosts of future requests are unknown, so any name is accepted in their place.
     let by_host = spec.sends_host_as_server_name();
     let mut group = new.clone();
+    group.spec.health.also.clear();
     group.spec.health.check = HealthCheck {
         kind: CheckType::Tcp,
         tls: true,

@@ -52,6 +52,19 @@ impl Failure {
         }
     }
 
+    /// Adds the check's position in a list of checks to the description.
+    pub fn of_check(mut self, number: usize) -> Failure {
+        if let Failure::Backend(text)
+        | Failure::Refused(text)
+        | Failure::Local(text)
+        | Failure::Setup(text)
+        | Failure::SetupAndBackend(text) = &mut self
+        {
+            *text = format!("check {number}: {text}");
+        }
+        self
+    }
+
     /// Classifies an error of a network operation.
     pub fn of_io(operation: &str, error: &io::Error) -> Failure {
         let reason = match holdfast_common::tls::backend_failure(error) {

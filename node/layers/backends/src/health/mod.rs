@@ -7,8 +7,9 @@
 //!
 //! The other modules do no I/O. [`target`] derives each backend's check from the configuration, [`response`] parses
 //! HTTP responses, [`failure`] describes failed checks, [`tracker`] counts one backend's successes and failures,
-//! [`pace`] limits the check rate, `restraint` keeps checks from harming a server, [`aggregate`] turns reports into
-//! versions, `selection` and `writers` choose the active backends, and [`proxy`] decides which checks send a PROXY header.
+//! [`pace`] limits the check rate, `restraint` keeps checks from harming a server, `silence` interprets a UDP server's
+//! silence, [`aggregate`] turns reports into versions,
+//! `selection` and `writers` choose the active backends, and [`proxy`] decides which checks send a PROXY header.
 
 pub mod aggregate;
 pub mod check;
@@ -24,6 +25,7 @@ mod restraint;
 pub mod runner;
 mod selection;
 pub mod service;
+mod silence;
 pub mod target;
 pub mod timers;
 pub mod tracker;

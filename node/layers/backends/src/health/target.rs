@@ -13,7 +13,7 @@ use holdfast_schema::config::{
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::format::Format;
 
-use super::check::{Authority, Dialogue, Identity};
+use super::check::{Authority, Dialogue, Exchange, Identity};
 use super::proxy::{self, HeaderPolicy, Version};
 use super::reach::{self, Service, SinglePorts};
 
@@ -44,6 +44,10 @@ pub struct Target {
     pub services: Arc<[Service]>,
     /// The address and port at which full-NAT listeners use the backend.
     pub translated: Option<Service>,
+    /// Whether the check is repeated from a LIP, because it goes to a port that full-NAT listeners use.
+    pub is_clients_port: bool,
+    /// The further checks that must pass too.
+    pub also: Vec<Target>,
 }
 
 impl Target {
@@ -62,7 +66,25 @@ impl Target {
             header: HeaderPolicy::Never,
             services: Arc::default(),
             translated: None,
+            is_clients_port: false,
+            also: Vec::new(),
         }
+    }
+
+    /// This check, followed by the further checks.
+    pub fn all(&self) -> impl Iterator<Item = &Target> {
+        std::iter::once(self).chain(&self.also)
+    }
+
+    /// Whether any check runs a program.
+    pub fn runs_program(&self) -> bool {
+        self.health.checks().any(|check| check.kind == CheckType::Program)
+    }
+
+    /// The request and the conditions of a valid UDP check.
+    pub(super) fn datagram(&self) -> Option<&Exchange> {
+        let check = Some(&self.health.check).filter(|check| check.kind == CheckType::Udp)?;
+        self.dialogue.exchanges(check).ok()?.first()
     }
 
     /// The time after which a check fails.
@@ -150,8 +172,7 @@ impl<'c> Listeners<'c> {
             name,
             group,
             site_host,
-            health: with_host(group.spec.health.clone(), site_host),
-            dialogue: Dialogue::default(),
+            checks: compile(group.spec.health.clone(), site_host).into(),
             listeners: self.by_group.get(name).map_or(&[], Vec::as_slice),
             single_ports: &self.single_ports,
             authorities: &self.authorities,
@@ -161,6 +182,7 @@ impl<'c> Listeners<'c> {
             implied_ports: HashMap::new(),
             headers: HashMap::new(),
             services: HashMap::new(),
+            clients_ports: HashMap::new(),
         }
     }
 }
@@ -174,13 +196,22 @@ fn with_host(mut health: HealthSpec, site_host: Option<&str>) -> Arc<HealthSpec>
     Arc::new(health)
 }
 
+/// A check and its compiled form.
+type Compiled = (Arc<HealthSpec>, Dialogue);
+
+/// Splits a list of checks. The first item keeps the whole list, so that it differs if any check does.
+fn compile(health: HealthSpec, site_host: Option<&str>) -> Vec<Compiled> {
+    let also = Vec::from_iter(health.also.iter().map(|check| health.with_only(check.clone())));
+    let all = [health].into_iter().chain(also);
+    all.map(|health| (with_host(health, site_host), Dialogue::default())).collect()
+}
+
 /// Derives the targets of one group. Results that depend on all of the group's listeners are cached.
 pub struct GroupTargets<'g> {
     name: &'g str,
     group: &'g Group,
     site_host: Option<&'g str>,
-    health: Arc<HealthSpec>,
-    dialogue: Dialogue,
+    checks: Arc<[Compiled]>,
     listeners: &'g [&'g ListenerSpec],
     single_ports: &'g SinglePorts,
     authorities: &'g HashMap<&'g str, Arc<Authority>>,
@@ -190,20 +221,36 @@ pub struct GroupTargets<'g> {
     implied_ports: HashMap<Protocol, u16>,
     headers: HashMap<Option<u16>, Option<Version>>,
     services: HashMap<Option<u16>, Arc<[Service]>>,
+    /// Indexed by the check's protocol, the backend's own port and the checked port.
+    clients_ports: HashMap<(Protocol, Option<u16>, u16), bool>,
 }
 
 impl GroupTargets<'_> {
     /// The target of one of the group's backends, or `None` if the backend has no check of its own.
     pub fn target(&mut self, backend: &BackendSpec) -> Option<Target> {
-        let (health, dialogue) = if backend.health.is_empty() {
-            (self.health.clone(), self.dialogue.clone())
+        let checks = if backend.health.is_empty() {
+            self.checks.clone()
         } else {
-            (with_host(self.group.spec.health_of(backend), self.site_host), Dialogue::default())
+            compile(self.group.spec.health_of(backend), self.site_host).into()
         };
-        let check = &health.check;
+        let (first, further) = checks.split_first()?;
+        let check = &first.0.check;
         if check.kind == CheckType::None || check.track.is_some() {
             return None;
         }
+        let mut target = self.single_target(backend, first.clone());
+        // The switch to format 12 sets `unverified-password` in the stored checks, which may depend on it.
+        target.reveals_password |= self.format < Format::TWELFTH;
+        for compiled in further {
+            let mut next = self.single_target(backend, compiled.clone());
+            next.is_clients_port &= !check.skip_vip_check;
+            target.also.push(next);
+        }
+        Some(target)
+    }
+
+    fn single_target(&mut self, backend: &BackendSpec, (health, dialogue): Compiled) -> Target {
+        let check = &health.check;
         let own_port = Some(backend.address.port()).filter(|port| *port != 0);
         let port = check.port.or(own_port).unwrap_or_else(|| self.implied_port(check.kind));
         let address = SocketAddr::new(check.address.unwrap_or(backend.address.ip()), port);
@@ -229,15 +276,23 @@ impl GroupTargets<'_> {
             };
             self.identities.entry(name.clone()).or_insert_with(stored).clone()
         });
-        Some(Target {
+        let is_clients_port = !check.skip_vip_check
+            && address.ip() == backend.address.ip()
+            && check.kind.protocol().is_some_and(|protocol| {
+                *self.clients_ports.entry((protocol, own_port, port)).or_insert_with(|| {
+                    reach::is_clients_port(self.listeners, backend.address, protocol, port)
+                })
+            });
+        Target {
+            is_clients_port,
+            also: Vec::new(),
             identity,
             group: self.name.to_owned(),
             name: backend.name.clone(),
             backend: backend.address,
             address,
             authority: check.ca.as_deref().and_then(|ca| self.authorities.get(ca).cloned()),
-            // The switch to format 12 sets `unverified-password` in the stored checks, which may depend on it.
-            reveals_password: !check.withholds_password() || self.format < Format::TWELFTH,
+            reveals_password: !check.withholds_password(),
             header,
             services: if check.skip_vip_check { Arc::default() } else { services.clone() },
             translated: reach::translated(
@@ -248,7 +303,7 @@ impl GroupTargets<'_> {
             .filter(|_| !check.skip_vip_check),
             health,
             dialogue,
-        })
+        }
     }
 
     /// The port at which a backend without a port is checked, or 0 if the group has no listener.
@@ -375,6 +430,27 @@ mod tests {
         assert_eq!(header(&[v1, v2, toa], WITHOUT_PORT, ""), Expected(Version::V1));
         assert_eq!(header(&[v1, v2, toa], WITHOUT_PORT, "port = 82"), Expected(Version::V2));
         assert_eq!(header(&[v1, v2, toa], WITHOUT_PORT, "port = 83"), Never);
+    }
+
+    #[test]
+    fn only_checks_of_clients_port_come_from_lip() {
+        let from_lip = |listeners: &[&str], address: &str, health: &str| -> Vec<bool> {
+            let target = target(listeners, &format!("{address}, health = {health}")).unwrap();
+            target.all().map(|check| check.is_clients_port).collect()
+        };
+        let tcp = "port = 80";
+        let list = "[{}, { type = 'tcp', port = 22 }, { type = 'udp' }, { type = 'tcp' }]";
+        assert_eq!(from_lip(&[tcp], WITH_PORT, list), [true, false, false, true]);
+        let udp = "port = 53, protocol = 'udp'";
+        assert_eq!(from_lip(&[tcp, udp], WITHOUT_PORT, list), [true, false, true, true]);
+        let skipping = "[{ skip-vip-check = true }, { type = 'tcp' }]";
+        assert_eq!(from_lip(&[tcp], WITH_PORT, skipping), [false, false]);
+        assert_eq!(from_lip(&[tcp], WITH_PORT, "{ address = '10.9.9.9' }"), [false]);
+        assert_eq!(from_lip(&[tcp, "port = 81, mode = 'dnat'"], WITH_PORT, "{}"), [false]);
+        let moved = "port = 80, backend-port = 81";
+        assert_eq!(from_lip(&[moved], WITHOUT_PORT, "{}"), [true]);
+        assert_eq!(from_lip(&[moved], WITHOUT_PORT, "{ port = 80 }"), [false]);
+        assert_eq!(from_lip(&[], WITH_PORT, "{}"), [false]);
     }
 
     #[test]

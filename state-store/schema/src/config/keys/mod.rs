@@ -13,7 +13,7 @@ pub use cluster::CLUSTER;
 pub use super::backend::BACKEND;
 pub use super::discovery::DISCOVERY;
 pub use super::group::GROUP;
-pub use super::health::{HEALTH, STEP};
+pub use super::health::{FURTHER_CHECK, HEALTH, STEP};
 pub use super::http::{RULE, SPLIT};
 pub use super::listener::LISTENER;
 pub use super::owner::OWNER;
@@ -144,10 +144,11 @@ impl Key {
         self.description.find(". ").map_or(self.description, |end| &self.description[..=end])
     }
 
-    /// Whether the key's value consists of tables that have keys of their own. A check's `steps` do not count,
-    /// because files, flags and overrides set them as one value.
+    /// Whether the key's value consists of tables that have keys of their own. A check's `steps` and `also` do not
+    /// count, because files, flags and overrides set them as one value.
     pub fn is_nested(&self) -> bool {
-        matches!(self.kind, Kind::Table(_) | Kind::Tables(_)) && self.name != "steps"
+        matches!(self.kind, Kind::Table(_) | Kind::Tables(_))
+            && !matches!(self.name, "steps" | "also")
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use holdfast_admin::{BackendStatus, ClusterStatus, DatabaseRole, Finding, FindingKind};
 use holdfast_schema::cluster::ClusterState;
-use holdfast_schema::config::HealthCheck;
+use holdfast_schema::config::HealthSpec;
 use holdfast_schema::format::Format;
 
 const REMEDY: &str =
@@ -68,14 +68,13 @@ fn several_writers(cluster: &ClusterState, backends: &[BackendStatus]) -> Vec<Fi
 
 /// Names the groups whose checks send a password to any server that requests it, although they could avoid that.
 fn exposed_passwords(cluster: &ClusterState) -> Option<Finding> {
-    let is_exposed = |check: &HealthCheck| {
-        check.unverified_password && check.ca.is_none()
-            || check.withholds_password() && cluster.format < Format::TWELFTH
+    let is_exposed = |health: &HealthSpec| {
+        health.checks().any(|check| check.unverified_password && check.ca.is_none())
+            || health.check.withholds_password() && cluster.format < Format::TWELFTH
     };
     let groups = cluster.spec.groups.iter().filter(|group| {
         let mut overriding = group.backends.iter().filter(|backend| !backend.health.is_empty());
-        is_exposed(&group.health.check)
-            || overriding.any(|backend| is_exposed(&group.health_of(backend).check))
+        is_exposed(&group.health) || overriding.any(|backend| is_exposed(&group.health_of(backend)))
     });
     let names = Vec::from_iter(groups.map(|group| group.name.as_str())).join(", ");
     let remedy = if cluster.format < Format::TWELFTH {

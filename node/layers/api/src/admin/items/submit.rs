@@ -223,7 +223,7 @@ fn derive_checks(edit: &Edit, scope: &mut Scope<'_>) -> Vec<String> {
     }
     let is_unset = |group: &GroupSpec| {
         first.contains(group.name.as_str())
-            && group.health.check == HealthCheck::default()
+            && group.health.checks().eq([&HealthCheck::default()])
             && group.backends.iter().all(|backend| backend.health.is_empty())
     };
     let note = |group: &GroupSpec| {

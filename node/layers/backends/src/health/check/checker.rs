@@ -17,7 +17,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::connection::{Dialer, Progress};
+use super::hosts::Hosts;
 use super::promotion::Promotion;
+use super::silent_udp::SilentUdp;
 use super::{exchange, keeps_abandoned_slots, timeout_result};
 use crate::health::failure::Failure;
 use crate::health::password::Password;
@@ -46,6 +48,8 @@ pub struct LocalSettings {
     pub passwords: PathBuf,
     /// The director, whose keyring decrypts the keys of certificates.
     pub node: Weak<Node>,
+    /// The state that UDP checks share.
+    pub hosts: Hosts,
 }
 
 /// The result of a check.
@@ -109,6 +113,7 @@ pub struct Checker<'t> {
     /// The reason why logins are paused, if the server has refused one. Checks then run without the account.
     refusal: Option<String>,
     promotion: Promotion,
+    silent_udp: SilentUdp,
 }
 
 impl<'t> Checker<'t> {
@@ -128,6 +133,7 @@ impl<'t> Checker<'t> {
             pause,
             refusal: None,
             promotion: Promotion::default(),
+            silent_udp: SilentUdp::default(),
         }
     }
 
@@ -162,6 +168,15 @@ impl<'t> Checker<'t> {
         }
         if let Err(failure) = self.prepare().await {
             return failure.into();
+        }
+        if let Some(exchange) = self.target.datagram().filter(|exchange| !exchange.needs_reply()) {
+            let check = self.silent_udp.check(self.target, exchange, &self.local.hosts);
+            // The future is boxed because it is large, and most backends do not need it.
+            return CheckOutcome {
+                result: Box::pin(check).await,
+                warning: None,
+                is_promoted: false,
+            };
         }
         let attempt = self.attempt_both_forms().await;
         if matches!(attempt.result, Ok(()) | Err(Failure::Standby)) && self.refusal.is_none() {
@@ -342,7 +357,7 @@ async fn attempt<'t>(
             Account::Unusable => (None, Some(without_account(target))),
         };
         let target = reduced.as_ref().unwrap_or(target);
-        (exchange(target, &mut dialer, password, &local.programs).await, dialer.connection)
+        (exchange(target, &mut dialer, password, local).await, dialer.connection)
     });
     let timed_result = tokio::time::timeout(target.timeout(), &mut running).await;
     let timed_out = timed_result.is_err();

@@ -23,7 +23,7 @@ impl PartialEq for Dialogue {
 impl Dialogue {
     /// Returns the exchanges of `check`, which always has at least one. The result is cached, so `check` must be the
     /// same in every call.
-    pub(super) fn exchanges(&self, check: &HealthCheck) -> Result<&[Exchange], Failure> {
+    pub(crate) fn exchanges(&self, check: &HealthCheck) -> Result<&[Exchange], Failure> {
         self.0.get_or_init(|| compile(check)).as_deref().map_err(Failure::clone)
     }
 }
@@ -31,11 +31,11 @@ impl Dialogue {
 /// A request, which may be empty, and the conditions that its reply must meet. The conditions come from all steps up to
 /// the next request.
 #[derive(Debug, Default)]
-pub(super) struct Exchange {
+pub(crate) struct Exchange {
     /// The 1-based position in `steps` of the step that begins the exchange. It is 0 for the exchange that the check
     /// configures outside `steps`.
     pub(super) step: usize,
-    pub(super) request: Vec<u8>,
+    pub(crate) request: Vec<u8>,
     expected: Vec<Pattern>,
     rejected: Vec<Pattern>,
 }
@@ -63,7 +63,7 @@ impl Pattern {
 }
 
 impl Exchange {
-    pub(super) fn needs_reply(&self) -> bool {
+    pub(crate) fn needs_reply(&self) -> bool {
         !self.expected.is_empty() || !self.rejected.is_empty()
     }
 
@@ -72,6 +72,12 @@ impl Exchange {
         let is_found = |pattern: &Pattern| pattern.is_in(start);
         !start.is_empty()
             && (self.expected.iter().all(is_found) || self.rejected.iter().any(is_found))
+    }
+
+    /// Compares a datagram with the conditions, and returns the reason for a failure.
+    pub(crate) fn examine_datagram(&self, reply: &[u8]) -> Result<(), String> {
+        let describe = |mismatch| format!("unexpected reply {}, which {mismatch}", quote(reply));
+        self.mismatch(reply).map(describe).map_or(Ok(()), Err)
     }
 
     /// Describes the first condition that a reply does not meet. The text lacks a subject, which the caller prepends.

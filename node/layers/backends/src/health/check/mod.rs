@@ -5,12 +5,15 @@ mod checker;
 mod connection;
 mod dialogue;
 mod grpc;
+mod hosts;
 mod http;
 mod icmp;
+mod list;
 mod mysql;
 mod postgresql;
 mod promotion;
 mod redis;
+mod silent_udp;
 mod smtp;
 mod tcp;
 #[cfg(test)]
@@ -24,9 +27,11 @@ pub use self::checker::{CheckOutcome, Checker, LocalSettings};
 pub(super) use self::connection::drive;
 use self::connection::{Connection, Dialer, Progress};
 pub use self::dialogue::Dialogue;
+pub(super) use self::dialogue::Exchange;
+pub use self::hosts::Hosts;
+pub use self::list::CheckList;
 pub use self::tls::{Authority, Identity};
 use super::failure::Failure;
-use super::program::Programs;
 use super::target::Target;
 
 /// The user that a database check names if the key `user` is not set.
@@ -43,7 +48,7 @@ async fn exchange(
     target: &Target,
     dialer: &mut Dialer<'_>,
     password: Option<&str>,
-    programs: &Programs,
+    local: &LocalSettings,
 ) -> Result<(), Failure> {
     let check = &target.health.check;
     let exchanges = target.dialogue.exchanges(check)?;
@@ -53,14 +58,14 @@ async fn exchange(
         CheckType::Http | CheckType::Https => {
             http::check(dialer.connect().await?, target, &exchanges[0]).await
         }
-        CheckType::Udp => udp::check(target.address, &exchanges[0]).await,
+        CheckType::Udp => udp::check(target.address, &exchanges[0], &local.hosts).await,
         CheckType::Icmp => icmp::check(target.address.ip()).await,
         CheckType::Grpc => grpc::check(dialer.connect().await?, target, password).await,
         CheckType::Redis => redis::check(dialer.connect().await?, check, password).await,
         CheckType::Mysql => mysql::check(dialer.connect().await?, target, password).await,
         CheckType::Postgresql => postgresql::check(dialer, target, password).await,
         CheckType::Smtp => smtp::check(dialer.connect().await?, target).await,
-        CheckType::Program => programs.run(target).await,
+        CheckType::Program => local.programs.run(target).await,
     }
 }
 
@@ -75,8 +80,6 @@ fn timeout_result(target: &Target, progress: &Progress) -> Result<(), Failure> {
     let (check, millis) = (&target.health.check, target.timeout().as_millis());
     Err(progress.failure(match (check.kind, &progress.unparsed) {
         _ if progress.passes_if_late => return Ok(()),
-        // Many UDP servers do not reply, so the absence of an error is a success.
-        (CheckType::Udp, _) if !target.dialogue.exchanges(check)?[0].needs_reply() => return Ok(()),
         (CheckType::Program, _) => format!("the program did not end within {millis} ms"),
         (_, None) => format!("no answer within {millis} ms"),
         (_, Some(start)) => format!("no expected answer within {millis} ms; received {start}"),

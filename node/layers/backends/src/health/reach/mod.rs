@@ -2,11 +2,15 @@
 //! clients' packets, and verifies that the backend decapsulates tunnelled packets and accepts packets for the VIP.
 //!
 //! A backend that this director reaches through its own kernel is checked likewise at its own address, because the
-//! machine's firewall treats forwarded packets differently from a health check.
+//! machine's firewall treats forwarded packets differently from a health check. [`from_lip`] checks the other backends of
+//! full-NAT listeners, and [`evidence`] decides when its failures count.
 //!
 //! The backend's reply is addressed to one of this director's LIPs, which all directors announce. If the reply does not
 //! arrive here, this director asks the others whether they received it. Replies can be lost while routes change, so a
 //! result counts only if the announcements have been stable for a while.
+
+pub mod evidence;
+pub mod from_lip;
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
@@ -67,6 +71,20 @@ pub fn translated(
     };
     let port = Some(backend.port()).filter(|port| *port != 0).or_else(of_listener)?;
     Some(Service { vip: backend.ip(), port, must_accept: open_port == Some(port) })
+}
+
+/// Whether a group's listeners send clients to this port of a backend, and all use full NAT. A check from a LIP could
+/// otherwise remove the backend from listeners that can still use it.
+pub fn is_clients_port(
+    listeners: &[&ListenerSpec],
+    backend: SocketAddr,
+    protocol: Protocol,
+    port: u16,
+) -> bool {
+    listeners.iter().all(|l| l.mode == ForwardingMode::FullNat && !l.protocol.is_proxied())
+        && listeners
+            .iter()
+            .any(|l| l.transport() == protocol && l.backend_ports(backend).contains(port))
 }
 
 /// The VIPs and ports of the TCP listeners that have a single `port`. They take precedence over listeners with `ports`.

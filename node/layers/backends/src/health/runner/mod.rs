@@ -1,9 +1,10 @@
 //! Schedules the health checks of all configured backends. Each backend has its own schedule, so unresponsive backends
 //! do not delay the others.
 //!
-//! A backend that uses direct server return also gets a reachability check, which follows the path of the clients'
-//! packets.
+//! A backend that uses direct server return or full NAT also gets a reachability check, which follows the path of the
+//! clients' packets.
 
+mod lip_checks;
 mod on_request;
 mod state;
 #[cfg(test)]
@@ -22,6 +23,7 @@ use rand::RngExt;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
+use self::lip_checks::{GroupResults, LipChecks};
 use self::state::BackendState;
 pub use self::state::LocalHealth;
 use holdfast_node_cluster::Node;
@@ -30,7 +32,7 @@ use holdfast_node_traffic::forward::ForwarderCell;
 
 use self::tracking::Tracked;
 use super::aggregate::HealthReport;
-use super::check::{CheckOutcome, Checker, LocalSettings, drive};
+use super::check::{CheckList, CheckOutcome, Hosts, LocalSettings, drive};
 use super::failure::Failure;
 use super::pace;
 use super::program::Programs;
@@ -55,12 +57,13 @@ pub struct CheckCounters {
     pub prevented: AtomicU64,
 }
 
-/// The limits that the checks of one backend group share.
+/// The limits and results that the checks of one backend group share.
 struct GroupPace {
     /// Limits the concurrent checks of the group's unhealthy backends.
     unhealthy: Semaphore,
     /// The minimum interval between two checks of one backend, in milliseconds.
     shortest_interval_ms: AtomicU32,
+    from_lip: GroupResults,
 }
 
 /// The numbers of backends on which this director does not report.
@@ -129,6 +132,7 @@ impl Runner {
             programs: Programs::of_daemon(&node.spec),
             passwords,
             node: Arc::downgrade(&node),
+            hosts: Hosts::default(),
         });
         let _ = self.sender.set(reach::Sender { node, forwarder });
     }
@@ -144,6 +148,11 @@ impl Runner {
         let mut tracking = tracking::resolve(cluster);
         let mut targets = self.plan(cluster, &mut tracking);
         targets.retain(|id, _| !tracking.contains_key(id));
+        if let Some(settings) = self.settings.get() {
+            let checks = targets.values().flatten().flat_map(|(target, _)| target.all());
+            let udp = checks.filter(|target| target.health.check.kind == CheckType::Udp);
+            settings.hosts.retain(&udp.map(|target| target.address.ip()).collect());
+        }
         let mut backends = self.backends.lock();
         tracking::hand_over(&mut backends, &self.tracking.lock(), &tracking);
         backends.retain(|id, _| targets.contains_key(id));
@@ -189,7 +198,11 @@ impl Runner {
         for (name, group) in &cluster.groups {
             let pace = groups.entry(name.clone()).or_insert_with(|| {
                 let unhealthy = Semaphore::new(pace::MAX_UNHEALTHY_CHECKS);
-                Arc::new(GroupPace { unhealthy, shortest_interval_ms: AtomicU32::new(0) })
+                Arc::new(GroupPace {
+                    unhealthy,
+                    shortest_interval_ms: AtomicU32::new(0),
+                    from_lip: GroupResults::default(),
+                })
             });
             let mut group_targets = listeners.group(name, group);
             let (mut checked, mut rate) = (0, 0.0);
@@ -200,8 +213,9 @@ impl Runner {
                         tracking.insert(backend.id, tracked);
                         continue;
                     }
-                    checked += 1;
-                    rate += pace::required_rate(1, target.health.interval_ms);
+                    let checks = target.all().count();
+                    checked += checks;
+                    rate += pace::required_rate(checks, target.health.interval_ms);
                 }
                 targets.push((backend.id, target.map(|target| (target, pace.clone()))));
             }
@@ -225,8 +239,10 @@ impl Runner {
         first: Duration,
     ) {
         let (health, timeout) = (&target.health, target.timeout());
-        let mut checker = Checker::new(&target, self.settings.get_or_init(LocalSettings::default));
-        let is_program = health.check.kind == CheckType::Program;
+        let mut checker =
+            CheckList::new(&target, self.settings.get_or_init(LocalSettings::default));
+        let mut lip_checks = LipChecks::new(id, &target, &pace.from_lip);
+        let is_program = target.runs_program();
         let unhealthy_permits =
             if is_program { &self.unhealthy_program_permits } else { &pace.unhealthy };
         let permits = if is_program { &self.program_permits } else { &self.permits };
@@ -254,12 +270,17 @@ impl Runner {
                 permit = permits.acquire().await.ok();
             }
             if healthy == Some(false) {
-                checker.header.unconfirm();
+                checker.unconfirm_headers();
             }
             let mut checked = checker.check().await;
             let recording = async {
                 if checked.result.is_ok() {
                     checked.result = self.reach(id, &target, timeout).await;
+                }
+                if checked.result.is_ok()
+                    && let Some((checks, sender)) = lip_checks.as_mut().zip(self.sender.get())
+                {
+                    checks.confirm(sender, healthy == Some(true), &mut checked).await;
                 }
                 failed = !matches!(checked.result, Ok(()) | Err(Failure::Standby));
                 self.record(id, &target, checked);

@@ -5,11 +5,10 @@ use std::time::Duration;
 use holdfast_admin::CheckResult;
 use holdfast_common::text::abridged;
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::config::CheckType;
 use tokio::time::timeout;
 
 use super::Runner;
-use crate::health::check::Checker;
+use crate::health::check::CheckList;
 use crate::health::failure::{Failure, MAX_REASON_CHARS};
 use crate::health::target::Target;
 
@@ -31,11 +30,11 @@ impl Runner {
     }
 
     async fn check_once(&self, target: &Target) -> Option<Result<(), Failure>> {
-        let mut checker = Checker::new(target, self.settings.get()?);
+        let mut checker = CheckList::new(target, self.settings.get()?);
         // A `program` check takes its permit from the pool for unhealthy backends, so that it cannot delay the regular
         // checks of healthy backends.
-        let is_program = target.health.check.kind == CheckType::Program;
-        let permits = if is_program { &self.unhealthy_program_permits } else { &self.permits };
+        let permits =
+            if target.runs_program() { &self.unhealthy_program_permits } else { &self.permits };
         let (_permit, outcome) =
             timeout(TIME_LIMIT, async { (permits.acquire().await, checker.check().await) })
                 .await

@@ -4,6 +4,7 @@
 mod dialogue;
 mod grpc;
 mod http;
+mod lists;
 mod mysql;
 mod passwords;
 mod protocols;
