@@ -544,6 +544,19 @@ fn port_reuse_right_after_half_close_is_revalidated() {
     }
 }
 
+#[test]
+fn reset_of_new_connection_passes_a_closed_record() {
+    let mut stale = StaleRecord::new(44_215);
+    let RemoteSession { client, vip, backend, .. } = stale.remote;
+    let flags = stale.remote.record.flags.with(F::RESET);
+    stale.lab.table.created(&SessionRecord { flags, ..stale.remote.record.clone() });
+    let reset = Packet::tcp(client, vip, RST | ACK, NEW.0, NEW.1);
+    assert_eq!(stale.lab.process_one(&reset.bytes()).0, Verdict::Parked);
+    let query = stale.lab.take_queries()[0];
+    let expected = reset.forwarded(stale.new_local, backend).bytes();
+    assert_eq!(stale.lab.answer(found(&query, &stale.new)), [(Verdict::Transmit, expected)]);
+}
+
 /// A connection stays alive as long as one side still sends.
 #[test]
 fn half_closed_connection_keeps_forwarding() {

@@ -80,8 +80,13 @@ pub(crate) fn needs_revalidation(ctx: &Context, packet: &Packet, found: Found) -
                     !session.accepts_late_replies()
                 };
         }
-        let unknown = idle_numbers(&session, side).next == [None, None];
-        return client_midstream && (unknown || is_mismatch(&session, side, segment));
+        let next = idle_numbers(&session, side).next;
+        // A reset is not repeated, so it must reach the backend of the newer connection.
+        let resets_other = side == Side::Client
+            && packet.meta.is_reset()
+            && is_beyond(MAX_SEQ_DISTANCE, segment.seq, next);
+        return resets_other
+            || client_midstream && (next == [None, None] || is_mismatch(&session, side, segment));
     }
     packet.is_tcp()
         && (client_midstream || found.is_remotely_learned(ctx.now_ms))
