@@ -14,7 +14,8 @@ use crate::tables::{Fence, ForwardingTables};
 pub(crate) enum Tenure {
     /// All packets pass.
     Kept,
-    /// The backend of a UDP flow may still work, but the flow moves if another backend can take it.
+    /// The backend of a UDP flow may still work, but the flow moves if another backend can take it. The flow ends if its
+    /// listener has lost the port.
     Displaced,
     /// The backend gets no new connection and no datagram. An established connection stays.
     Dead,
@@ -68,10 +69,10 @@ impl Session<'_> {
         {
             return true;
         }
-        let listener = tables.listener(&key.dst, key.dst_port, key.protocol);
-        let Some((listener, backend)) = listener.zip(tables.backend(self.backend())) else {
-            return false;
+        let Some(listener) = tables.listener(&key.dst, key.dst_port, key.protocol) else {
+            return tables.listener_by_id(self.listener()).is_some();
         };
+        let Some(backend) = tables.backend(self.backend()) else { return false };
         // With QUIC-LB, a flow is known to be a connection.
         listener.quic_lb.is_none()
             && (standing.is_outranked

@@ -60,7 +60,7 @@ impl Standings {
         for l in listeners.iter().filter(|listener| listener.protocol == Protocol::Udp) {
             flow_groups.extend(l.group);
             let settings = (l.id, l.group, l.mode, l.options.backend_port, l.idle_timeout_ms);
-            flow_settings = HASHER.hash_one((flow_settings, settings));
+            flow_settings = HASHER.hash_one((flow_settings, settings, l.ports.ranges()));
         }
         let served: HashSet<GroupId> =
             backends.values().filter(|b| b.eligible()).map(|b| b.group).collect();

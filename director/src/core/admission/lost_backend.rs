@@ -68,10 +68,11 @@ fn check_opening(
         Tenure::Fenced { .. } => true,
         _ if is_udp && session.flags().closing() => can_reopen(ctx, session),
         Tenure::Kept | Tenure::Suspended => false,
-        Tenure::Displaced => alternatives().is_some_and(has_room),
-        Tenure::Dead | Tenure::Abandoned { .. } => {
-            alternatives().is_some() && (is_udp || syn_moves(ctx, packet, session, tenure)?)
+        Tenure::Displaced if ctx.listener_at(packet.key).is_none() => {
+            return Err(Obstacle::Drop(DropReason::NoListener));
         }
+        _ if is_udp => alternatives().is_some_and(has_room),
+        _ => alternatives().is_some() && syn_moves(ctx, packet, session, tenure)?,
     };
     if moves { Err(Obstacle::Reopen) } else { Ok(()) }
 }

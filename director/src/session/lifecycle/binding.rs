@@ -1,7 +1,7 @@
 //! Keeps the sessions of a client with a persistence binding on one backend.
 //!
-//! A draining backend keeps a client while one of the client's sessions from before the drain is open. The binding
-//! remembers such a session, its *anchor*. Later sessions do not count, so that a busy client cannot prolong the drain.
+//! A draining backend keeps a client while that client has an open session there. The binding remembers such a session,
+//! its *anchor*. Sessions that begin over one `persistence` after the drain do not count, so that the drain ends.
 //! When a client gets another backend, its UDP flows follow.
 #![forbid(unsafe_code)]
 
@@ -92,7 +92,7 @@ pub(crate) fn resolve_client(
             && own.healthy
             && !own.vanished
             && !tables.ends_sessions(listener.id, own.id, now_ms)
-            && age_ms > tables.draining_for_ms(backend, now_ms)?;
+            && age_ms + u64::from(affinity.timeout_ms) > tables.draining_for_ms(backend, now_ms)?;
         holds.then_some(Bound::To(own.id))
     };
     let mut bound = tables.resolve_binding(listener, binding.backend);
@@ -103,18 +103,20 @@ pub(crate) fn resolve_client(
 }
 
 impl Step<'_> {
-    /// Makes a session the anchor of its client's binding, unless an older session with the bound server is.
+    /// Makes a session the anchor of its client's binding, unless a better one is. An old session is likely to last.
+    /// Listeners that share a table may have several backends on the server, of which only some are draining.
     pub(super) fn anchor_client(&self, slot: Slot) {
         let tables = self.forwarding;
         let Some(bindings) = tables.bindings() else { return };
         let session = self.table.session(slot);
         let Some(key) = session.anchored(tables) else { return };
         let now_ms = self.now - TIME_BASE_MS;
+        let rank = |(backend, age_ms)| (tables.draining_for_ms(backend, now_ms).is_some(), age_ms);
         bindings.set_anchor(&key, slot.0, |bound, old| {
             let old = old
                 .and_then(|old| read_anchor(&self.table.session(Slot(old)), tables, &key, now_ms));
             tables.is_same_server(bound, session.backend())
-                && old.is_none_or(|(_, age_ms)| age_ms < session.age_ms(now_ms))
+                && old.map(rank) < Some(rank((session.backend(), session.age_ms(now_ms))))
         });
     }
 }

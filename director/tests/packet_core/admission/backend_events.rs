@@ -209,14 +209,24 @@ fn forged_syns_end_no_connection_to_an_unhealthy_backend() {
 }
 
 #[test]
-fn flow_stays_on_the_backup_while_the_primary_is_full() {
+fn flow_stays_while_the_other_backend_is_full() {
+    for event in [Event::TierChange, Event::ClosedPort] {
+        let mut director = with_client((FullNat, Udp), Client::Busy);
+        director.set_backend(2, |backend| backend.max_connections = Some(1));
+        happen(&mut director, event);
+        assert_eq!(director.connect(OTHER_PORT), Ok(2));
+        assert_eq!(director.resume(FROM), Ok(1), "{event:?}");
+        director.set_backend(2, |backend| backend.max_connections = None);
+        assert_eq!(director.resume(FROM), Ok(2));
+    }
+}
+
+#[test]
+fn flow_ends_when_its_listener_loses_the_port() {
     let mut director = with_client((FullNat, Udp), Client::Busy);
-    director.set_backend(2, |backend| backend.max_connections = Some(1));
-    happen(&mut director, Event::TierChange);
-    assert_eq!(director.connect(OTHER_PORT), Ok(2));
-    assert_eq!(director.resume(FROM), Ok(1));
-    director.set_backend(2, |backend| backend.max_connections = None);
-    assert_eq!(director.resume(FROM), Ok(2));
+    director.listener().port = 5_000;
+    director.install();
+    assert_eq!(director.resume(FROM), Err(DropReason::NoListener));
 }
 
 #[test]
@@ -249,7 +259,7 @@ fn flow_follows_its_listeners_settings() {
 }
 
 #[test]
-fn draining_backend_keeps_a_client_until_its_earlier_sessions_end() {
+fn draining_backend_keeps_a_client_while_it_has_early_sessions() {
     for mode in MODES {
         let mut director = with_client((mode, Tcp), Client::Persistent);
         happen(&mut director, Event::Drain);
@@ -257,9 +267,37 @@ fn draining_backend_keeps_a_client_until_its_earlier_sessions_end() {
         assert_eq!(director.connect(client(7, 2_000)), Ok(2), "other clients are not affected");
         director.close(FROM);
         director.sweep();
-        assert_eq!(director.connect(at(CLIENT, 2_002)), Ok(2), "{mode:?}");
-        assert_eq!(director.resume(OTHER_PORT), Ok(1));
+        director.lab.advance_ms(601_000);
+        assert_eq!(director.connect(at(CLIENT, 2_002)), Ok(1), "{mode:?}");
+        director.close(OTHER_PORT);
+        director.sweep();
+        assert_eq!(director.connect(at(CLIENT, 2_003)), Ok(2), "{mode:?}");
+        assert_eq!(director.resume(at(CLIENT, 2_002)), Ok(1));
     }
+}
+
+#[test]
+fn drain_in_one_group_of_a_shared_table_keeps_the_client() {
+    let mut director = with_client((FullNat, Tcp), Client::Persistent);
+    // The second group has the same servers as backends 3 and 4.
+    let mut group = Group { id: GroupId(2), ..director.group().clone() };
+    for backend in group.backends.values_mut() {
+        backend.id.0 += 2;
+    }
+    director.cluster.groups.insert("tls".into(), group);
+    director.cluster.next.group = 3;
+    director.cluster.next.backend = 5;
+    director.add_listener(443, |listener| {
+        listener.group = "tls".into();
+        listener.options.persistence_table = Some("main".into());
+    });
+    director.vip.set_port(443);
+    assert_eq!(director.connect(FROM), Ok(1));
+    let group = director.cluster.groups.get_mut("tls").unwrap();
+    group.backends.get_mut("1").unwrap().spec.draining = true;
+    director.install();
+    director.sweep();
+    assert_eq!(director.connect(OTHER_PORT), Ok(1));
 }
 
 #[test]

@@ -349,7 +349,8 @@ fn half_open_warning(half_open: u32, capacity: u32, evicted: u64) -> Option<Stri
     let crowded = evicted > 0 && half_open >= 10_000;
     (crowded || half_open >= capacity.div_ceil(2)).then(|| {
         format!(
-            "{half_open} of at most {capacity} half-open sessions: the cause is a SYN flood or unresponsive backends; \
+            "{half_open} of at most {capacity} half-open sessions: the cause is a SYN flood or unresponsive backends, \
+             or a UDP listener of single datagrams that lacks `udp-replies = 0`; \
              when table space or ports run out, new sessions replace the oldest sessions that no client has confirmed"
         )
     })
