@@ -83,11 +83,12 @@ fn silent_check_notices_closed_ports_and_absent_hosts() -> Result<()> {
     let _first = bind(0)?;
     cluster.wait_until_applied(&[])?;
 
-    // No router reports this fault.
-    net::filter(lab.backend(), "input", "udp dport 514 drop; icmp type echo-request drop")?;
+    // No router reports this fault. The other ports still refuse TCP, which shows that their host is running.
+    net::filter(lab.backend(), "input", "th dport 514 drop; icmp type echo-request drop")?;
     wait_for_text(&["UNHEALTHY", "no longer answers pings"], TIMEOUT, || {
         lab.directors[0].text("backend list p514")
     })?;
+    cluster.wait_until_applied(&["p514/b1"])?;
     net::filter(lab.backend(), "input", "")?;
     cluster.wait_until_applied(&[])?;
 

@@ -18,18 +18,27 @@ const RATIONED_TIME: Duration = Duration::from_secs(10);
 /// The time within which a datagram for an absent neighbour causes an error. Address resolution gives up after 3 s.
 const RESOLUTION_TIME: Duration = Duration::from_secs(4);
 
-const NO_PING: &str = "the port is silent, and the host no longer answers pings";
+/// The time for which an answer to a ping counts for all checks of its host.
+const PONG_LIFETIME: Duration = Duration::from_millis(1_500);
+
+const NO_PING: &str = "the port is silent, and the host no longer answers pings or TCP; if it is running, let its firewall pass \
+                       the directors' pings";
 
 /// What all UDP checks of one address have learned about its host.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HostRecord {
-    /// Whether the host has ever answered a ping.
-    pub answers_pings: bool,
+    /// When the host last answered a ping.
+    pub last_pong: Option<Instant>,
     /// When a datagram for the host last caused an error.
     pub last_error: Option<Instant>,
 }
 
 impl HostRecord {
+    /// Whether the host has answered a ping so recently that no check needs to send one. Firewalls often limit pings.
+    pub fn is_known_up(&self, now: Instant) -> bool {
+        self.last_pong.is_some_and(|at| now < at + PONG_LIFETIME)
+    }
+
     /// If the host's errors may be rate-limited, returns the time from which a closed port is certain to cause one.
     pub fn next_error_at(&self, now: Instant) -> Option<Instant> {
         self.last_error.filter(|at| now < *at + RATIONED_TIME).map(|at| at + ERROR_SPACING)
@@ -41,7 +50,7 @@ impl HostRecord {
 pub enum Ping {
     /// The host is up.
     Answered,
-    /// The host has answered earlier pings, but not this one.
+    /// The host has answered earlier pings, but neither this one nor a TCP SYN.
     Lost,
     /// The host has never answered, or this director cannot send pings.
     Inconclusive,
@@ -98,6 +107,16 @@ mod tests {
         assert_eq!(silence.result(Ping::Inconclusive, Some(RESOLUTION_TIME)), Ok(()));
         silence.record(&error);
         assert_eq!(silence.result(Ping::Answered, None), Ok(()));
+    }
+
+    #[test]
+    fn one_answered_ping_serves_simultaneous_checks() {
+        let now = Instant::now();
+        let record = HostRecord { last_pong: Some(now), ..Default::default() };
+        assert!(record.is_known_up(now + Duration::from_secs(1)));
+        assert!(
+            !record.is_known_up(now + PONG_LIFETIME) && !HostRecord::default().is_known_up(now)
+        );
     }
 
     #[test]

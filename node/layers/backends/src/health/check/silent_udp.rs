@@ -1,9 +1,10 @@
 //! Checks a UDP server that need not reply: pings its host, sends a datagram, and waits for an ICMP error.
 
-use std::net::IpAddr;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::UdpSocket;
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout};
 
@@ -40,7 +41,7 @@ impl SilentUdp {
     ) -> Result<(), Failure> {
         let host = hosts.get(target.address.ip());
         let started = Instant::now();
-        let ping = ping(&host, target.address.ip(), target.timeout() / 2).await;
+        let ping = ping(&host, target.address, target.timeout() / 2).await;
         let limit = target.timeout().saturating_sub(started.elapsed()).max(target.timeout() / 2);
         // After a lost ping, silence fails anyway.
         let turn = if ping == Ping::Lost { None } else { host.take_turn().await };
@@ -69,13 +70,32 @@ impl SilentUdp {
     }
 }
 
-async fn ping(host: &Host, ip: IpAddr, limit: Duration) -> Ping {
-    match timeout(limit, icmp::check(ip)).await {
+async fn ping(host: &Host, address: SocketAddr, limit: Duration) -> Ping {
+    let is_known_up = || host.record.lock().is_known_up(Instant::now());
+    if is_known_up() {
+        return Ping::Answered;
+    }
+    match timeout(limit, icmp::check(address.ip())).await {
         Ok(Ok(())) => {
-            host.record.lock().answers_pings = true;
+            host.record.lock().last_pong = Some(Instant::now());
             Ping::Answered
         }
-        Ok(Err(Failure::Backend(_))) | Err(_) if host.record.lock().answers_pings => Ping::Lost,
+        Ok(Err(Failure::Backend(_))) | Err(_) if host.record.lock().last_pong.is_some() => {
+            if is_known_up() || answers_tcp(address, limit).await {
+                Ping::Answered
+            } else {
+                Ping::Lost
+            }
+        }
         _ => Ping::Inconclusive,
+    }
+}
+
+/// Whether a host accepts or refuses a connection. Either shows that it is running, although it ignores pings.
+async fn answers_tcp(address: SocketAddr, limit: Duration) -> bool {
+    match timeout(limit, TcpStream::connect(address)).await {
+        Ok(Ok(_)) => true,
+        Ok(Err(error)) => error.kind() == ErrorKind::ConnectionRefused,
+        Err(_) => false,
     }
 }
