@@ -18,7 +18,7 @@ use crate::core::sequence::handshake::{is_of_earlier_connection, may_belong_to_d
 use crate::core::sequence::matching::{acknowledges_syn, continues_stream};
 use crate::core::step::Obstacle;
 use crate::drop_reason::DropReason;
-use crate::session::{Session, Side};
+use crate::session::{MIN_UNANSWERED_SYN_MS, Session, Side};
 use crate::wire::TcpFlags;
 use crate::wire::checksum::frame_ok;
 
@@ -136,6 +136,14 @@ pub(super) fn admit(
     let mode = session.mode();
     let client_midstream = tcp && found.is_from_client() && !opens;
     if half_open {
+        // A repeated SYN may have reached a live backend through another director.
+        if client_midstream
+            && ctx.tables.is_dead(session.backend())
+            && session.age_ms(ctx.now_ms) >= MIN_UNANSWERED_SYN_MS
+            && may_belong_to_duplicate(session, ctx.now_ms, segment)
+        {
+            return Err(Obstacle::Duplicate);
+        }
         if !mode.is_direct() {
             check_two_way_handshake(ctx, segment, found)?;
         }

@@ -99,7 +99,7 @@ fn mismatching_syn_leaves_dead_backend_after_both_queries() {
 }
 
 #[test]
-fn repeated_syn_does_not_yield_to_its_first_session_with_a_dead_backend() {
+fn session_with_a_dead_backend_yields_to_that_of_the_repeated_syn() {
     for mode in MODES {
         let ((mut one, mut other), from) = (pair(mode), client(1, 2_000));
         let dead = one.open(from).unwrap();
@@ -109,6 +109,9 @@ fn repeated_syn_does_not_yield_to_its_first_session_with_a_dead_backend() {
         other.lab.table.duplicates().handle(&one.session(from));
         other.lab.table.created(&one.session(from));
         assert_eq!(other.complete(from), live, "{mode:?}");
+        one.set_unhealthy(&[dead]);
+        one.lab.advance_ms(1_000);
+        assert_eq!(destination(&one.send_asking(&other, &one.ack(from))), live, "{mode:?}");
     }
 }
 
