@@ -224,3 +224,16 @@ fn silent_duplicate_does_not_restart_the_retries() {
         .duplicate_found(&SessionRecord { created_age_ms: 1_000, ..first.session(from) });
     assert_eq!(other.session(from).incarnation, own);
 }
+
+#[test]
+fn retried_session_does_not_yield_to_its_first_attempt() {
+    let mut director = Director::new((FullNat, Tcp), &[1, 1], |_| {});
+    let from = client(1, 2_000);
+    let silent = director.open(from);
+    let first = director.session(from);
+    director.lab.advance_ms(1_000);
+    let second = director.open(from);
+    assert_ne!(second, silent);
+    director.lab.table.duplicates().handle(&first);
+    assert_eq!(director.complete(from), second);
+}

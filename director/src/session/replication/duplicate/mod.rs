@@ -217,6 +217,16 @@ impl Duplicates<'_> {
         if other.idle_ms() >= other.idle_limit_ms() || self.table.remote().is_dead_end(other) {
             return true;
         }
+        // A director that has learned a first attempt may register it after the creator has retried the SYN. If both yielded,
+        // they would only swap their sessions.
+        let process = |incarnation: &Incarnation| (incarnation.creator, incarnation.counter >> 32);
+        if other.key.protocol == Protocol::Tcp
+            && process(&other.incarnation) == process(&local.incarnation)
+            && other.incarnation < local.incarnation
+            && !other_established
+        {
+            return true;
+        }
         let is_duplicate = other.incarnation.is_duplicate_of(&local.incarnation);
         let loses = !is_duplicate
             || supersedes((&other.incarnation, other.flags), (&local.incarnation, flags));
