@@ -115,6 +115,17 @@ fn syn_moves(
     Err(Obstacle::ProbeClient)
 }
 
+/// Whether a dead backend has left a half-open session's SYN unanswered. A client that is connected nevertheless has reached
+/// another backend with a repeated SYN, through another director.
+#[inline]
+pub(crate) fn is_dead_end(ctx: &Context, session: &Session<'_>) -> bool {
+    ctx.tables.has_endings()
+        && ctx.tables.is_dead(session.backend())
+        && session.age_ms(ctx.now_ms) >= MIN_UNANSWERED_SYN_MS
+        && !session.flags().is_verified()
+        && !session.flags().has(SessionFlags::BACKEND_ANSWERED)
+}
+
 /// Ends a UDP session after a "port unreachable" error, if its backend is draining. The `RESET` flag is replicated,
 /// because the error and the client's datagrams may reach different directors.
 #[cold]

@@ -7,7 +7,7 @@ use holdfast_schema::session::{ForwardingMode, SessionFlags};
 
 use super::proxy_guard;
 use crate::core::admission::handshake::check_handshake;
-use crate::core::admission::lost_backend::check_tenure;
+use crate::core::admission::lost_backend::{check_tenure, is_dead_end};
 use crate::core::context::{Context, Found};
 use crate::core::packet::Packet;
 use crate::core::packet::local_reply::IcmpError;
@@ -18,7 +18,7 @@ use crate::core::sequence::handshake::{is_of_earlier_connection, may_belong_to_d
 use crate::core::sequence::matching::{acknowledges_syn, continues_stream};
 use crate::core::step::Obstacle;
 use crate::drop_reason::DropReason;
-use crate::session::{MIN_UNANSWERED_SYN_MS, Session, Side};
+use crate::session::{Session, Side};
 use crate::wire::TcpFlags;
 use crate::wire::checksum::frame_ok;
 
@@ -136,12 +136,7 @@ pub(super) fn admit(
     let mode = session.mode();
     let client_midstream = tcp && found.is_from_client() && !opens;
     if half_open {
-        // A repeated SYN may have reached a live backend through another director.
-        if client_midstream
-            && ctx.tables.is_dead(session.backend())
-            && session.age_ms(ctx.now_ms) >= MIN_UNANSWERED_SYN_MS
-            && may_belong_to_duplicate(session, ctx.now_ms, segment)
-        {
+        if found.is_from_client() && packet.meta.is_midstream() && is_dead_end(ctx, session) {
             return Err(Obstacle::Duplicate);
         }
         if !mode.is_direct() {

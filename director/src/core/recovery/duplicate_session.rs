@@ -21,6 +21,7 @@ use holdfast_schema::session::SessionFlags;
 
 use super::Recovery;
 use super::tcp_probe::probe_on_mismatch;
+use crate::core::admission::lost_backend::is_dead_end;
 use crate::core::context::{Context, Found};
 use crate::core::counters::Count;
 use crate::core::packet::Packet;
@@ -82,7 +83,8 @@ impl Recovery {
                 DuplicateVerdict::Kept => {}
             }
         }
-        let may_belong = may_belong_to_session(session, ctx.now_ms, &segment);
+        let may_belong =
+            may_belong_to_session(session, ctx.now_ms, &segment) && !is_dead_end(ctx, session);
         if !(has_result || may_belong && session.was_queried()) {
             let query = MissQuery { ack: Some(segment.ack), ..self.lookup_of(ctx, packet) };
             // A number near the backend's is hardly forged, but a duplicate's backend may have chosen it by chance.
