@@ -57,6 +57,27 @@ fn backend_that_ignores_lips_is_unhealthy() -> Result<()> {
 }
 
 #[test]
+#[ignore = "make test-all: waits for the next check from a LIP"]
+fn survivor_notices_a_backend_that_ignores_lips() -> Result<()> {
+    let lab = Lab::serving(2, 2, 1, &[])?;
+    let mut cluster = Cluster::of(&lab);
+    let servers = [lab.echo(0, 9000)?, lab.echo(1, 9000)?];
+    cluster.extend_configuration(&service("asked", lab.front(9000), servers, ASKING))?;
+    cluster.wait_until_applied(&[])?;
+    let killed = cluster.kill("d2")?;
+    net::filter(
+        lab.backend(),
+        "input",
+        &format!("ip saddr {} udp dport 9000 drop", lab.lip_pools[0]),
+    )?;
+    wait_for_text(&["UNHEALTHY", "but not its LIP"], TIMEOUT, || {
+        lab.directors[0].text("backend list asked")
+    })?;
+    cluster.restart(killed)?;
+    lab.down()
+}
+
+#[test]
 #[ignore = "make test-all: waits for rate limits and for address resolution"]
 fn silent_check_notices_closed_ports_and_absent_hosts() -> Result<()> {
     let lab = Lab::serving(1, 2, 1, &[])?;

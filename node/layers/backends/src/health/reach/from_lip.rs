@@ -68,7 +68,7 @@ pub async fn check(sender: &Sender, target: &Target, id: BackendId) -> Option<Re
             check_datagram(sender, target, id).await?
         } else {
             let service = Service { vip: address.ip(), port: address.port(), must_accept: true };
-            let result = super::check(sender, (service, true), id, target.timeout()).await?;
+            let result = super::handshake(sender, (service, true), id, target.timeout()).await?;
             result.map_err(|_| "it accepts no connection".to_owned())
         };
         if let Err(cause) = result {
@@ -88,7 +88,7 @@ async fn check_datagram(
 ) -> Option<Result<(), String>> {
     let exchange = target.datagram()?;
     let server = target.address;
-    let forwarder = sender.receiving_forwarder()?;
+    let forwarder = sender.announcing_forwarder()?;
     let lip = *forwarder.tables().own_lips().iter().find(|lip| lip.is_v4() == server.is_ipv4())?;
     let table = forwarder.sessions();
     let to = (server.ip().into(), server.port());
@@ -118,7 +118,7 @@ async fn check_datagram(
             None => {}
         }
     }
-    sender.receiving_forwarder()?;
+    sender.announcing_forwarder()?;
     Some(Err(format!("no answer within {} ms", target.timeout().as_millis())))
 }
 
@@ -129,7 +129,7 @@ async fn remote_reply(
     request: &Request,
     limit: Duration,
 ) -> Option<Option<Vec<u8>>> {
-    let others = sender.node.live_others().into_iter();
+    let others = sender.node.store.peers().into_iter().filter(|peer| peer.up).map(|peer| peer.id);
     let mut responses =
         FuturesUnordered::from_iter(others.map(|id| sender.node.request(id, request, limit)));
     let mut is_complete = true;

@@ -216,7 +216,14 @@ impl Sender {
 
     /// Returns the packet forwarder, or `None` if replies to checks might currently not reach this director.
     fn receiving_forwarder(&self) -> Option<&Forwarder> {
-        let (node, forwarder) = (&self.node, self.forwarder.get()?);
+        self.announcing_forwarder().filter(|_| self.node.denial_is_authoritative())
+    }
+
+    /// Like `receiving_forwarder`, but also while another director is down or drains. The caller must then tell a lost
+    /// reply from a backend's failure.
+    fn announcing_forwarder(&self) -> Option<&Forwarder> {
+        let node = &self.node;
+        let forwarder = self.forwarder.get()?;
         let state = node.cluster()?.members.get(&node.me()?)?.state;
         let keeps_lips = || {
             !node.store.has_majority()
@@ -224,7 +231,7 @@ impl Sender {
                 && !forwarder.tables().lacks_lease(mono_ms())
         };
         let receives = receives_replies(&node.summaries.own.load(), state, keeps_lips);
-        (receives && node.denial_is_authoritative()).then_some(forwarder)
+        receives.then_some(forwarder)
     }
 }
 
@@ -260,11 +267,23 @@ pub async fn check_translated(
 /// Checks a backend at a VIP, or with `is_translated` at its own address. Returns `None` if the check cannot be sent or its reply might not reach this director.
 pub async fn check(
     sender: &Sender,
+    service: (Service, bool),
+    backend: BackendId,
+    timeout: Duration,
+) -> Option<Result<(), Failure>> {
+    sender.receiving_forwarder()?;
+    let result = handshake(sender, service, backend, timeout).await?;
+    (result.is_ok() || sender.receiving_forwarder().is_some()).then_some(result)
+}
+
+/// Like [`check`], but also while another director is down or drains.
+async fn handshake(
+    sender: &Sender,
     (Service { vip, port, must_accept }, is_translated): (Service, bool),
     backend: BackendId,
     timeout: Duration,
 ) -> Option<Result<(), Failure>> {
-    let forwarder = sender.receiving_forwarder()?;
+    let forwarder = sender.announcing_forwarder()?;
     let table = forwarder.sessions();
     let mut check = table.reach().begin((vip.into(), port), backend, rand::random())?;
     check.is_translated = is_translated;
@@ -293,7 +312,7 @@ pub async fn check(
             None => {}
         }
     }
-    sender.receiving_forwarder()?;
+    sender.announcing_forwarder()?;
     if is_translated {
         let reason = format!(
             "it does not answer along the clients' path: let the firewall of the director's machine pass or forward packets from the LIPs to {vip} port {port}"
