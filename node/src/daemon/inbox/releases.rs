@@ -149,12 +149,13 @@ fn each_name_of_a_released_message_belongs_to_one_feature() {
         names::<peers::EventRequest>(),
         names::<single_active::Request>(),
         names::<reach::Request>(),
+        names::<reach::from_lip::Request>(),
         names::<syn_cookies::BatchRequest>(),
         names::<syn_cookies::LedgerRequest>(),
     ];
     assert_eq!(
         sorted(&requests),
-        "active-backends archive bindings check-reply claim claim-cookies clear-bindings cookie-ledger count count-held drain events idle-backends \
+        "active-backends archive bindings check-datagram check-reply claim claim-cookies clear-bindings cookie-ledger count count-held drain events idle-backends \
          inspect live machine record-event sessions standing status storage-keys store-storage-key traffic withdraw-cookie"
     );
     assert_eq!(sorted(&rows(MESSAGES)), sorted(&messages));
