@@ -56,6 +56,7 @@ pub async fn page(visit: &Visit) -> Result<Page, Problem> {
         @for (name, reason) in missing { (notice(Tone::Warn, &format!("the events of {name} are missing: {reason}"))) }
         section #list .card { (entries(pager.select(events.iter()))) (pager.render("event")) }
     };
-    let summary = html! { "The failures, recoveries and changes that the directors had recorded when this page was opened." };
-    Ok(Page::new("/events", "Events", Refresh::Never, body).summary(summary))
+    let summary =
+        html! { "The failures, recoveries and changes that the directors have recorded." };
+    Ok(Page::new("/events", "Events", Refresh::Slow, body).summary(summary))
 }
