@@ -117,6 +117,8 @@ struct cpu_stats {
 	__u64 jiffies, now;         /* the clock is read once per tick */
 	__u64 cookies, cookie_bytes; /* SYNs that were answered with a cookie */
 	__u64 returned[CARDS];      /* frames that were sent with XDP_TX */
+	__u64 requests;             /* UDP requests that were forwarded without a session */
+	__u64 padding[7];
 };
 
 /* A counter slot: one CPU's counters for one pair of listener and backend. */

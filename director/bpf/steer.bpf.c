@@ -11,6 +11,7 @@
 #include "fast_lane.h"
 #include "jumbo.h"
 #include "loopback.h"
+#include "requests.h"
 #include "shedding.h"
 #include "syn_cookie.h"
 #include "syn_hash.h"
@@ -129,7 +130,7 @@ static __always_inline int to_socket(__u32 socket, int is_syn)
 static __always_inline int would_be_shed(__u32 socket)
 {
 	struct gate *gate = bpf_map_lookup_elem(&gates, &socket);
-	struct syn_plan *plan;
+	struct plan *plan;
 
 	if (!gate || !is_closed(gate))
 		return 0;
@@ -173,6 +174,9 @@ int holdfast_xdp(struct xdp_md *xdp)
 	/* `holdfast_own` steers these frames. Parsing them here too would exceed the verifier's limit. */
 	if (setup.translates_vips && is_from_director(ctx))
 		return XDP_PASS;
+	action = forward_exchange(ctx);
+	if (action >= 0)
+		return action;
 	action = fast_lane(ctx, &pass);
 	if (action >= 0)
 		return action;
@@ -213,6 +217,9 @@ int holdfast_tc(struct __sk_buff *skb)
 		inspect(ctx, 1);
 	else
 		return count(PASSED, TC_ACT_UNSPEC);
+	action = forward_exchange(ctx);
+	if (action >= 0)
+		return action;
 	action = fast_lane(ctx, &pass);
 	if (action >= 0)
 		return action;

@@ -139,7 +139,7 @@ static __always_inline void write_reply(struct link_fields *link, __u32 cookie, 
 /* Whether the source has credits from completed handshakes (director/src/core/evidence.rs). */
 static __always_inline int is_known_client(const struct syn *syn, void *ip, const int is_v6)
 {
-	__u64 hash = maglev_hash(syn->plan->hash_key, ip, 0, is_v6), *cell = note_cell(hash);
+	__u64 hash = maglev_hash(syn->plan->hash_key, ip, 0, TCP, is_v6), *cell = note_cell(hash);
 
 	return cell && ONCE(*cell) >> 32 == (__u32)hash;
 }
@@ -161,7 +161,7 @@ static __always_inline int answer_syn(struct context *ctx, const struct syn *syn
 	cookie = compute_cookie(syn->plan->cookie_key, ip, options | syn->plan->key_bit, is_v6);
 	offer = syn->listener->offer;
 	length = padded_len(ctx, packet_len(ip, is_v6));
-	if (!length || !is_plan_unchanged(syn) || bpf_xdp_adjust_tail(ctx->xdp, reply_len - length))
+	if (!length || !is_plan_unchanged(syn->plan, syn->version) || bpf_xdp_adjust_tail(ctx->xdp, reply_len - length))
 		return -1;
 	link = frame_data(ctx);
 	if (link + LINK_LEN + reply_len > frame_end(ctx))

@@ -34,16 +34,11 @@ static __always_inline __u32 tunnel_label(void *ip, struct tcp_fields *tcp, cons
 	return hash >> 44 ?: 1;
 }
 
-static __always_inline __u16 checksum_delta(__u64 old, __u64 new)
-{
-	return fold_checksum((__u16)~fold_checksum(old) + new);
-}
-
 /*
  * Mirrors `Rewrite::compile` in director/src/rewrite/compile.rs. IPv4 addresses can be summed in their mapped form,
  * because the prefix ::ffff does not change a one's complement sum.
  */
-static __always_inline void compile_rewrite(struct rewrite *r, const struct syn_target *target, void *ip, const int is_v6)
+static __always_inline void compile_rewrite(struct rewrite *r, const struct plan_target *target, void *ip, const int is_v6)
 {
 	struct tcp_fields *tcp = ip + IP_LEN(is_v6);
 	__u64 vip = address_sum(ip, 1, is_v6), new = sum_words(target->destination, 4);
@@ -78,11 +73,11 @@ static __always_inline void compile_rewrite(struct rewrite *r, const struct syn_
 /* Forwards a SYN, or returns -1 and leaves the frame unchanged. */
 static __always_inline int forward_syn(struct context *ctx, const struct syn *syn, const int is_v6)
 {
-	const struct syn_listener *listener = syn->listener;
+	const struct plan_listener *listener = syn->listener;
 	void *ip = frame_data(ctx) + LINK_LEN;
 	struct tcp_fields *tcp = ip + IP_LEN(is_v6);
-	__u32 length, new_length, index, counter_slot;
-	const struct syn_target *target;
+	__u32 length, new_length, counter_slot;
+	const struct plan_target *target;
 	__u64 hash, note, *cell;
 	struct link_fields *link;
 	struct rewrite r = {};
@@ -95,9 +90,8 @@ static __always_inline int forward_syn(struct context *ctx, const struct syn *sy
 	length = packet_len(ip, is_v6);
 	if (frame_holds(ctx, length + 1) && frame_holds(ctx, MAX_PADDED_LEN + 1))
 		return -1;
-	hash = maglev_hash(syn->plan->hash_key, ip, hf_htons(tcp->ports[0]) & listener->port_mask, is_v6);
-	index = *ELEMENT(syn->plan->slots, listener->first_slot + hash % listener->slots);
-	target = ELEMENT(syn->plan->targets, listener->first_target + index);
+	hash = maglev_hash(syn->plan->hash_key, ip, hf_htons(tcp->ports[0]) & listener->port_mask, TCP, is_v6);
+	target = find_target(syn->plan, listener, hash);
 	/*
 	 * Pass the SYN to the worker if it may come from the selected backend itself, because with dnat the worker must
 	 * choose another backend. Only the last 32 bits of the addresses are compared.
@@ -114,7 +108,7 @@ static __always_inline int forward_syn(struct context *ctx, const struct syn *sy
 	counter_slot = target->counter_slot;
 	compile_rewrite(&r, target, ip, is_v6);
 	new_length = length + growth(r.action, is_v6, r.to_v6);
-	if (new_length > hop.mtu || !choose_egress(ctx, hop.port, &egress) || !is_plan_unchanged(syn))
+	if (new_length > hop.mtu || !choose_egress(ctx, hop.port, &egress) || !is_plan_unchanged(syn->plan, syn->version))
 		return -1;
 	ONCE(*cell) = note;
 

@@ -26,12 +26,13 @@ use crate::hook::Hook;
 use crate::inspect::{Filter, Journal};
 use crate::reach::ReachCheck;
 use crate::session::{Probe, SessionTable, Slot};
-use crate::steering::{SteerCounters, SynMaps};
+use crate::steering::{RequestMaps, SteerCounters, SynMaps};
 use crate::tables::ForwardingTables;
 use crate::worker::{
     DEFAULT_CHUNKS, Forwarder, Incoming, InterfaceState, Pool, PoolConfig, QueueCounters,
     RingConsumer, Shared, Waker, rings,
 };
+use crate::xdp::monotonic_ns;
 
 /// The error returned when a director cannot start or cannot install new tables.
 pub use crate::xdp::XdpError as DirectorError;
@@ -142,6 +143,7 @@ pub struct CounterSnapshot {
 pub struct Director {
     fast_lane: Arc<FastLane>,
     syns: Arc<Mutex<SynMaps>>,
+    requests: Arc<Mutex<RequestMaps>>,
     pool: Pool,
     tables: Arc<ArcSwap<ForwardingTables>>,
     sessions: Arc<SessionTable>,
@@ -245,9 +247,10 @@ impl Director {
         if let Err(error) = pool.set_access(initial_tables.access()) {
             tracing::warn!(%error, "cannot write all access lists to the XDP program");
         }
-        Ok(Director {
+        let director = Director {
             fast_lane,
             syns: pool.syns(),
+            requests: pool.requests(),
             pool,
             tables,
             sessions,
@@ -256,7 +259,9 @@ impl Director {
             consumer,
             answers_refused: AtomicU64::new(0),
             probes_refused: AtomicU64::new(0),
-        })
+        };
+        director.update_requests();
+        Ok(director)
     }
 
     /// Installs new tables. First each worker switches to them, between two batches of packets. Then the session table
@@ -271,12 +276,15 @@ impl Director {
         self.tables.store(tables.clone());
         self.fast_lane.activate(&tables);
         self.update_syn_maps();
+        self.update_requests();
         log_ended_sessions(self.sessions.removal().configure(tables.configured()), tables.revision);
         self.sessions.flow_entries().revalidate(&tables);
         self.pool.set_direct(&tables.direct)?;
         self.pool.set_addresses(vips, lips)?;
         self.pool.set_sources(tables.dnat_sources())?;
-        self.pool.set_access(tables.access())
+        self.pool.set_access(tables.access())?;
+        self.update_requests();
+        Ok(())
     }
 
     /// The current forwarding tables.
@@ -397,7 +405,10 @@ impl Director {
     /// sessions have left the fast lane.
     pub fn capture(&self, filter: &Filter, snap_length: usize) -> Result<Capture, CaptureError> {
         let slots = self.workers.iter().map(|(shared, _)| shared.tap.clone()).collect();
-        Capture::start(slots, filter, snap_length, &self.sessions, &self.tables())
+        let capture = Capture::start(slots, filter, snap_length, &self.sessions, &self.tables())?;
+        self.requests.lock().capture = capture.running_filter();
+        self.update_requests();
+        Ok(capture)
     }
 
     /// Each worker's record of recent drops and new sessions.
@@ -425,6 +436,23 @@ impl Director {
             listener.flood.review_with(now_ms, received, unread);
         }
         self.update_syn_maps();
+        self.update_requests();
+    }
+
+    /// Sets whether the routers send packets for this director's LIPs to other directors. UDP requests then get
+    /// sessions, with which any director can forward their replies.
+    pub fn set_lips_bypassed(&self, is_bypassed: bool) {
+        self.requests.lock().is_bypassed = is_bypassed;
+        self.update_requests();
+    }
+
+    fn update_requests(&self) {
+        let mut requests = self.requests.lock();
+        let now_ms = monotonic_ns() / 1_000_000;
+        if let Err(error) = requests.update(self.tables(), self.sessions.counters().slots(), now_ms)
+        {
+            tracing::warn!(%error, "cannot update the BPF program, so all UDP requests get sessions");
+        }
     }
 
     fn update_syn_maps(&self) {

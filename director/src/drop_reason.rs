@@ -99,6 +99,9 @@ holdfast_schema::labels! {
             "The packet's session was denied for the first time, so its registration may still be in flight. The \
              sender is reset if its retransmission is denied too.";
         ReplyDenied "reply_denied" "The session of a backend's packet was authoritatively denied.";
+        RequestEnded "request_ended"
+            "A reply is late or does not repeat its UDP request's identifier, or an ICMP error is about such a request or \
+             its reply.";
         IcmpNoRoute "icmp_no_route" "A router has reported that it has no route for a SYN; the client repeats the SYN.";
         IcmpDenied "icmp_denied" "The session that an ICMP error refers to was authoritatively denied.";
         ReachAnswer "reach_answer"

@@ -52,6 +52,21 @@ fn haproxy_dns_and_quic_work_behind_vip() -> Result<()> {
     lab.listen("dns", lab.front(53), lab.server(0, 53), "--protocol udp")?;
     let dig = format!("dig +short +time=1 +tries=1 holdfast.test @{vip}");
     wait_for_text(&["192.0.2.53"], TIMEOUT, || run_in(client, &dig))?;
+    let cluster = Cluster::of(&lab);
+    let mut ports = 5_000..;
+    eventually("a query is answered without a session", TIMEOUT, || {
+        let from = SocketAddr::new(lab.client_address(0)?, ports.next().context("no port")?);
+        ensure_contains(
+            run_in(client, &format!("{dig} -b {}#{}", from.ip(), from.port()))?,
+            &["192.0.2.53"],
+        )?;
+        let explained =
+            cluster.holdfast(&format!("explain {from} {} --protocol udp", lab.front(53)))?;
+        ensure!(explained["connections"][0]["state"] == "ended", "{explained}");
+        let views = explained["directors"].as_array().context("no views")?;
+        ensure!(views.iter().all(|view| view["sessions"] == json!([])), "{explained}");
+        Ok(())
+    })?;
 
     let trusted = [quic::serve(backend, lab.server(0, 8443), Default::default())?];
     // The QUIC server would fail a TCP health check.
@@ -61,6 +76,7 @@ fn haproxy_dns_and_quic_work_behind_vip() -> Result<()> {
     let start = || Ok(QuicClient::start(client, from, lab.front(443), &trusted)?.exchange);
     let connection = failover.exchange("QUIC", start)?;
     failover.kill()?.finish([("QUIC", connection)])?;
+    wait_for_text(&["192.0.2.53"], TIMEOUT, || run_in(client, &dig))?;
     drop((haproxy, agent));
     lab.down()
 }

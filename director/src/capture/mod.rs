@@ -9,8 +9,8 @@ mod tap;
 #[cfg(test)]
 mod tests;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use holdfast_schema::inspect::CaptureStage;
@@ -96,6 +96,8 @@ pub struct Capture {
     readers: Vec<Reader>,
     lost: Arc<AtomicU64>,
     fast_lane: Option<Arc<FastLane>>,
+    /// `None` once the capture has stopped.
+    filter: Option<Arc<Filter>>,
 }
 
 impl Capture {
@@ -112,6 +114,7 @@ impl Capture {
             readers: Vec::new(),
             lost: Arc::default(),
             fast_lane: sessions.fast_lane().cloned(),
+            filter: Some(Arc::new(filter.clone())),
         };
         for slot in slots {
             let (tap, reader) = Tap::new(filter.clone(), snap_length, bytes, capture.lost.clone());
@@ -132,6 +135,11 @@ impl Capture {
         Ok(capture)
     }
 
+    /// The filter, for as long as the capture runs.
+    pub(crate) fn running_filter(&self) -> Weak<Filter> {
+        self.filter.as_ref().map(Arc::downgrade).unwrap_or_default()
+    }
+
     /// Waits until all workers hold their taps, or until none does. Returns false after a timeout.
     fn wait_for_workers(&self, holding: bool) -> bool {
         let deadline = Instant::now() + HANDOVER_TIMEOUT;
@@ -148,6 +156,7 @@ impl Capture {
     /// Stops capturing, and blocks until the workers have stopped. The buffered frames can still be taken. Each session
     /// returns to the fast lane with its next packet.
     pub fn stop(&mut self) {
+        self.filter = None;
         self.slots.iter().for_each(|slot| slot.wanted.store(false, Ordering::Release));
         // A stalled worker returns its tap later, and the next capture frees it.
         self.wait_for_workers(false);

@@ -14,6 +14,7 @@ use super::query::tuning::BULK_NS;
 use super::waiting_room::{Flow, WaitFor};
 use crate::counter_slots::{Event, Failure, Sender};
 use crate::drop_reason::DropReason;
+use crate::fast_lane::requests::{Requests, is_request_port};
 use crate::session::{Session, SessionTable, Side, Slot};
 use crate::tables::{ForwardingTables, ListenerEntry};
 
@@ -107,6 +108,19 @@ impl<'c> Context<'c> {
             return None;
         }
         self.listener_of(session)?.udp_replies(session.key().dst_port)
+    }
+
+    /// The UDP requests that the BPF program has forwarded without a session.
+    #[inline]
+    pub(crate) fn requests(&self) -> Option<Requests<'c>> {
+        self.sessions.fast_lane().map(|lane| lane.requests())
+    }
+
+    /// Whether a backend's packet is addressed to a local port that is reserved for requests.
+    pub(crate) fn is_for_request_port(&self, reply: &FlowKey) -> bool {
+        is_request_port(reply.dst_port)
+            && self.requests().is_some_and(|requests| requests.reserves_ports_of(reply))
+            && self.tables.own_lips().contains(&reply.dst)
     }
 
     /// Whether this director has created a session.

@@ -77,7 +77,7 @@ holdfast_schema::labels! {
             "IPv4 packets split because they exceeded the next hop's MTU, and segments split because they exceeded the \
              backend's MSS after a SYN cookie. Each split produces one more packet than was received.";
         SessionsOpenedTcp "sessions_opened_tcp" "TCP sessions opened on this director.";
-        SessionsOpenedUdp "sessions_opened_udp" "UDP sessions opened on this director.";
+        SessionsOpenedUdp "sessions_opened_udp" "UDP sessions opened on this director, and requests that it forwarded without one.";
         Committed "committed" "New sessions that another director acknowledged before their first packet was forwarded.";
         CommitsRepeated "commits_repeated" "New sessions that were sent to their witnesses again, for lack of an acknowledgement.";
         Notices "notices" "Steps of handshakes, and first replies of UDP flows, that the fast lane forwarded and reported.";
@@ -215,6 +215,7 @@ impl Counters {
             (Count::ReceivedPackets, syns),
             (Count::ReceivedBytes, syn_bytes),
             (Count::AnsweredCookie, syns),
+            (Count::SessionsOpenedUdp, forwarded.requests),
             (Count::ToBackendPackets, forwarded.to_backend_packets),
             (Count::ToBackendBytes, forwarded.to_backend_bytes),
             (Count::ToClientPackets, forwarded.to_client_packets),

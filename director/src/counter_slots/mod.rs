@@ -30,7 +30,7 @@ use totals::{
     CONNECT_MS, CONNECTS, EVENTS, HANDSHAKES, OPENED, REPLICATED, SESSIONS, UNREPLICATED,
 };
 pub use totals::{Event, Failure, Path, Sender, Totals};
-use traffic::Traffic;
+use traffic::{SLOT_WORDS, Traffic};
 
 /// The number of counter slots. It must match `bpf/fast_lane.h`.
 pub const COUNTER_SLOTS: usize = 1 << 14;
@@ -69,6 +69,8 @@ pub struct PairTotals {
 struct Registry {
     /// The packet counters. Those with a path count only packets of established sessions.
     traffic: Vec<(Option<Path>, Arc<Traffic>)>,
+    /// The BPF program's counts of UDP requests. Their words are those of `struct request_counts`.
+    requests: Option<Arc<Traffic>>,
     /// Totals carried over from closed slots, keyed by the listener or backend that remains.
     carried_over: BTreeMap<(u32, u32), Totals>,
     closed: Vec<u16>,
@@ -132,6 +134,12 @@ impl CounterSlots {
         // already has. If two threads race and claim two slots for one pair, the pair's totals include both slots.
         let index = candidates().find(is_owned).or_else(|| candidates().find(claim));
         index.map_or(CounterSlot::OVERFLOW, |index| CounterSlot(index as u16))
+    }
+
+    /// The backend that a slot counts for.
+    pub(crate) fn backend_of(&self, counter_slot: CounterSlot) -> Option<BackendId> {
+        let owner = self.owners.get(usize::from(counter_slot.0))?.load(Ordering::Relaxed);
+        Some(decode_owner(owner).1).filter(|backend| *backend != NONE).map(BackendId)
     }
 
     fn event(&self, counter_slot: CounterSlot, event: usize) -> Option<&AtomicU64> {
@@ -212,10 +220,23 @@ impl CounterSlots {
         self.registry.lock().traffic.push((path, traffic));
     }
 
+    /// Registers the counts of UDP requests without a session. Each request counts as an opened session.
+    pub(crate) fn add_requests(&self, counts: Arc<Traffic>) {
+        self.registry.lock().requests = Some(counts);
+    }
+
     fn slot_totals(&self, registry: &Registry, counter_slot: CounterSlot) -> Totals {
         let mut sums = Totals::default();
         for (event, sum) in sums.events.iter_mut().enumerate() {
             *sum = self.event(counter_slot, event).map_or(0, |cell| cell.load(Ordering::Relaxed));
+        }
+        if let Some(requests) = &registry.requests {
+            let mut counts = [0; SLOT_WORDS];
+            requests.add_to(counter_slot, &mut counts);
+            let events = [OPENED, Event::Expected.event(), Event::Replied.event()];
+            for (event, count) in events.into_iter().zip(counts) {
+                sums.events[event] += count;
+            }
         }
         let packets = |sums: &Totals| sums.forwarded(false).0 + sums.forwarded(true).0;
         for (path, traffic) in &registry.traffic {
@@ -290,6 +311,9 @@ impl CounterSlots {
             }
         }
         registry.traffic.iter().for_each(|(_, traffic)| traffic.clear(counter_slot));
+        if let Some(requests) = &registry.requests {
+            requests.clear(counter_slot);
+        }
         cell.store(0, Ordering::Release);
     }
 }

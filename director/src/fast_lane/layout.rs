@@ -28,7 +28,7 @@ pub(super) const HOP_WORDS: usize = 2;
 pub(super) const QUEUE_WORDS: usize = 16;
 /// The index, among a queue's words, of the word in which the worker reports the last ticket that it has finished.
 pub(super) const DONE: usize = 8;
-pub(super) const CPU_STATS_WORDS: usize = 16;
+pub(super) const CPU_STATS_WORDS: usize = 24;
 /// The number of words in the control block, which the daemon writes.
 pub(super) const CONTROL_WORDS: usize = 8;
 
@@ -158,6 +158,7 @@ pub(super) const MAX_IN_A_ROW: u32 = 1_024;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fast_lane::requests;
 
     #[test]
     fn constants_match_the_xdp_program() {
@@ -167,7 +168,8 @@ mod tests {
             include_str!("../../bpf/ports.h"),
             include_str!("../../bpf/packet.h"),
             include_str!("../../bpf/progress.h"),
-            include_str!("../../bpf/notices.h")
+            include_str!("../../bpf/notices.h"),
+            include_str!("../../bpf/request_table.h")
         );
         let defined = |name: &str| -> Option<u64> {
             let line = source.lines().find_map(|l| l.strip_prefix(&format!("#define {name} ")))?;
@@ -180,6 +182,10 @@ mod tests {
         for (name, value) in [
             ("GROUP", GROUP as u64),
             ("MAX_IN_A_ROW", MAX_IN_A_ROW.into()),
+            ("REQUESTS", requests::REQUESTS as u64),
+            ("REQUEST_PORT", requests::REQUEST_PORT.into()),
+            ("AWAIT_MS", requests::AWAIT_MS.into()),
+            ("LINGER_MS", requests::LINGER_MS.into()),
             ("NOTICES", crate::fast_lane::NOTICES as u64),
             ("MAX_CLOCK_LEAD", MAX_CLOCK_LEAD.into()),
             ("OPENING", state::OPENING),

@@ -27,6 +27,7 @@ mod notices;
 mod parse;
 mod ports;
 mod progress;
+pub(crate) mod requests;
 pub(crate) mod syns;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -80,6 +81,9 @@ pub(crate) struct Memory {
     pub(crate) cpu_stats: SharedWords,
     pub(crate) syn_notes: SharedWords,
     pub(crate) counter_slots: Arc<Traffic>,
+    pub(crate) requests: SharedWords,
+    pub(crate) request_ports: SharedWords,
+    pub(crate) request_counts: Arc<Traffic>,
 }
 
 /// Counts of the packets that the XDP program has forwarded by itself.
@@ -93,6 +97,8 @@ pub struct FastLaneCounters {
     pub to_client_packets: u64,
     /// The bytes of the packets to clients.
     pub to_client_bytes: u64,
+    /// The packets to backends that were UDP requests without a session.
+    pub requests: u64,
 }
 
 /// The time and sequence numbers of a direction's last packet.
@@ -265,6 +271,11 @@ impl FastLane {
         &self.memory.counter_slots
     }
 
+    /// The program's counts of UDP requests by counter slot.
+    pub(crate) fn request_counts(&self) -> &Arc<Traffic> {
+        &self.memory.request_counts
+    }
+
     /// The program's packet and byte counts, summed over all CPUs.
     pub(crate) fn forwarded(&self) -> FastLaneCounters {
         let mut sum = FastLaneCounters::default();
@@ -274,6 +285,7 @@ impl FastLane {
             sum.to_client_packets += get(1);
             sum.to_backend_bytes += get(2);
             sum.to_client_bytes += get(3);
+            sum.requests += get(16);
         }
         sum
     }
@@ -329,6 +341,12 @@ impl Memory {
                 progress_cells(setup) as usize * progress::CELL_WORDS,
             )?,
             syn_notes: SharedWords::owned(groups * syns::NOTES_PER_GROUP),
+            requests: share("requests", requests::REQUESTS * requests::REQUEST_WORDS)?,
+            request_ports: share("request_ports", 2 * requests::PORT_WORDS)?,
+            request_counts: Arc::new(Traffic::new(share(
+                "request_counts",
+                cpus * COUNTER_SLOTS * SLOT_WORDS,
+            )?)),
             cpu_stats: share("tallies", cpus * CPU_STATS_WORDS)?,
             counter_slots: Arc::new(Traffic::new(share(
                 "accounts",

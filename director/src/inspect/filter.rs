@@ -94,9 +94,36 @@ impl Condition {
             Condition::Any(conditions) => conditions.iter().any(|c| c.holds(subject)),
         }
     }
+
+    /// The result for a listener's forwarded datagrams, or `None` if it depends on their addresses and ports.
+    fn holds_for_datagrams(&self, listener: ListenerId) -> Option<bool> {
+        let combine = |conditions: &[Condition], decisive: bool| {
+            let results = || conditions.iter().map(|c| c.holds_for_datagrams(listener));
+            if results().any(|result| result == Some(decisive)) {
+                return Some(decisive);
+            }
+            results().all(|result| result.is_some()).then_some(!decisive)
+        };
+        match self {
+            Condition::Net(_) | Condition::Ports(_) => None,
+            Condition::Protocol(number) => Some(*number == ipv4::PROTOCOL_UDP),
+            Condition::Icmp | Condition::Dropped => Some(false),
+            Condition::Listener(id) => Some(*id == listener),
+            Condition::Not(condition) => {
+                condition.holds_for_datagrams(listener).map(|holds| !holds)
+            }
+            Condition::All(conditions) => combine(conditions, false),
+            Condition::Any(conditions) => combine(conditions, true),
+        }
+    }
 }
 
 impl Filter {
+    /// Whether the filter may select any datagram that is forwarded for a listener.
+    pub(crate) fn may_match_datagrams(&self, listener: ListenerId) -> bool {
+        self.0.holds_for_datagrams(listener) != Some(false)
+    }
+
     pub(crate) fn matches(&self, subject: &Subject) -> bool {
         self.0.holds(subject)
     }

@@ -7,8 +7,10 @@ mod access;
 mod access_tests;
 pub(crate) mod attach;
 mod direct;
+mod plan;
+mod plan_maps;
+mod requests;
 mod sources;
-mod syn_plan;
 mod syns;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -25,6 +27,7 @@ use aya::programs::ProgramType;
 use aya::sys::{BpfHelper, is_helper_supported};
 use aya::util::KernelVersion;
 use aya::{Ebpf, EbpfLoader};
+use caps::{CapSet, Capability};
 use holdfast_schema::flow::Addr;
 use parking_lot::Mutex;
 
@@ -39,6 +42,7 @@ pub use access::AccessMaps;
 use attach::Programs;
 pub use attach::{AttachedMode, remove_leftovers};
 use direct::DirectMaps;
+pub(crate) use requests::RequestMaps;
 use sources::SourceMaps;
 pub(crate) use syns::SynMaps;
 
@@ -118,6 +122,7 @@ pub struct Steering {
     direct: Option<DirectMaps>,
     access: Arc<AccessMaps>,
     syns: Arc<Mutex<SynMaps>>,
+    requests: Arc<Mutex<RequestMaps>>,
     own: BTreeSet<Addr>,
     fast_lane: Arc<FastLane>,
     counters: PerCpuArray<MapData, u64>,
@@ -179,7 +184,7 @@ impl Steering {
                 result => break result,
             }
         };
-        if let Some(reason) = missing_barriers() {
+        if let Some(reason) = missing_barriers().or_else(missing_capability) {
             let steering = load(sessions, false)?;
             steering.fast_lane.close(reason);
             return Ok(steering);
@@ -192,9 +197,7 @@ impl Steering {
         };
         let steering = load(sessions, false).or_else(|_| load(0, false))?;
         tracing::warn!(%error, "the kernel rejected the XDP program with the fast lane enabled");
-        steering.fast_lane.close(
-            "the kernel rejected it (see the log for the reason; it also needs CAP_PERFMON)",
-        );
+        steering.fast_lane.close("the kernel rejected it (see the log for the reason)");
         Ok(steering)
     }
 
@@ -211,7 +214,8 @@ impl Steering {
             .map_max_entries("progress_cells", crate::fast_lane::progress_cells(&setup))
             .map_max_entries("tallies", cpus)
             .map_max_entries("accounts", cpus * COUNTER_SLOTS as u32)
-            .map_max_entries("syn_counts", cpus * syn_plan::SYN_LISTENERS as u32)
+            .map_max_entries("request_counts", cpus * COUNTER_SLOTS as u32)
+            .map_max_entries("syn_counts", cpus * plan::PLAN_LISTENERS as u32)
             .map_max_entries("syn_notes", (setup[4] + 1) * NOTES_PER_GROUP as u32)
             .load(program)
             .map_err(|e| failed(&e))?;
@@ -229,6 +233,7 @@ impl Steering {
         Ok(Steering {
             direct: (setup[11] != 0).then(|| DirectMaps::take(&mut ebpf)).transpose()?,
             syns: Arc::new(Mutex::new(SynMaps::take(&mut ebpf, cpus as usize)?)),
+            requests: Arc::new(Mutex::new(RequestMaps::take(&mut ebpf, fast_lane.clone())?)),
             programs: Arc::new(Mutex::new(Programs::new(ebpf)?)),
             addresses,
             installed: BTreeMap::new(),
@@ -282,6 +287,11 @@ impl Steering {
         &self.syns
     }
 
+    /// The BPF maps that are used to forward UDP requests without opening a session.
+    pub(crate) fn requests(&self) -> &Arc<Mutex<RequestMaps>> {
+        &self.requests
+    }
+
     /// Switches each steered VIP to the filter with the given ID. VIPs that are not in `filters` get no filter.
     pub fn set_filters(&mut self, filters: &BTreeMap<Addr, u32>) -> Result<(), XdpError> {
         let failed =
@@ -294,6 +304,9 @@ impl Steering {
                 *value = desired;
             }
         }
+        let is_steered = |(vip, _): &(&Addr, &u32)| self.installed.contains_key(*vip);
+        let steered = filters.iter().filter(is_steered).map(|(vip, id)| (*vip, *id));
+        self.requests.lock().filters = steered.collect();
         Ok(())
     }
 
@@ -376,6 +389,14 @@ fn missing_barriers() -> Option<&'static str> {
     } else {
         Some("it is not supported on this CPU architecture yet")
     }
+}
+
+/// The reason why this thread must not load the fast lane, if there is one. Without `CAP_PERFMON`, the verifier also
+/// follows speculative paths. It then needs many seconds, and may accept the program for one hook but not for the other.
+fn missing_capability() -> Option<&'static str> {
+    let has = |capability| caps::has_cap(None, CapSet::Effective, capability).unwrap_or(true);
+    (!has(Capability::CAP_PERFMON) && !has(Capability::CAP_SYS_ADMIN))
+        .then_some("it needs CAP_PERFMON")
 }
 
 /// Maps into this process the memory of a BPF array that is shared with the program.

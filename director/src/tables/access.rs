@@ -250,6 +250,11 @@ impl AccessLists {
         self.filters.iter()
     }
 
+    /// The ID of a VIP's filter, if it has one.
+    pub(crate) fn filter_id(&self, vip: &Addr) -> Option<u32> {
+        self.filters.get(vip).map(|filter| filter.id)
+    }
+
     /// The listeners that have a list, and the number of packets that workers have dropped for each.
     pub fn dropped_by_workers(&self) -> impl Iterator<Item = (ListenerId, u64)> {
         self.lists

@@ -307,12 +307,6 @@ fn listener_entry(
     let limits_backends = group.is_some_and(|group| group.has_limits);
     let is_hashed =
         matches!(options.scheduler, Scheduler::Maglev | Scheduler::SourceHash | Scheduler::QuicLb);
-    let limits = [
-        options.max_connections,
-        options.max_connections_per_client,
-        options.max_new_connections,
-        options.max_new_connections_per_client,
-    ];
     let is_proxied = spec.group == PROXY_GROUP;
     ListenerEntry {
         id: *id,
@@ -331,7 +325,7 @@ fn listener_entry(
         group: group_id,
         is_proxied,
         affinity: Affinity::of(spec),
-        has_limits: limits.iter().any(Option::is_some),
+        has_limits: options.has_limits(),
         limits_backends,
         choice_varies: !is_hashed || limits_backends || group.is_some_and(|group| group.has_ramp),
         hashing: Default::default(),

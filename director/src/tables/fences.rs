@@ -162,6 +162,11 @@ impl ForwardingTables {
         !self.fences.leases.is_empty() || !self.fences.deadlines.is_empty()
     }
 
+    /// Whether a group has `single-active`.
+    pub(super) fn needs_lease(&self, group: GroupId) -> bool {
+        self.fences.leases.contains_key(&group)
+    }
+
     /// The fence for the sessions of a listener and a backend, if there is one.
     pub(crate) fn fence(
         &self,

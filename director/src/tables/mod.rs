@@ -33,6 +33,7 @@ mod syn_copies;
 mod syn_defence;
 #[cfg(test)]
 mod tests;
+mod udp_requests;
 
 pub use access::AccessLists;
 pub(crate) use access::{AccessList, Filter};
@@ -57,3 +58,4 @@ pub use requests::NeighbourRequests;
 pub use routes::Routes;
 pub use schedule::Schedule;
 pub use syn_copies::{Refusals, SynCopies, SynCopy};
+pub(crate) use udp_requests::RequestService;

@@ -61,6 +61,11 @@ impl<'t> Routes<'t> {
         self.tables.next_hops.neighbour(dst)
     }
 
+    /// The smallest MTU of all next hops, or 0 if there is none.
+    pub(crate) fn smallest_mtu(self) -> u16 {
+        self.tables.next_hops.resolved_hops().map(|hop| hop.mtu).min().unwrap_or(0)
+    }
+
     /// The next-hop IDs that the fast lane uses.
     pub(crate) fn hop_ids(self) -> &'t NextHopIds {
         &self.tables.hop_ids

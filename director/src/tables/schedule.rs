@@ -52,6 +52,11 @@ impl Schedule {
         self.maglev.slots()
     }
 
+    /// The number of turns after which the rotation repeats.
+    pub(crate) fn turns(&self) -> u64 {
+        self.ends.last().copied().unwrap_or(0)
+    }
+
     /// The index of the backend that has this turn in the weighted rotation.
     pub fn in_turn(&self, turn: u64) -> Option<usize> {
         let total = *self.ends.last()?;

@@ -24,7 +24,7 @@ use super::{Heartbeat, PacketCore};
 use crate::fast_lane::FastLane;
 use crate::hook::Hook;
 use crate::port;
-use crate::steering::{SteerCounters, Steering, SynMaps, Wiring};
+use crate::steering::{RequestMaps, SteerCounters, Steering, SynMaps, Wiring};
 use crate::tables::{AccessLists, DirectTraffic, DnatSources};
 use crate::xdp::{
     FrameLayout, Interface, Keeper, KernelStatistics, MAX_QUEUES, PrivatePair, SocketConfig,
@@ -269,6 +269,11 @@ impl Pool {
     /// The XDP program's maps for SYNs that get no session.
     pub(crate) fn syns(&self) -> Arc<Mutex<SynMaps>> {
         self.steering.lock().syns().clone()
+    }
+
+    /// The maps with which the BPF program forwards UDP requests.
+    pub(crate) fn requests(&self) -> Arc<Mutex<RequestMaps>> {
+        self.steering.lock().requests().clone()
     }
 
     /// The workers' heartbeats.

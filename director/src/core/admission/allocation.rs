@@ -14,6 +14,7 @@ use super::open_session::Request;
 use crate::core::context::Context;
 use crate::core::counters::Count;
 use crate::drop_reason::DropReason;
+use crate::fast_lane::requests::is_request_port;
 use crate::session::{OpenError, Slot};
 use crate::tables::{BackendEntry, CLASS_PORTS, ListenerEntry, PORT_TRIES, PortGrant};
 
@@ -178,14 +179,20 @@ impl Search<'_> {
     fn try_ports(&mut self, backend: BackendId, class: FlowKey) -> Result<Slot, OpenError> {
         let ctx = self.ctx;
         let ports = ctx.tables.ports();
-        let half = self.grant.class_ports() / 2;
+        // Request ports are half of each class.
+        let shares_class =
+            ctx.requests().is_some_and(|requests| requests.reserves_ports_of(&class));
+        let share = if shares_class { 2 } else { 1 };
+        let half = self.grant.class_ports() / share / 2;
         let is_crowded = ctx.sessions.room().class_used(&class) >= half;
         if is_crowded {
-            ports.note_load(class.protocol, ctx.sessions.room().class_live(&class));
+            ports.note_load(class.protocol, ctx.sessions.room().class_live(&class) * share);
         }
-        for (tried, candidate) in ports.candidates(self.grant, &class, ctx.now_ms).enumerate() {
+        let candidates = ports.candidates(self.grant, &class, ctx.now_ms);
+        let candidates = candidates.filter(|c| !(shares_class && is_request_port(c.port())));
+        for (tried, candidate) in candidates.enumerate() {
             if tried == PORT_TRIES {
-                if ctx.sessions.room().class_live(&class) >= CLASS_PORTS
+                if ctx.sessions.room().class_live(&class) >= CLASS_PORTS / share
                     || self.full_searches == MAX_FULL_SEARCHES
                 {
                     break;

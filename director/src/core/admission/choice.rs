@@ -87,6 +87,15 @@ pub(super) fn hash(tables: &ForwardingTables, listener: &ListenerEntry, key: &Fl
     }
 }
 
+/// The backend that the listener's scheduler chooses for a client's packet that opens no session.
+pub(crate) fn choose_backend<'t>(
+    ctx: &Context<'t>,
+    listener: &ListenerEntry,
+    key: &FlowKey,
+) -> Result<&'t BackendEntry, DropReason> {
+    Chooser::new(ctx, listener, key).choose(Method::of(ctx.tables, listener, key))
+}
+
 /// Chooses the backend for one flow.
 pub(super) struct Chooser<'t, 'c> {
     pub(super) tables: &'t ForwardingTables,

@@ -2,7 +2,7 @@
 
 mod allocation;
 pub(super) mod backend_choice;
-mod choice;
+pub(super) mod choice;
 pub(super) mod handshake;
 mod hashed_ack;
 pub(super) mod hashed_syn;

@@ -13,6 +13,8 @@ use super::choice::{Chooser, Method, hash};
 use super::inspection::describe_choice;
 use crate::core::context::may_be_client;
 use crate::drop_reason::DropReason;
+use crate::fast_lane::requests::Request;
+use crate::inspect::Opened;
 use crate::load::{Cell, Counted};
 use crate::session::{SessionTable, resolve_client};
 use crate::tables::{BackendEntry, Bound, Fence, ForwardingTables, ListenerEntry};
@@ -136,6 +138,28 @@ impl Inquiry<'_> {
             (backend.max_connections.is_some_and(|limit| connected() >= limit), Exclusion::Full),
         ];
         reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+    }
+
+    /// The client's recent UDP requests without a session, from any port, and whether each was answered.
+    pub fn requests(&self) -> Vec<(Opened, bool)> {
+        let (tables, listener) = (self.tables, self.listener);
+        let Some(lane) = self.sessions.fast_lane() else { return Vec::new() };
+        if tables.requests_at(listener, self.key.dst_port).is_none() {
+            return Vec::new();
+        }
+        let describe = |request: Request<'_>| {
+            let backend = self.sessions.counters().slots().backend_of(request.counter_slot())?;
+            let method = Method::of(tables, listener, &request.key);
+            // The hash may select another backend by now, but no request skips its first choice.
+            let choice = Choice {
+                skipped: false,
+                ..describe_choice(tables, listener, method, backend, false)
+            };
+            let time_ns =
+                self.now_ns.checked_sub(request.age_ms(self.now_ns / 1_000_000) * 1_000_000)?;
+            Some((Opened { key: request.key, backend, choice, time_ns }, request.is_answered()))
+        };
+        lane.requests().like(self.key).filter_map(describe).collect()
     }
 
     /// Predicts the outcome of a new connection.

@@ -131,7 +131,8 @@ fn open_on_same_port(
             && old.dst.is_v4() == backend.addr.is_v4()
             && ctx.tables.ports().grant(key.protocol).usable & block_of(old.dst_port) != 0;
         let src_port = listener.backend_port(backend, key.dst_port);
-        may_allocate.then_some(FlowKey { src: backend.addr, src_port, ..old })
+        let reply = FlowKey { src: backend.addr, src_port, ..old };
+        (may_allocate && !ctx.is_for_request_port(&reply)).then_some(reply)
     })?;
     ctx.sessions.opener().free_earlier_flow(key, &reply);
     let stamp = ctx.unix_ms.max(ended.incarnation().stamp);

@@ -91,6 +91,18 @@ impl Egress {
         counter_slot
     }
 
+    /// Counts a forwarded packet that has no session.
+    pub(crate) fn count_without_session(
+        &self,
+        ctx: &Context,
+        slot: CounterSlot,
+        from_backend: bool,
+        len: usize,
+    ) {
+        count_direction(ctx, from_backend, len);
+        self.traffic.count(slot, from_backend, len as u64);
+    }
+
     /// Counts a packet that was forwarded with a flow entry, for its listener and its backend.
     #[inline]
     pub(crate) fn count_by_flow_entry(&self, slot: CounterSlot, from_backend: bool, len: usize) {

@@ -1,6 +1,6 @@
 //! Forwards the segments of a handshake that has no session.
 
-use super::{Egress, count_direction};
+use super::Egress;
 use crate::core::context::Context;
 use crate::core::packet::Packet;
 use crate::core::packet::frame::Verdict;
@@ -50,9 +50,8 @@ impl Egress {
         if let Err(reason) = rewrite.apply(frame, &shape) {
             return Some(ctx.drop(reason));
         }
-        count_direction(ctx, direction.from_backend, frame.len());
         let slot = ctx.sessions.counters().slots().slot_for(listener.id, Some(direction.backend));
-        self.traffic.count(slot, direction.from_backend, frame.len() as u64);
+        self.count_without_session(ctx, slot, direction.from_backend, frame.len());
         Some(Verdict::Transmit)
     }
 }

@@ -15,7 +15,7 @@ use crate::core::packet::frame::Frame;
 use crate::core::step::Obstacle;
 use crate::core::support::Support;
 use crate::drop_reason::DropReason;
-use crate::rewrite::{Action, Shape};
+use crate::rewrite::{Action, Rewrite, Shape};
 use crate::wire::tcp;
 use crate::wire::tcp_fields::MAX_OPTIONS;
 
@@ -30,19 +30,8 @@ pub(crate) fn forward_later_fragment(
     found: Found,
 ) -> Result<(), DropReason> {
     ctx.sessions.flow_entries().catch_up(found.slot());
-    let mut result = translate(ctx, &mut support.egress, frame, parsed, key.protocol, found);
-    let is_last = result.is_ok() && !parsed.fragment.more;
-    if let Err(Obstacle::Fragment(max_len)) = result {
-        split_packet(ctx, &mut support.waiting, frame, max_len)?;
-        let parsed = ParsedFragment::parse(frame.packet())?;
-        result = translate(ctx, &mut support.egress, frame, &parsed, key.protocol, found);
-    }
-    // A later fragment never causes an ICMP error (RFC 1122 section 3.2.2).
-    result.map_err(|obstacle| match obstacle {
-        Obstacle::Drop(reason) => reason,
-        _ => DropReason::TooBig,
-    })?;
-    ctx.count(Count::FragmentsForwarded);
+    let compile = |egress: &mut Egress| check_and_compile(ctx, egress, parsed, key.protocol, found);
+    let is_last = send_later_fragment(ctx, support, frame, parsed, key.protocol, compile)?;
     support.egress.count_forwarded(ctx, found, frame.len(), false);
     if found.is_from_client() && is_last {
         count_last_fragment(ctx, &mut support.protection, key, &found.session);
@@ -50,18 +39,45 @@ pub(crate) fn forward_later_fragment(
     Ok(())
 }
 
-/// Rewrites a later fragment in the same way as the first fragment.
-fn translate(
+/// Rewrites a later fragment with the result of `compile`. Returns whether the frame then holds the packet's last
+/// fragment.
+pub(super) fn send_later_fragment(
     ctx: &Context,
-    egress: &mut Egress,
+    support: &mut Support,
     frame: &mut Frame<'_>,
     parsed: &ParsedFragment,
     protocol: Protocol,
-    found: Found,
-) -> Result<(), Obstacle> {
+    compile: impl FnOnce(&mut Egress) -> Result<Rewrite, Obstacle>,
+) -> Result<bool, DropReason> {
+    // A later fragment never causes an ICMP error (RFC 1122 section 3.2.2).
+    let reason = |obstacle| match obstacle {
+        Obstacle::Drop(reason) => reason,
+        _ => DropReason::TooBig,
+    };
     if parsed.meta.ttl <= 1 {
-        return Err(Obstacle::Drop(DropReason::TtlExpired));
+        return Err(DropReason::TtlExpired);
     }
+    let rewrite = compile(&mut support.egress).map_err(reason)?;
+    let mut result = translate(&rewrite, frame, parsed, protocol);
+    let is_last = result.is_ok() && !parsed.fragment.more;
+    if let Err(Obstacle::Fragment(max_len)) = result {
+        split_packet(ctx, &mut support.waiting, frame, max_len)?;
+        let parsed = ParsedFragment::parse(frame.packet())?;
+        result = translate(&rewrite, frame, &parsed, protocol);
+    }
+    result.map_err(reason)?;
+    ctx.count(Count::FragmentsForwarded);
+    Ok(is_last)
+}
+
+/// Returns the session's rewrite, unless the fragment must not reach the session's other end.
+fn check_and_compile(
+    ctx: &Context,
+    egress: &mut Egress,
+    parsed: &ParsedFragment,
+    protocol: Protocol,
+    found: Found,
+) -> Result<Rewrite, Obstacle> {
     // The fragment could overwrite TCP options that were checked in the first fragment.
     let checked = protocol == Protocol::Tcp && found.session.mode() == ForwardingMode::FullNat;
     if checked && found.is_from_client() && parsed.fragment.offset < tcp::HEADER_LEN + MAX_OPTIONS {
@@ -76,9 +92,18 @@ fn translate(
     {
         return Err(Obstacle::Drop(DropReason::ProxyHeader));
     }
-    let rewrite = egress.compile(ctx, found)?;
+    egress.compile(ctx, found)
+}
+
+/// Rewrites a later fragment in the same way as the first fragment.
+fn translate(
+    rewrite: &Rewrite,
+    frame: &mut Frame<'_>,
+    parsed: &ParsedFragment,
+    protocol: Protocol,
+) -> Result<(), Obstacle> {
     let shape = Shape { has_ports: false, ..parsed.meta.shape(protocol) };
-    send(&rewrite, frame, &parsed.meta, &shape, rewrite.mtu(is_fragmentable(&parsed.meta)))?;
+    send(rewrite, frame, &parsed.meta, &shape, rewrite.mtu(is_fragmentable(&parsed.meta)))?;
     match rewrite.action {
         Action::Translate => {
             rewrite_id(frame, rewrite.ports).ok_or(Obstacle::Drop(DropReason::Internal))

@@ -10,6 +10,7 @@ pub(super) mod fragmenter;
 mod listener_edits;
 pub(super) mod notices;
 pub(super) mod proxy_guard;
+pub(super) mod requests;
 mod send;
 mod track;
 

@@ -80,17 +80,27 @@ impl Meta {
         frame.get(start..).is_some_and(|message| message.starts_with(&expected))
     }
 
-    /// Returns the sequence number of the TCP segment quoted in an ICMP error. Returns `None` for a "packet too big"
-    /// error. `self` must describe `frame`.
-    pub(crate) fn undelivered_seq(&self, frame: &[u8]) -> Option<u32> {
-        let message = frame.get(ethernet::HEADER_LEN + usize::from(self.ip_header_len)..)?;
+    /// Whether the ICMP error in `frame` reports that a packet was too big. `self` must describe `frame`.
+    pub(crate) fn reports_too_big(&self, frame: &[u8]) -> bool {
         let too_big: &[u8] = if self.is_v6 {
             &[icmp::TOO_BIG_V6]
         } else {
             &[icmp::UNREACHABLE, icmp::CODE_FRAGMENTATION_NEEDED]
         };
-        let quote = message.get(icmp::HEADER_LEN..).filter(|_| !message.starts_with(too_big))?;
-        let segment = crate::wire::Ip::quoted(self.is_v6, quote).ok()?.payload();
+        let start = ethernet::HEADER_LEN + usize::from(self.ip_header_len);
+        frame.get(start..).is_some_and(|message| message.starts_with(too_big))
+    }
+
+    /// The segment or datagram that the ICMP error in `frame` quotes. `self` must describe `frame`.
+    pub(crate) fn quoted<'f>(&self, frame: &'f [u8]) -> Option<&'f [u8]> {
+        let start = ethernet::HEADER_LEN + usize::from(self.ip_header_len) + icmp::HEADER_LEN;
+        Some(Ip::quoted(self.is_v6, frame.get(start..)?).ok()?.payload())
+    }
+
+    /// Returns the sequence number of the TCP segment quoted in an ICMP error. Returns `None` for a "packet too big"
+    /// error. `self` must describe `frame`.
+    pub(crate) fn undelivered_seq(&self, frame: &[u8]) -> Option<u32> {
+        let segment = self.quoted(frame).filter(|_| !self.reports_too_big(frame))?;
         Some(u32::from_be_bytes(segment.get(4..8)?.try_into().ok()?))
     }
 

@@ -13,11 +13,11 @@ use super::batch::drop_if_denied;
 use crate::core::context::Context;
 use crate::core::counters::Count;
 use crate::core::forwarding::fragment::forward_later_fragment;
+use crate::core::forwarding::requests::forward_reply_fragment;
 use crate::core::packet::Packet;
 use crate::core::packet::fragment::{ParsedFragment, rewrite_first_id};
 use crate::core::packet::frame::{Frame, Verdict};
 use crate::core::recovery::unknown_session::wait_for_first_fragment;
-use crate::drop_reason::DropReason;
 use crate::session::Lookup;
 
 impl Pipeline {
@@ -77,16 +77,18 @@ impl Pipeline {
         if let Some(verdict) = drop_if_denied(ctx, &key) {
             return verdict;
         }
-        let found = match ctx.sessions.lookup(&key) {
-            Lookup::Found(slot, side) => ctx.found(slot, side),
-            Lookup::Absent => return ctx.drop(DropReason::FragmentAlone),
+        let forwarded = match ctx.sessions.lookup(&key) {
+            Lookup::Found(slot, side) => {
+                forward_later_fragment(ctx, support, frame, parsed, &key, ctx.found(slot, side))
+            }
+            Lookup::Absent => forward_reply_fragment(ctx, support, frame, parsed, &key),
             Lookup::Contended => {
                 return support
                     .waiting
                     .await_lock(ctx, &Packet { frame, key: &parsed.key, meta: parsed.meta });
             }
         };
-        match forward_later_fragment(ctx, support, frame, parsed, &key, found) {
+        match forwarded {
             Ok(()) => Verdict::Transmit,
             Err(reason) => ctx.drop(reason),
         }

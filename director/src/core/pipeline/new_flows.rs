@@ -8,6 +8,7 @@ use crate::core::admission::time_wait::awaits_answer;
 use crate::core::context::Context;
 use crate::core::cookies::client::cookie_to_open;
 use crate::core::counters::Count;
+use crate::core::forwarding::requests::{forward_client_error, forward_reply};
 use crate::core::packet::Packet;
 use crate::core::packet::cookie_syn::write_syn;
 use crate::core::packet::frame::{Frame, HEADROOM, Release, Verdict, emit};
@@ -30,6 +31,9 @@ impl Pipeline {
     pub(super) fn recover(&mut self, ctx: &Context, packet: &mut Packet) -> Step {
         let key = packet.key;
         let support = &mut self.support;
+        if ctx.is_for_request_port(key) {
+            return forward_reply(ctx, support, packet);
+        }
         let denied = self.recovery.is_denied(ctx, key);
         if !ctx.tables.is_vip(&key.dst) {
             return self.recover_reply(ctx, packet, denied).into();
@@ -38,6 +42,10 @@ impl Pipeline {
             return ctx.drop(DropReason::NoListener).into();
         };
         if packet.meta.is_icmp_error {
+            if let Some(verdict) = forward_client_error(ctx, &mut support.egress, packet, listener)
+            {
+                return verdict.into();
+            }
             return self.recovery.handle_reply(ctx, &mut support.waiting, packet, denied).into();
         }
         if packet.is_tcp() && !packet.meta.opens() {

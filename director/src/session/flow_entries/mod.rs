@@ -81,6 +81,7 @@ impl FlowEntries<'_> {
     /// Attaches the fast lane to the session table. Call this method only once.
     pub fn set_fast_lane(self, fast_lane: Arc<FastLane>) {
         self.table.counter_slots.add(Some(Path::FastLane), fast_lane.traffic().clone());
+        self.table.counter_slots.add_requests(fast_lane.request_counts().clone());
         let _ = self.table.flow_entries.fast_lane.set(fast_lane);
     }
 

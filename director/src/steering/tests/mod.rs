@@ -5,6 +5,7 @@
 #![allow(unsafe_code)] // capget and capset
 
 mod direct;
+mod requests;
 mod shedding;
 mod syns;
 

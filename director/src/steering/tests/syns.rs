@@ -18,7 +18,7 @@ use crate::core::{Core, CoreConfig, Frame, HEADROOM, Verdict};
 use crate::fast_lane::tests::run::run;
 use crate::session::SessionTable;
 use crate::steering::Steering;
-use crate::steering::syn_plan::{SYN_LISTENERS, SYN_PAGES, SYN_SLOTS, SYN_TARGETS};
+use crate::steering::plan::{PLAN_LISTENERS, PLAN_PAGES, PLAN_SLOTS, PLAN_TARGETS};
 use crate::syn_cookie::CookieKeys;
 use crate::tables::{ForwardingTables, NextHop, NextHops, fixture};
 use crate::xdp::monotonic_ns;
@@ -336,10 +336,10 @@ fn known_client_reaches_the_worker_until_its_credits_are_spent() {
 #[test]
 fn limits_of_the_plan_match_the_bpf_source() {
     let limits = format!(
-        "SYN_LISTENERS {SYN_LISTENERS}\n#define SYN_TARGETS {SYN_TARGETS}\n#define SYN_SLOTS {SYN_SLOTS}\n\
-         #define SYN_PAGES {SYN_PAGES}\n"
+        "PLAN_LISTENERS {PLAN_LISTENERS}\n#define PLAN_TARGETS {PLAN_TARGETS}\n#define PLAN_SLOTS {PLAN_SLOTS}\n\
+         #define PLAN_PAGES {PLAN_PAGES}\n"
     );
-    assert!(include_str!("../../../bpf/syn_defence.h").contains(&limits));
+    assert!(include_str!("../../../bpf/plan.h").contains(&limits));
 }
 
 #[test]

@@ -11,8 +11,8 @@ use super::keys::{Kind, Only, Section, Unsupported};
 use super::settings::{section, settings};
 use super::value::keywords;
 use super::{
-    Fields, HttpOptions, NumberSet, PROXIED_IDLE_TIMEOUT_MS, Setting, Settings, Value, ValueError,
-    http_rules, limits,
+    AccessLog, Fields, HttpOptions, NumberSet, PROXIED_IDLE_TIMEOUT_MS, Setting, Settings, Value,
+    ValueError, http_rules, limits,
 };
 use crate::flow::Protocol;
 use crate::prefix::PrefixList;
@@ -215,9 +215,21 @@ settings! {
     since 8 {
         /// The number of replies that the backend sends for each datagram. When no reply is outstanding, the flow
         /// ends, and the client's next datagram is scheduled again. With 0, every datagram is scheduled separately.
-        /// Such flows do not use the fast lane. See docs/how-to/listeners.md.
+        /// See docs/how-to/listeners.md.
         "udp-replies" udp_replies: Option<u8> => Kind::Integer(limits::UDP_REPLIES),
             only(&[Only::Is("protocol", &["udp"])]), absent("1 on ports 53 and 123, except with direct server return; other flows end after `idle-timeout`");
+    }
+    since 9 {
+        /// The protocol of independent requests, which the kernel forwards without a session. `any` suits other
+        /// protocols whose servers send one reply, and do not recognise a repeated request by its source port. Implies
+        /// `udp-replies = 1`. See docs/how-to/listeners.md.
+        "udp-requests" udp_requests: Option<UdpRequests> => Kind::OneOf(UdpRequests::WORDS),
+            only(&[
+                Only::Is("protocol", &["udp"]),
+                Only::Is("mode", &["full-nat"]),
+                Only::Is("scheduler", &["maglev", "source-hash", "round-robin"]),
+            ]),
+            absent("`dns` on port 53 and `ntp` on port 123");
     }
     nested {
         /// The keys that proxies apply.
@@ -291,6 +303,10 @@ impl Settings for ListenerSpec {
                 "can only be 0 with direct server return, whose replies bypass the directors",
                 "use 0 to schedule every datagram separately, or omit it",
             ),
+            "udp-requests" if options.udp_requests.is_some() && options.needs_sessions() => (
+                "cannot be combined with a key that needs sessions",
+                "omit it, or omit `persistence`, the connection limits, `access-log`, `fast-lane` and `udp-replies`",
+            ),
             "persistence" if options.scheduler == Scheduler::QuicLb => (
                 "cannot be combined with scheduler = \"quic-lb\"",
                 "omit it; the connection ID keeps a connection on its backend",
@@ -310,10 +326,11 @@ impl Settings for ListenerSpec {
 }
 
 /// The ports of DNS and NTP, whose servers answer each datagram once.
-const QUERY_PORTS: [u16; 2] = [53, 123];
+pub const REQUEST_PORTS: [(u16, UdpRequests); 2] =
+    [(53, UdpRequests::Dns), (123, UdpRequests::Ntp)];
 
 impl ListenerOptions {
-    /// The `udp-replies` for the flows to one port of a listener: the given value, or 1 on the ports of DNS and NTP.
+    /// The `udp-replies` for the flows to one port of a listener: the given value, or 1 for requests.
     #[inline]
     pub fn udp_replies_in_force(
         &self,
@@ -321,9 +338,35 @@ impl ListenerOptions {
         mode: ForwardingMode,
         port: u16,
     ) -> Option<u8> {
-        let is_implied =
-            protocol == Protocol::Udp && !mode.is_direct() && QUERY_PORTS.contains(&port);
+        let has_requests =
+            self.udp_requests.is_some() || REQUEST_PORTS.iter().any(|(known, _)| *known == port);
+        let is_implied = protocol == Protocol::Udp && !mode.is_direct() && has_requests;
         self.udp_replies.or(is_implied.then_some(1))
+    }
+
+    /// Whether a key needs a session for each UDP request.
+    pub fn needs_sessions(&self) -> bool {
+        let is_stateless = matches!(
+            self.scheduler,
+            Scheduler::Maglev | Scheduler::SourceHash | Scheduler::RoundRobin
+        );
+        !is_stateless
+            || !self.fast_lane
+            || self.has_limits()
+            || self.persistence_ms.is_some()
+            || self.http.access_log != AccessLog::Off
+            || self.udp_replies.is_some_and(|replies| replies != 1)
+    }
+
+    /// Whether a key limits the open or new sessions.
+    pub fn has_limits(&self) -> bool {
+        let limits = [
+            self.max_connections,
+            self.max_connections_per_client,
+            self.max_new_connections,
+            self.max_new_connections_per_client,
+        ];
+        limits.iter().any(Option::is_some)
     }
 
     /// The bytes of `quic-key`, if it is set and valid.
@@ -574,6 +617,18 @@ pub enum NoBackend {
     Withdraw,
 }
 
+/// The protocol of independent UDP requests. It determines what a reply must repeat.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum UdpRequests {
+    /// DNS queries. A reply repeats the ID.
+    Dns,
+    /// Requests of NTP clients. A reply repeats a timestamp.
+    Ntp,
+    /// Any other protocol. A reply repeats nothing.
+    Any,
+}
+
 /// When a listener uses SYN cookies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -588,6 +643,7 @@ pub enum SynCookies {
 }
 
 keywords!(SynCookies { Auto = "auto", Always = "always", Never = "never", });
+keywords!(UdpRequests { Dns = "dns", Ntp = "ntp", Any = "any", });
 keywords!(UnknownSession { Reset = "reset", Drop = "drop", });
 keywords!(NewUdp { Schedule = "schedule", Ask = "ask", });
 keywords!(Tunnel { Ipip = "ipip", Gre = "gre", Gue = "gue", });

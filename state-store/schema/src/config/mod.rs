@@ -74,7 +74,8 @@ pub use http_template::{Template, Variable};
 pub use http_warnings::shadowed_rules;
 pub use listener::{
     ClientAddress, DEFAULT_GROUP, ListenerOptions, ListenerProtocol, ListenerSpec, NewUdp,
-    NoBackend, ReplicateAfter, Scheduler, SynCookies, Tunnel, UnknownSession,
+    NoBackend, REQUEST_PORTS, ReplicateAfter, Scheduler, SynCookies, Tunnel, UdpRequests,
+    UnknownSession,
 };
 pub use modes::{AnnounceMode, XdpMode};
 pub use numbers::NumberSet;

@@ -35,6 +35,7 @@ pub const PERMITTED: &[&str] = &[
     "unknown-session",
     "new-udp",
     "udp-replies",
+    "udp-requests",
     "syn-cookies",
     "deny",
     "max-connections",

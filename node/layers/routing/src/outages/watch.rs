@@ -196,6 +196,9 @@ pub fn run(outages: &Outages) {
             }
             watch.log(problems);
             watch.probe(me, deadline);
+            if let Some(forwarder) = outages.forwarder.get() {
+                forwarder.set_lips_bypassed(watch.wary_rounds > 0);
+            }
             if let (Some(lan), Some(forwarder), Some(prober), Some(results)) =
                 (&outages.lan, outages.forwarder.get(), &mut watch.prober, &mut watch.peers)
             {
@@ -206,6 +209,10 @@ pub fn run(outages: &Outages) {
     }
 }
 
+/// After a probe to a LIP has reached another director, probes must reach the owner in this many rounds before UDP requests
+/// need no session again. One round would not suffice, because a router may spread the LIP over several directors.
+const WARY_ROUNDS: u32 = 10;
+
 #[derive(Default)]
 struct Watch {
     prober: Option<Prober>,
@@ -215,6 +222,8 @@ struct Watch {
     results: Vec<(Probe, bool)>,
     /// The number of consecutive rounds in which probes to this director's LIPs arrived only at other directors.
     bypassed_rounds: u32,
+    /// The remaining rounds in which this director does not rely on receiving the packets for its LIPs.
+    wary_rounds: u32,
     redirects: Redirects,
     mtu_age: MtuAge,
     drops: Drops,
@@ -532,7 +541,13 @@ impl Watch {
         self.redirects.record(targets, &redirects);
         let is_lip = |index: usize| matches!(probes[index].test, Test::Address(ip) if targets.lips.contains(&ip));
         let responders = answered.iter().filter(|(index, _)| is_lip(**index));
-        if let Some(reaches_owner) = responders.map(|(_, id)| *id == me.0 as u16).max() {
+        let is_own = responders.map(|(_, id)| *id == me.0 as u16);
+        match is_own.clone().min() {
+            Some(false) => self.wary_rounds = WARY_ROUNDS,
+            Some(true) => self.wary_rounds = self.wary_rounds.saturating_sub(1),
+            None => {}
+        }
+        if let Some(reaches_owner) = is_own.max() {
             self.bypassed_rounds =
                 if reaches_owner { 0 } else { self.bypassed_rounds.saturating_add(1) };
         }

@@ -62,15 +62,17 @@ pub(super) fn of(inspector: &Inspector, flow: &ExplainedFlow) -> Result<Director
     let inquiry = inquiry(forwarder, &tables, flow);
     let forecast = inquiry.as_ref().map(Inquiry::forecast);
     let (held, omitted_sessions) = newest_sessions(forwarder, flow);
-    let mut opened: Vec<Opened> =
-        forwarder.journals().flat_map(|journal| journal.opened(client)).collect();
-    opened.retain(|opened| includes(flow, &opened.key));
-    opened.sort_by_key(|opened| Reverse((opened.time_ns, opened.choice.retried)));
+    // A recorded session is listed only after its end. A request may still await its reply.
+    let recorded = forwarder.journals().flat_map(|journal| journal.opened(client));
+    let mut opened = Vec::from_iter(recorded.map(|opened| (opened, true)));
+    opened.extend(inquiry.iter().flat_map(Inquiry::requests));
+    opened.retain(|(opened, _)| includes(flow, &opened.key));
+    opened.sort_by_key(|(opened, _)| Reverse((opened.time_ns, opened.choice.retried)));
     opened.truncate(MAX_CONNECTIONS);
 
     let mut backends: BTreeSet<BackendId> =
         held.iter().map(|(record, ..)| record.backend).collect();
-    backends.extend(opened.iter().map(|opened| opened.backend));
+    backends.extend(opened.iter().map(|(opened, _)| opened.backend));
     if let Some(Forecast::Backend { backend, .. }) = forecast {
         backends.insert(backend);
     }
@@ -102,10 +104,10 @@ pub(super) fn of(inspector: &Inspector, flow: &ExplainedFlow) -> Result<Director
         unprotected: forwarder.sessions().inspection().has_uncommitted_session(&held.0.key),
         ..viewed_session(&cluster, held)
     };
-    let connection = |opened: &Opened| ExplainedConnection {
+    let connection = |(opened, has_ended): &(Opened, bool)| ExplainedConnection {
         client: opened.key.source(),
         backend: backend_name(&cluster, opened.backend),
-        state: "ended".to_owned(),
+        state: if *has_ended { "ended" } else { "half-open" }.to_owned(),
         age_ms: age_ms(opened.time_ns),
         opened_by: inspector.node.spec.id.clone(),
         choice: Some(opened.choice),
