@@ -25,7 +25,7 @@ part_balancers() {
 }
 
 part_connections() {
-    echo "== new connections through a pair: packets in a worker, capacity of one core, overload and CPU time"
+    echo "== new connections through a pair: packets in a worker, capacity, overload, and CPU time for TCP, DNS, DSR and HTTP"
     in_lab connections
 }
 

@@ -1,6 +1,7 @@
 //! Finds the connections a second that a balancer completes on one core of its own, and its goodput in an overload.
 //!
-//! Each round has new labs, because an overload leaves unfinished sessions behind.
+//! Each round has new labs, because an overload leaves unfinished sessions behind. Kernel NAT without conntrackd cannot
+//! take part: while any conntrackd runs, the kernel reports the connections of every namespace, which halves its speed.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -8,43 +9,40 @@ use std::time::{Duration, Instant};
 use holdfast_tests::prelude::*;
 use holdfast_tests::rounds::{Rounds, print_row};
 
-use crate::endpoints::{Endpoints, with_endpoints};
+use crate::endpoints::{Endpoints, KEEPS_UP};
 use crate::peers::copied_connections;
 use crate::results::Results;
-use crate::testbed::Balancer::{Conntrackd, Holdfast, Nat, OtherBuild};
-use crate::testbed::{Build, PORT, Setup, Testbed};
+use crate::testbed::Balancer::{Conntrackd, Holdfast, OtherBuild};
+use crate::testbed::{Build, Testbed};
+use crate::traffic::{PORT, Traffic};
 
 const SECOND: Duration = Duration::from_secs(1);
-
-/// A balancer keeps up while it completes this share of the offered connections.
-const KEEPS_UP: f64 = 0.95;
 
 /// The offered rate in the overload, as a multiple of the capacity.
 const OVERLOAD: f64 = 4.0;
 
 pub fn run(builds: &[Build], rounds: Rounds) -> Result<()> {
-    let mut peers = vec![Nat];
+    let mut peers = Vec::new();
     match Command::new("conntrackd").arg("-v").output() {
         Ok(_) => peers.push(Conntrackd),
         Err(_) => println!("skipped: kernel NAT with conntrackd, which is not installed"),
     }
-    let (mut capacities, mut overloads, mut round) = (Results::default(), Results::default(), 0);
+    let mut capacities = Results::default();
+    let mut overloads = Results::default();
+    let mut round = 0;
     while rounds.continues(round, || {
-        capacities.against(Nat).summary(Holdfast).is_narrow()
-            && overloads.summary(Holdfast).is_narrow()
+        capacities.summary(Holdfast).is_narrow() && overloads.summary(Holdfast).is_narrow()
     }) {
-        let testbed = Testbed::start(builds, &peers)?;
+        let testbed = Testbed::start(builds, &peers, Traffic::Tcp)?;
         for setup in testbed.in_turn(round) {
-            with_endpoints(&testbed, setup, |endpoints| {
-                let load = Load { setup, endpoints };
-                let capacity = load.capacity()?;
-                eprintln!("round {}: {}: {capacity:.0} a second", round + 1, setup.balancer.name());
-                capacities.push(setup.balancer, capacity);
-                if !peers.contains(&setup.balancer) {
-                    overloads.push(setup.balancer, load.overload(capacity)? / capacity);
-                }
-                Ok(())
-            })?;
+            let name = setup.balancer.name();
+            let load = Load { endpoints: Endpoints::attach(&testbed, setup)? };
+            let capacity = load.capacity().with_context(|| format!("cannot measure {name}"))?;
+            eprintln!("round {}: {name}: {capacity:.0} a second", round + 1);
+            capacities.push(setup.balancer, capacity);
+            if !peers.contains(&setup.balancer) {
+                overloads.push(setup.balancer, load.overload(capacity)? / capacity);
+            }
             // The balancer's remaining work must not disturb the next measurement.
             setup.machines.iter().try_for_each(|machine| machine.kill())?;
         }
@@ -58,8 +56,7 @@ pub fn run(builds: &[Build], rounds: Rounds) -> Result<()> {
         let earlier = (build.balancer == OtherBuild).then_some(Holdfast);
         for base in peers.iter().copied().chain(earlier) {
             let what = format!("{name}: connections a second on one core, against {}", base.name());
-            let target = if base == Nat { "at least 0.75" } else { "" };
-            print_row(&what, target, capacities.against(base).summary(build.balancer), 2);
+            print_row(&what, "", capacities.against(base).summary(build.balancer), 2);
         }
         let what = format!("{name}: goodput at four times the capacity, against the capacity");
         print_row(&what, "at least 0.7", overloads.summary(build.balancer), 2);
@@ -74,8 +71,7 @@ struct Rates {
 }
 
 struct Load<'a> {
-    setup: &'a Setup,
-    endpoints: &'a Endpoints<'a>,
+    endpoints: Endpoints<'a>,
 }
 
 impl Load<'_> {
@@ -125,7 +121,8 @@ impl Load<'_> {
 
     /// The kernel keeps forwarding when conntrackd falls behind, so only the connections that it has copied count.
     fn copies(&self) -> Result<Option<u64>> {
-        let is_copied = self.setup.balancer == Conntrackd;
-        is_copied.then(|| copied_connections(&self.setup.machines[1])).transpose()
+        let setup = self.endpoints.setup;
+        let is_copied = setup.balancer == Conntrackd;
+        is_copied.then(|| copied_connections(&setup.machines[1])).transpose()
     }
 }

@@ -1,6 +1,7 @@
 /*
  * Clients and backends at a balancer's bridge port, whose interface index is LINK. They exchange the ten packets of a
- * short Linux connection: the handshake, a request, a reply and both FINs, the backend's first.
+ * short Linux connection: the handshake, a request, a reply and both FINs, the backend's first. Alternatively, they
+ * exchange a DNS query and its reply.
  */
 #include <linux/bpf.h>
 #include <linux/pkt_cls.h>
@@ -29,12 +30,16 @@ static long (*const send_copy)(void *skb, __u32 link, __u64 flags) = (void *)BPF
 char license_text[] SEC("license") = "Apache-2.0";
 
 enum { FIN = 1, SYN = 2, RST = 4, PSH = 8, ACK = 16 };
+enum { TCP = 6, UDP = 17 };
+enum { DNS_REPLY = 0x8000, DNS_RECURSION_DESIRED = 0x100 };
 enum { CLOSED, SYN_SENT, REQUESTED, ANSWERED, FIN_SENT };
 enum { HEADERS = 54, TAIL = 12, LENGTH = HEADERS + TAIL, MESSAGE = 0x21212121, RETRIES = 5 };
 /* A connection's number determines its client's address in 10.94.0.0/16 and its port. */
 enum { CLIENTS = 1 << 22, CLIENT_NET = 0x0a5e, FIRST_PORT = 10000, PORT_SPREAD = 50000 };
 
-/* The tail holds data if PSH is set, and otherwise TCP options. */
+#define CLIENT_MAC ((const __u16[]){ N16(0x0200), N16(CLIENT_NET), 0 })
+
+/* Segments and datagrams have the same length. */
 struct frame {
 	__u16 alignment, to_mac[3], from_mac[3], type;
 	__u16 version, length, id, fragment;
@@ -42,19 +47,33 @@ struct frame {
 	__u16 ip_sum;
 	__u32 from, to;
 	__u16 from_port, to_port;
-	__u32 seq, ack;
-	__u8 offset, flags;
-	__u16 window, sum, urgent;
-	__u32 tail[3];
+	union {
+		/* The tail holds data if PSH is set, and otherwise TCP options. */
+		struct {
+			__u32 seq, ack;
+			__u8 offset, flags;
+			__u16 window, sum, urgent;
+			__u32 tail[3];
+		};
+		struct {
+			__u16 udp_length, udp_sum;
+			__u16 dns_id, dns_flags, questions, records[3];
+			__u32 question[3];
+		};
+	};
 };
 
+/* The name a.test, the type A and the class IN. */
+#define QUESTION ((const __u32[]){ N32(0x01610474), N32(0x65737400), N32(0x00010001) })
+
+/* A DNS client keeps its query's ID in `seq`. */
 struct client {
 	__u32 seq, ack, opened_ms, stage;
 };
 
-/* User space reads the first two fields. `retried` is the next connection for each of the retransmission times. */
+/* User space reads the first field. `retried` is the next connection for each of the retransmission times. */
 struct counters {
-	__u32 opened, answered, retried[RETRIES];
+	__u32 answered, opened, retried[RETRIES];
 };
 
 ARRAY(clients, struct client, CLIENTS);
@@ -65,6 +84,21 @@ INLINE struct client *client(__u32 number)
 	return lookup(&clients, &(__u32){ number % CLIENTS });
 }
 
+INLINE void set_source(struct frame *f, __u32 number)
+{
+	__u32 host = number & 0xffff;
+
+	f->from = N32(CLIENT_NET << 16 | host);
+	f->from_port = N16(FIRST_PORT + host % PORT_SPREAD + (number % CLIENTS >> 16));
+}
+
+INLINE struct client *recipient(struct frame *f)
+{
+	__u32 host = N32(f->to) & 0xffff;
+
+	return client((N16(f->to_port) - FIRST_PORT - host % PORT_SPREAD) << 16 | host);
+}
+
 INLINE __u16 checksum(__u16 *words, int count, __u32 sum)
 {
 	for (int i = 0; i < count; i++)
@@ -73,39 +107,60 @@ INLINE __u16 checksum(__u16 *words, int count, __u32 sum)
 	return ~(sum + (sum >> 16));
 }
 
-/* Completes a frame that has its addresses, ports and sequence numbers, and writes it to the packet. */
-INLINE void write(struct __sk_buff *skb, struct frame *f, int flags)
+/* Completes the IP header, and returns the transport checksum. Its field must be zero. */
+INLINE __u16 finish_ip(struct frame *f, int protocol)
 {
 	f->type = N16(0x800), f->version = N16(0x4500), f->length = N16(52), f->fragment = N16(0x4000);
-	f->ttl = 64, f->protocol = 6, f->ip_sum = f->sum = 0;
+	f->ttl = 64, f->protocol = protocol, f->ip_sum = 0;
+	f->ip_sum = checksum(&f->version, 10, 0);
+	return checksum((__u16 *)&f->from, 20, N16(32 + protocol));
+}
+
+/* Completes a DNS message that has its addresses, ports and ID, and writes it to the packet. */
+INLINE void write_dns(struct __sk_buff *skb, struct frame *f, int flags)
+{
+	f->udp_length = N16(32), f->udp_sum = 0;
+	f->dns_flags = N16(flags | DNS_RECURSION_DESIRED), f->questions = N16(1);
+	for (int i = 0; i < 3; i++)
+		f->records[i] = 0, f->question[i] = QUESTION[i];
+	f->udp_sum = finish_ip(f, UDP) ?: 0xffff;
+	store(skb, 0, f->to_mac, LENGTH, 0);
+}
+
+/* Completes a segment that has its addresses, ports and sequence numbers, and writes it to the packet. */
+INLINE void write(struct __sk_buff *skb, struct frame *f, int flags)
+{
+	f->sum = 0;
 	f->flags = flags, f->window = 0xffff, f->offset = flags & PSH ? 0x50 : 0x80;
 	/* A SYN has the options MSS, SACK and window scale. Other segments without data have timestamps. */
 	f->tail[0] = flags & PSH ? MESSAGE : flags & SYN ? N32(0x020405b4) : N32(0x0101080a);
 	f->tail[1] = flags & SYN ? N32(0x01010402) : 0;
 	f->tail[2] = flags & SYN ? N32(0x01030307) : 0;
-	f->ip_sum = checksum(&f->version, 10, 0);
-	f->sum = checksum((__u16 *)&f->from, 20, N16(32 + 6));
+	f->sum = finish_ip(f, TCP);
 	store(skb, 0, f->to_mac, LENGTH, 0);
+}
+
+/* With direct server return, a backend's segment bypasses the balancer, and enters `answer` again. */
+INLINE int direction(struct frame *f)
+{
+	return f->from_port == N16(DSR_PORT) ? BPF_F_INGRESS : 0;
 }
 
 INLINE void send(struct __sk_buff *skb, struct frame *f, int flags)
 {
 	write(skb, f, flags);
-	send_copy(skb, LINK, 0);
+	send_copy(skb, LINK, direction(f));
 }
 
 INLINE int send_last(struct __sk_buff *skb, struct frame *f, int flags)
 {
 	write(skb, f, flags);
-	return redirect(LINK, 0);
+	return redirect(LINK, direction(f));
 }
 
 INLINE void send_as(struct __sk_buff *skb, struct frame *f, __u32 number, struct client *c, int flags)
 {
-	__u32 host = number & 0xffff;
-
-	f->from = N32(CLIENT_NET << 16 | host);
-	f->from_port = N16(FIRST_PORT + host % PORT_SPREAD + (number % CLIENTS >> 16));
+	set_source(f, number);
 	f->seq = c->seq, f->ack = c->ack;
 	send(skb, f, flags);
 }
@@ -139,6 +194,45 @@ int open_connection(struct __sk_buff *skb)
 	return TC_ACT_OK;
 }
 
+/* Sends one query to the destination of the packet, which user space supplies. Queries are not repeated. */
+SEC("classifier")
+int send_query(struct __sk_buff *skb)
+{
+	struct counters *n = lookup(&counters, &(__u32){ 0 });
+	struct frame f = {};
+	struct client *c;
+
+	if (!n || load(skb, 0, f.to_mac, HEADERS) || !(c = client(n->opened)))
+		return TC_ACT_SHOT;
+	f.dns_id = random();
+	*c = (struct client){ .seq = f.dns_id, .stage = REQUESTED };
+	set_source(&f, n->opened++);
+	write_dns(skb, &f, 0);
+	send_copy(skb, LINK, 0);
+	return TC_ACT_OK;
+}
+
+/* Backends answer without records. A client counts the first reply that repeats its ID and question. */
+INLINE int as_dns_endpoint(struct __sk_buff *skb, struct frame *in, struct frame *f, int is_for_client)
+{
+	struct counters *n = lookup(&counters, &(__u32){ 0 });
+	struct client *c;
+
+	for (int i = 0; i < 3; i++)
+		if (in->question[i] != QUESTION[i])
+			return TC_ACT_SHOT;
+	if (!n || is_for_client != !!(in->dns_flags & N16(DNS_REPLY)))
+		return TC_ACT_SHOT;
+	if (!is_for_client) {
+		f->dns_id = in->dns_id;
+		write_dns(skb, f, DNS_REPLY);
+		return redirect(LINK, 0);
+	}
+	if ((c = recipient(in)) && c->stage == REQUESTED && c->seq == in->dns_id && in->from_port == N16(DNS_PORT))
+		c->stage = CLOSED, __sync_fetch_and_add(&n->answered, 1);
+	return TC_ACT_SHOT;
+}
+
 /* Backends keep no state. They acknowledge data other than the request, such as a PROXY header. */
 INLINE int as_backend(struct __sk_buff *skb, struct frame *in, struct frame *f, __u32 data)
 {
@@ -158,8 +252,7 @@ INLINE int as_backend(struct __sk_buff *skb, struct frame *in, struct frame *f, 
 
 INLINE int as_client(struct __sk_buff *skb, struct frame *in, struct frame *f, __u32 data)
 {
-	__u32 host = N32(in->to) & 0xffff;
-	struct client *c = client((N16(in->to_port) - FIRST_PORT - host % PORT_SPREAD) << 16 | host);
+	struct client *c = recipient(in);
 	struct counters *n = lookup(&counters, &(__u32){ 0 });
 
 	if (!n || !c || c->stage == CLOSED)
@@ -185,24 +278,31 @@ INLINE int as_client(struct __sk_buff *skb, struct frame *in, struct frame *f, _
 	return TC_ACT_SHOT;
 }
 
-/* Answers the balancer's segments for the clients and for BACKEND_PORT. All other frames continue to the bridge. */
+/* Answers the balancer's packets for the clients and for the backends' ports. All other frames continue to the bridge. */
 SEC("classifier")
 int answer(struct __sk_buff *skb)
 {
 	struct frame in = {}, f = {};
 
-	if (load(skb, 0, in.to_mac, HEADERS) || in.type != N16(0x800) || in.protocol != 6)
+	if (load(skb, 0, in.to_mac, HEADERS) || in.type != N16(0x800) || (in.protocol != TCP && in.protocol != UDP))
 		return TC_ACT_OK;
 	int is_for_client = N32(in.to) >> 16 == CLIENT_NET;
-	__u32 data = N16(in.length) - 20 - (in.offset >> 2);
+	int is_direct = in.to_port == N16(DSR_PORT);
 
-	if (!is_for_client && in.to_port != N16(BACKEND_PORT))
+	if (!is_for_client && !is_direct && in.to_port != N16(in.protocol == UDP ? DNS_PORT : BACKEND_PORT))
 		return TC_ACT_OK;
 	if (load(skb, skb->len - TAIL, in.tail, TAIL) || (skb->len != LENGTH && resize(skb, LENGTH, 0)))
 		return TC_ACT_SHOT;
 	for (int i = 0; i < 3; i++)
 		f.to_mac[i] = in.from_mac[i], f.from_mac[i] = in.to_mac[i];
 	f.from = in.to, f.to = in.from, f.from_port = in.to_port, f.to_port = in.from_port;
+	if (in.protocol == UDP)
+		return as_dns_endpoint(skb, &in, &f, is_for_client);
+	/* The client answers to the source of a frame, so a direct reply must seem to come from the balancer. */
+	for (int i = 0; is_direct && i < 3; i++)
+		f.to_mac[i] = CLIENT_MAC[i], f.from_mac[i] = in.from_mac[i];
+	__u32 data = N16(in.length) - 20 - (in.offset >> 2);
+
 	f.seq = in.ack, f.ack = N32(N32(in.seq) + data + !!(in.flags & (SYN | FIN)));
 	return is_for_client ? as_client(skb, &in, &f, data) : as_backend(skb, &in, &f, data);
 }

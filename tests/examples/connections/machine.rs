@@ -6,10 +6,19 @@ use std::time::Duration;
 
 use holdfast_chaos::DATA_INTERFACE;
 use holdfast_tests::prelude::*;
+use nix::libc::{PRIO_PROCESS, setpriority};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::signal::{Signal, kill};
 use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
+
+/// The processor for the programs and the received packets of a measured machine.
+pub const OWN_CPU: usize = 1;
+/// The processor for the synthetic endpoints and all other machines.
+pub const SHARED_CPU: usize = 0;
+
+/// The nice value of a director's workers.
+const WORKER_NICE: i32 = -10;
 
 /// A machine on a lab's bridge.
 #[derive(Clone)]
@@ -30,6 +39,11 @@ impl Machine {
             u64::from_str_radix(&field(&link["address"]).replace(':', ""), 16)?.to_be_bytes();
         let address = field(&link["addr_info"][0]["local"]).parse()?;
         Ok(Machine { name: name.to_owned(), netns: netns.to_owned(), address, mac })
+    }
+
+    /// The MAC address in its usual notation.
+    pub fn mac_text(&self) -> String {
+        self.mac.map(|byte| format!("{byte:02x}")).join(":")
     }
 
     pub fn run(&self, script: &str) -> Result<()> {
@@ -54,10 +68,19 @@ impl Machine {
 
     /// Moves all threads of the machine's programs to one processor.
     pub fn pin(&self, cpu: usize) -> Result<()> {
+        self.change_threads(|thread| pin_thread(thread, cpu))
+    }
+
+    /// Gives all threads of the machine's programs a worker's priority, so that they keep up on a busy processor.
+    pub fn prioritize(&self) -> Result<()> {
+        self.change_threads(|thread| set_nice(thread, WORKER_NICE))
+    }
+
+    fn change_threads(&self, change: impl Fn(Pid) -> nix::Result<()>) -> Result<()> {
         for pid in self.processes()? {
             for task in std::fs::read_dir(format!("/proc/{pid}/task"))? {
                 let thread = Pid::from_raw(task?.file_name().to_string_lossy().parse()?);
-                match pin_thread(thread, cpu) {
+                match change(thread) {
                     Err(nix::Error::ESRCH) => {}
                     other => other?,
                 }
@@ -71,6 +94,20 @@ fn pin_thread(thread: Pid, cpu: usize) -> nix::Result<()> {
     let mut set = CpuSet::new();
     set.set(cpu)?;
     sched_setaffinity(thread, &set)
+}
+
+fn set_nice(thread: Pid, nice: i32) -> nix::Result<()> {
+    // SAFETY: the call takes no pointers.
+    let result = unsafe { setpriority(PRIO_PROCESS, thread.as_raw() as u32, nice) };
+    nix::Error::result(result).map(drop)
+}
+
+/// Runs `work`, and the threads that it starts, with a worker's priority.
+pub fn with_priority<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
+    set_nice(Pid::from_raw(0), WORKER_NICE).context("cannot raise the priority")?;
+    let result = work();
+    set_nice(Pid::from_raw(0), 0)?;
+    result
 }
 
 /// Runs `work` in a namespace, on one processor.

@@ -1,21 +1,26 @@
-//! Measures what a short TCP connection costs a pair of directors on a LAN, beside other balancers. All offloads have
-//! their defaults.
+//! Measures what a short connection or a DNS query costs a pair of directors on a LAN, beside other balancers. All
+//! offloads have their defaults.
 //!
 //! After an interrupted run, `holdfast-chaos lab down --stale` removes the labs.
 
+mod bpf;
 mod capacity;
 mod cost;
+mod efficiency;
 mod endpoints;
 mod machine;
+mod meter;
 mod peers;
 mod results;
 mod sockets;
 mod testbed;
+mod traffic;
 mod visits;
 
 use std::path::PathBuf;
 
 use clap::{Parser, ValueEnum};
+use efficiency::Comparison;
 use holdfast_tests::prelude::*;
 use holdfast_tests::rounds::Rounds;
 use testbed::{Balancer, Build};
@@ -28,20 +33,31 @@ enum Method {
     Capacity,
     /// The CPU time of a connection between real sockets
     Cost,
+    /// DNS queries for the same CPU time as kernel NAT, at 50,000 a second
+    Dns,
+    /// TCP connections for the same CPU time as kernel NAT, at 25,000 a second
+    Tcp,
+    /// Connections with direct server return for the same CPU time as stateless nftables, at 30,000 a second
+    Dsr,
+    /// The CPU time of an HTTP connection through directors and proxies, against nginx alone
+    Http,
 }
 
-/// Measures what a short TCP connection costs a pair of directors. Needs root and two processors.
+/// Measures what a short connection or a DNS query costs a pair of directors. Needs root and two processors.
 #[derive(Parser)]
 struct Options {
     /// The methods to run
-    #[arg(long, value_delimiter = ',', default_value = "visits,capacity,cost")]
+    #[arg(long, value_delimiter = ',', default_value = "visits,capacity,cost,dns,tcp,dsr,http")]
     only: Vec<Method>,
-    /// Add the holdfastd, holdfast-guard and holdfast of this directory to the same rounds
+    /// Add the holdfastd, holdfast-guard, holdfast-proxy and holdfast of this directory to the same rounds
     #[arg(long, value_name = "DIR")]
     other: Option<PathBuf>,
     /// The limits on the rounds of each method
     #[arg(long, value_name = "MIN-MAX", value_parser = Rounds::parse)]
     rounds: Option<Rounds>,
+    /// The queries or connections a second for the methods dns, tcp and dsr
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1_000..=1_000_000))]
+    rate: Option<u32>,
 }
 
 fn main() -> Result<()> {
@@ -53,9 +69,20 @@ fn main() -> Result<()> {
         builds.push(Build { balancer: Balancer::OtherBuild, dir: dir.canonicalize()? });
     }
     let rounds = |min, max| options.rounds.unwrap_or(Rounds { min, max });
-    options.only.iter().try_for_each(|method| match method {
-        Method::Visits => visits::run(&builds, rounds(5, 10)),
-        Method::Capacity => capacity::run(&builds, rounds(5, 6)),
-        Method::Cost => cost::run(&builds, rounds(41, 101)),
-    })
+    let compare = |mut comparison: Comparison| {
+        comparison.per_s = options.rate.unwrap_or(comparison.per_s);
+        comparison.run(&builds, rounds(21, 61))
+    };
+    for method in &options.only {
+        match method {
+            Method::Visits => visits::run(&builds, rounds(5, 10))?,
+            Method::Capacity => capacity::run(&builds, rounds(5, 6))?,
+            Method::Cost => cost::run_tcp(&builds, rounds(41, 101))?,
+            Method::Dns => compare(efficiency::DNS)?,
+            Method::Tcp => compare(efficiency::TCP)?,
+            Method::Dsr => compare(efficiency::DSR)?,
+            Method::Http => cost::run_http(&builds, rounds(41, 101))?,
+        }
+    }
+    Ok(())
 }

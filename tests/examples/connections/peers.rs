@@ -6,7 +6,7 @@ use holdfast_chaos::{DATA_INTERFACE, conntrackd_file};
 use holdfast_tests::prelude::*;
 
 use crate::machine::Machine;
-use crate::testbed::{PORT, backends};
+use crate::traffic::{DSR_PORT, PORT, backends};
 
 fn enable_forwarding(machine: &Machine) -> Result<()> {
     machine.run(&format!(
@@ -27,7 +27,7 @@ pub fn routing(router: &Machine, client: &Machine, backend: &Machine) -> Result<
     Ok(far)
 }
 
-pub fn nat(machine: &Machine) -> Result<()> {
+pub fn nat(machine: &Machine, port: u16) -> Result<()> {
     let targets = Vec::from_iter(backends().enumerate().map(|(n, to)| format!("{n} : {to}")));
     let (count, targets) = (targets.len(), targets.join(", "));
     enable_forwarding(machine)?;
@@ -35,11 +35,11 @@ pub fn nat(machine: &Machine) -> Result<()> {
         "nft 'table ip balancer {{
             chain incoming {{
                 type nat hook prerouting priority dstnat
-                tcp dport {PORT} dnat to numgen inc mod {count} map {{ {targets} }}
+                th dport {port} dnat to numgen inc mod {count} map {{ {targets} }}
             }}
             chain outgoing {{
                 type nat hook postrouting priority srcnat
-                tcp dport {PORT} masquerade
+                th dport {port} masquerade
             }}
         }}'"
     ))?;
@@ -47,12 +47,27 @@ pub fn nat(machine: &Machine) -> Result<()> {
     let timeouts =
         ["syn_sent", "syn_recv", "fin_wait", "close_wait", "last_ack", "time_wait", "close"]
             .map(|state| format!("net.netfilter.nf_conntrack_tcp_timeout_{state}=1"));
-    machine.run(&format!("sysctl -qw {}", timeouts.join(" ")))
+    let timeouts = timeouts.join(" ");
+    machine.run(&format!("sysctl -qw {timeouts} net.netfilter.nf_conntrack_udp_timeout=1"))
+}
+
+/// Configures direct server return to one backend, without state and without a choice.
+pub fn stateless(machine: &Machine, backend: &Machine) -> Result<()> {
+    let from = machine.mac_text();
+    let to = backend.mac_text();
+    machine.run(&format!(
+        "nft 'table netdev balancer {{
+            chain incoming {{
+                type filter hook ingress device {DATA_INTERFACE} priority filter
+                tcp dport {DSR_PORT} ether saddr set {from} ether daddr set {to} fwd to {DATA_INTERFACE}
+            }}
+        }}'"
+    ))
 }
 
 /// Starts kernel NAT, and a conntrackd that exchanges its connections with `peer`.
 pub fn conntrackd(lab: &Lab, machine: &Machine, peer: &Machine) -> Result<Background> {
-    nat(machine)?;
+    nat(machine, PORT)?;
     let name = format!("conntrackd-{}", machine.name);
     let path = lab.dir().join(&name).display().to_string();
     let file = lab.write(&name, conntrackd_file(machine.address, peer.address, &path))?;
@@ -81,8 +96,36 @@ pub fn haproxy(lab: &Lab, machine: &Machine) -> Result<Background> {
          listen plain\n bind :{PORT}\n{servers}"
     );
     let file = lab.write("haproxy.cfg", text)?;
-    let proxy = start_in(&machine.netns, &format!("haproxy -db -f {file}"))?;
+    start_proxy(lab, machine, &format!("haproxy -db -f {file}"))
+}
+
+/// Starts an HTTP proxy that reuses its connections to the backends and sets the same fields as Holdfast's proxy.
+pub fn nginx(lab: &Lab, machine: &Machine) -> Result<Background> {
+    let dir = lab.dir().display();
+    let temp_paths = web::temp_paths(&dir);
+    let servers = String::from_iter(backends().map(|to| format!("server {to}:{PORT}; ")));
+    let text = format!(
+        "daemon off; master_process off; pid {dir}/nginx.pid; events {{ worker_connections 1000; }}
+        http {{
+            access_log off; {temp_paths}
+            upstream all {{ {servers} keepalive 256; keepalive_requests 1000000000; }}
+            server {{
+                listen {PORT};
+                proxy_http_version 1.1; proxy_set_header Connection ''; proxy_set_header Host $host;
+                proxy_set_header X-Forwarded-For $remote_addr;
+                proxy_set_header X-Forwarded-Proto $scheme; proxy_set_header X-Forwarded-Host $host;
+                location / {{ proxy_pass http://all; }}
+            }}
+        }}"
+    );
+    let file = lab.write("nginx.conf", text)?;
+    start_proxy(lab, machine, &format!("nginx -e stderr -c {file}"))
+}
+
+fn start_proxy(lab: &Lab, machine: &Machine, command: &str) -> Result<Background> {
+    let proxy = start_in(&machine.netns, command)?;
     let front = SocketAddr::from((machine.address, PORT));
-    eventually("haproxy listens", TIMEOUT, || net::connect(lab.client(), front, TIMEOUT))?;
+    let what = format!("`{command}` listens");
+    eventually(&what, TIMEOUT, || net::connect(lab.client(), front, TIMEOUT))?;
     Ok(proxy)
 }

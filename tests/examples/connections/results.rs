@@ -1,4 +1,4 @@
-//! Collects one figure for each balancer and round.
+//! Collects one figure for each balancer and round. A round that does not count has no figure.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,20 @@ use holdfast_tests::rounds::Summary;
 use crate::testbed::Balancer;
 
 #[derive(Default)]
-pub struct Results(BTreeMap<Balancer, Vec<f64>>);
+pub struct Results(BTreeMap<Balancer, Vec<Option<f64>>>);
 
 impl Results {
-    pub fn push(&mut self, balancer: Balancer, figure: f64) {
-        self.0.entry(balancer).or_default().push(figure);
+    pub fn push(&mut self, balancer: Balancer, figure: impl Into<Option<f64>>) {
+        self.0.entry(balancer).or_default().push(figure.into());
     }
 
     pub fn summary(&self, balancer: Balancer) -> Summary {
-        Summary::of(self.0[&balancer].iter().copied())
+        self.try_summary(balancer).expect("the balancer has a figure")
+    }
+
+    pub fn try_summary(&self, balancer: Balancer) -> Option<Summary> {
+        let figures = Vec::from_iter(self.0[&balancer].iter().flatten().copied());
+        (!figures.is_empty()).then(|| Summary::of(figures))
     }
 
     /// Subtracts the figure that `base` had in the same round.
@@ -28,9 +33,14 @@ impl Results {
         self.combine(base, |figure, base| figure / base)
     }
 
+    /// Divides the figure that `base` had in the same round by each figure.
+    pub fn inverse_against(&self, base: Balancer) -> Results {
+        self.combine(base, |figure, base| base / figure)
+    }
+
     fn combine(&self, base: Balancer, operation: fn(f64, f64) -> f64) -> Results {
-        let combined = |figures: &[f64]| {
-            figures.iter().zip(&self.0[&base]).map(|(a, b)| operation(*a, *b)).collect()
+        let combined = |figures: &[Option<f64>]| {
+            figures.iter().zip(&self.0[&base]).map(|(a, b)| Some(operation((*a)?, (*b)?))).collect()
         };
         Results(self.0.iter().map(|(balancer, figures)| (*balancer, combined(figures))).collect())
     }
@@ -39,7 +49,8 @@ impl Results {
     pub fn print(&self, heading: &str, digits: usize) {
         println!("{heading}");
         for balancer in self.0.keys() {
-            println!("  {:<28}{:.digits$}", balancer.name(), self.summary(*balancer));
+            let summary = self.try_summary(*balancer).map(|summary| format!("{summary:.digits$}"));
+            println!("  {:<28}{}", balancer.name(), summary.as_deref().unwrap_or("no result"));
         }
     }
 }

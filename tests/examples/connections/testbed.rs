@@ -6,18 +6,13 @@ use std::path::PathBuf;
 use holdfast_chaos::DATA_INTERFACE;
 use holdfast_tests::prelude::*;
 
-use crate::machine::Machine;
+use crate::machine::{Machine, SHARED_CPU};
 use crate::peers;
+use crate::traffic::{Traffic, backends};
 
-/// The port of the backends and of all balancers.
-pub const PORT: u16 = 9000;
-/// The port of Holdfast's listener that sends the PROXY header.
-pub const PROXY_PORT: u16 = 9001;
-
-/// The backends' addresses, all on one machine. There are enough of them that no balancer runs out of ports.
-pub fn backends() -> impl Iterator<Item = Ipv4Addr> {
-    (1..=16).map(|host| Ipv4Addr::new(10, 77, 0, host))
-}
+/// The connections or queries that precede a measurement of CPU time. Until a new director has touched the pages of its
+/// tables, it needs much more time for each.
+pub const WARM_UP: usize = 32_000;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Balancer {
@@ -25,7 +20,9 @@ pub enum Balancer {
     Nat,
     SecondNat,
     Conntrackd,
+    Stateless,
     Haproxy,
+    Nginx,
     Holdfast,
     OtherBuild,
 }
@@ -37,7 +34,9 @@ impl Balancer {
             Balancer::Nat => "kernel NAT",
             Balancer::SecondNat => "a second kernel NAT",
             Balancer::Conntrackd => "kernel NAT with conntrackd",
+            Balancer::Stateless => "stateless nftables",
             Balancer::Haproxy => "haproxy",
+            Balancer::Nginx => "nginx",
             Balancer::Holdfast => "Holdfast",
             Balancer::OtherBuild => "the other build",
         }
@@ -63,16 +62,18 @@ pub struct Setup {
 pub struct Testbed {
     /// Holdfast's builds, followed by the other balancers.
     pub setups: Vec<Setup>,
+    pub traffic: Traffic,
     programs: Vec<Background>,
     labs: Vec<Lab>,
 }
 
 impl Testbed {
-    pub fn start(builds: &[Build], peers: &[Balancer]) -> Result<Testbed> {
+    /// Starts the balancers, with all their programs on [`SHARED_CPU`].
+    pub fn start(builds: &[Build], peers: &[Balancer], traffic: Traffic) -> Result<Testbed> {
         // One client is the real one, and conntrackd needs a second machine.
         let (labs, mut setups): (Vec<_>, Vec<_>) =
             concurrently(builds.iter().enumerate(), |(at, build)| {
-                start_pair(build, at, peers.len() as u32 + 2)
+                start_pair(build, at, peers.len() as u32 + 2, traffic)
             })?
             .into_iter()
             .unzip();
@@ -81,9 +82,13 @@ impl Testbed {
         for peer in peers {
             let count = if *peer == Balancer::Conntrackd { 2 } else { 1 };
             let machines = spare.by_ref().take(count).collect::<Result<_>>()?;
-            setups.push(start_peer(&labs[0], *peer, machines, &mut programs)?);
+            setups.push(start_peer(&labs[0], *peer, machines, traffic, &mut programs)?);
         }
-        Ok(Testbed { setups, programs, labs })
+        let testbed = Testbed { setups, traffic, programs, labs };
+        for machine in testbed.machines() {
+            machine.pin(SHARED_CPU)?;
+        }
+        Ok(testbed)
     }
 
     pub fn lab(&self, setup: &Setup) -> &Lab {
@@ -95,8 +100,25 @@ impl Testbed {
         self.setups.iter().cycle().skip(round).take(self.setups.len())
     }
 
-    pub fn pin(&self, cpu: usize) -> Result<()> {
-        self.setups.iter().flat_map(|setup| &setup.machines).try_for_each(|m| m.pin(cpu))
+    pub fn machines(&self) -> impl Iterator<Item = &Machine> {
+        self.setups.iter().flat_map(|setup| &setup.machines)
+    }
+
+    /// Warns if a pair has skipped the second copy of many sessions, which lowers its CPU time.
+    pub fn warn_if_unprotected(&self) -> Result<()> {
+        for (lab, setup) in self.labs.iter().zip(&self.setups) {
+            let count = |event| {
+                let label = format!("event=\"{event}\"");
+                lab.directors[0].metric("holdfast_core_events_total", &[&label])
+            };
+            let skipped = count("opened_unprotected")? + count("opened_in_flood")?;
+            let opened = skipped + count("committed")?;
+            if skipped > 0.01 * opened {
+                let name = setup.balancer.name();
+                println!("warning: {name} opened {skipped} of {opened} sessions unprotected");
+            }
+        }
+        Ok(())
     }
 
     pub fn end(self) -> Result<()> {
@@ -105,11 +127,14 @@ impl Testbed {
     }
 }
 
-fn start_pair(build: &Build, index: usize, clients: u32) -> Result<(Lab, Setup)> {
+fn start_pair(build: &Build, index: usize, clients: u32, traffic: Traffic) -> Result<(Lab, Setup)> {
     let dir = build.dir.display();
     let options =
         format!("--lan --no-settle --max-sessions 1000000 --guard-timeout 1000 --bin-dir '{dir}'");
-    let options = Vec::from_iter(words(&options));
+    let mut options = Vec::from_iter(words(&options));
+    if traffic == Traffic::Http {
+        options.push("--proxies");
+    }
     let lab = Lab::up_with_guard(2, 1, clients, &options, &build.dir.join("holdfast-guard"))?;
     for address in backends() {
         run_in(lab.backend(), &format!("ip address add {address} dev {DATA_INTERFACE}"))?;
@@ -119,7 +144,8 @@ fn start_pair(build: &Build, index: usize, clients: u32) -> Result<(Lab, Setup)>
         run_in(end, "sysctl -qw net.ipv4.tcp_max_tw_buckets=0")?;
     }
     let IpAddr::V4(front) = lab.spare_vips[0] else { bail!("the lab has no IPv4 VIP") };
-    lab.holdfast(&format!("apply --yes {}", lab.write("cluster.toml", cluster_file(&lab))?))?;
+    let file = lab.write("cluster.toml", traffic.cluster_file(&lab))?;
+    lab.holdfast(&format!("apply --yes {file}"))?;
     lab.settle()?;
     Cluster::of(&lab).wait_until_protected()?;
     let machines = lab.directors.iter().map(|d| Machine::new(&d.id, &d.netns));
@@ -127,43 +153,28 @@ fn start_pair(build: &Build, index: usize, clients: u32) -> Result<(Lab, Setup)>
     Ok((lab, Setup { balancer: build.balancer, front, machines, lab: index }))
 }
 
-/// Replaces the lab's own listeners, whose health checks would count as CPU time.
-fn cluster_file(lab: &Lab) -> String {
-    let (pools, vip, holder) = (&lab.lip_pools, lab.spare_vips[0], &lab.directors[0].id);
-    let listener = |name, port| {
-        format!(
-            "[[listener]]\nname = '{name}'\nvip = '{vip}'\nport = {port}\ngroup = 'all'\n\
-             preferred-holder = '{holder}'\nreturn-after = '0'\n"
-        )
-    };
-    let (plain, proxy) = (listener("plain", PORT), listener("proxy", PROXY_PORT));
-    let backend = |(n, to)| format!("{{ name = 'b{n}', address = '{to}:{PORT}' }},");
-    let backends = String::from_iter(backends().enumerate().map(backend));
-    format!(
-        "kind = 'cluster'\nlip-pool = {pools:?}\n{plain}{proxy}client-address = 'proxy-v2'\n\
-         [[group]]\nname = 'all'\nhealth = {{ type = 'none' }}\nbackend = [{backends}]\n"
-    )
-}
-
 fn start_peer(
     lab: &Lab,
     balancer: Balancer,
     machines: Vec<Machine>,
+    traffic: Traffic,
     programs: &mut Vec<Background>,
 ) -> Result<Setup> {
     let mut front = machines[0].address;
+    let backend = Machine::new(&lab.backends[0].name, lab.backend())?;
     match (balancer, &machines[..]) {
         (Balancer::Routing, [router]) => {
             let client = Machine::new(&lab.clients[0].name, lab.client())?;
-            let backend = Machine::new(&lab.backends[0].name, lab.backend())?;
             front = peers::routing(router, &client, &backend)?;
         }
-        (Balancer::Nat | Balancer::SecondNat, [machine]) => peers::nat(machine)?,
+        (Balancer::Nat | Balancer::SecondNat, [machine]) => peers::nat(machine, traffic.port())?,
+        (Balancer::Stateless, [machine]) => peers::stateless(machine, &backend)?,
         (Balancer::Conntrackd, [active, standby]) => {
             programs.push(peers::conntrackd(lab, standby, active)?);
             programs.push(peers::conntrackd(lab, active, standby)?);
         }
         (Balancer::Haproxy, [machine]) => programs.push(peers::haproxy(lab, machine)?),
+        (Balancer::Nginx, [machine]) => programs.push(peers::nginx(lab, machine)?),
         _ => bail!("cannot start {} as a peer", balancer.name()),
     }
     Ok(Setup { balancer, front, machines, lab: 0 })

@@ -96,6 +96,11 @@ pub fn print_row(what: &str, target: &str, result: Summary, digits: usize) {
     println!("result | {what} | {result:.digits$} | {target} | {}{note}", result.rounds);
 }
 
+/// Prints a row that gives the reason why a measurement has no result.
+pub fn print_missing_row(what: &str, target: &str, reason: &str) {
+    println!("result | {what} | {reason} | {target} | 0");
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

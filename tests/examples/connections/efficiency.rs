@@ -1,0 +1,151 @@
+//! Compares the connections or queries that balancers complete in the same CPU time, at one fixed rate.
+//!
+//! The balancers alternate in short slices, and only their own CPU time counts, so the machine need not be idle.
+
+use std::time::Duration;
+
+use holdfast_tests::prelude::*;
+use holdfast_tests::rounds::{Rounds, print_missing_row, print_row};
+
+use crate::endpoints::{Endpoints, KEEPS_UP};
+use crate::machine::{run_time, with_priority};
+use crate::meter::Meter;
+use crate::results::Results;
+use crate::testbed::Balancer::{Holdfast, Nat, OtherBuild, Stateless};
+use crate::testbed::{Balancer, Build, Testbed, WARM_UP};
+use crate::traffic::Traffic;
+
+const SLICE: Duration = Duration::from_millis(200);
+
+/// A slice may complete this multiple of its connections. More indicate retransmissions from an earlier slice.
+const MOST_COMPLETED: f64 = 1.02;
+
+/// The number of rounds in which both balancers must have kept up before a comparison can end early.
+const ENOUGH_ROUNDS: usize = 9;
+
+#[derive(Clone, Copy)]
+pub struct Comparison {
+    /// The connections or queries that are offered in a second.
+    pub per_s: u32,
+    what: &'static str,
+    traffic: Traffic,
+    peer: Balancer,
+    target: &'static str,
+}
+
+pub const DNS: Comparison = Comparison {
+    per_s: 50_000,
+    what: "DNS queries",
+    traffic: Traffic::Dns,
+    peer: Nat,
+    target: "at least 2.0",
+};
+
+pub const TCP: Comparison = Comparison {
+    per_s: 25_000,
+    what: "TCP connections",
+    traffic: Traffic::Tcp,
+    peer: Nat,
+    target: "at least 1.25",
+};
+
+pub const DSR: Comparison = Comparison {
+    per_s: 30_000,
+    what: "connections with direct server return",
+    traffic: Traffic::Dsr,
+    peer: Stateless,
+    target: "at least 0.42",
+};
+
+#[derive(Default)]
+struct Figures {
+    /// The percentage of the offered load that was completed.
+    completed: Results,
+    /// The microseconds for a connection or query on the balancer's machine, and in its standby's programs.
+    own: Results,
+    standby: Results,
+}
+
+impl Comparison {
+    pub fn run(&self, builds: &[Build], rounds: Rounds) -> Result<()> {
+        let testbed = Testbed::start(builds, &[self.peer], self.traffic)?;
+        let figures = with_priority(|| self.measure(&testbed, rounds))?;
+        testbed.warn_if_unprotected()?;
+        self.print(builds, &figures);
+        testbed.end()
+    }
+
+    fn measure(&self, testbed: &Testbed, rounds: Rounds) -> Result<Figures> {
+        let mut meter = Meter::attach(testbed.lab(&testbed.setups[0]))?;
+        for machine in testbed.machines() {
+            machine.prioritize()?;
+        }
+        let all = testbed.setups.iter().map(|setup| Endpoints::attach(testbed, setup));
+        let mut all = all.collect::<Result<Vec<_>>>()?;
+        let mut round = |figures: &mut Figures| -> Result<()> {
+            all.rotate_left(1);
+            for endpoints in &all {
+                self.slice(endpoints, &mut meter, figures)?;
+            }
+            Ok(())
+        };
+        for _ in 0..(WARM_UP as f64 / self.per_slice()).ceil() as usize {
+            round(&mut Figures::default())?;
+        }
+        let mut figures = Figures::default();
+        let mut done = 0;
+        while rounds.continues(done, || {
+            let ratios = figures.own.inverse_against(self.peer).try_summary(Holdfast);
+            ratios.is_some_and(|ratios| ratios.rounds >= ENOUGH_ROUNDS && ratios.is_narrow())
+        }) {
+            round(&mut figures)?;
+            done += 1;
+        }
+        Ok(figures)
+    }
+
+    fn per_slice(&self) -> f64 {
+        f64::from(self.per_s) * SLICE.as_secs_f64()
+    }
+
+    fn slice(&self, endpoints: &Endpoints, meter: &mut Meter, figures: &mut Figures) -> Result<()> {
+        let setup = endpoints.setup;
+        let standby = setup.machines.get(1).map(|machine| machine.processes()).transpose()?;
+        let standby = standby.unwrap_or_default();
+        let standby_before = run_time(&standby)?;
+        let (answered, own_us) = meter.measure(&setup.machines[0], || {
+            endpoints.complete(self.traffic.port(), self.per_s.into(), SLICE)
+        })?;
+        let standby_us = (run_time(&standby)? - standby_before).as_secs_f64() * 1e6;
+        let share = f64::from(answered) / self.per_slice();
+        let kept_up = (KEEPS_UP..=MOST_COMPLETED).contains(&share);
+        let each = |us: f64| kept_up.then(|| us / f64::from(answered));
+        figures.completed.push(setup.balancer, 100.0 * share);
+        figures.own.push(setup.balancer, each(own_us));
+        if !standby.is_empty() {
+            figures.standby.push(setup.balancer, each(standby_us));
+        }
+        Ok(())
+    }
+
+    fn print(&self, builds: &[Build], figures: &Figures) {
+        let Comparison { what, per_s, .. } = self;
+        figures.completed.print(&format!("{what} at {per_s} a second: completed, %"), 1);
+        figures.own.print("CPU time of each on the balancer's machine, us", 2);
+        figures.standby.print("CPU time of each in the standby's programs, us", 2);
+        for build in builds {
+            let earlier = (build.balancer == OtherBuild).then_some((Holdfast, ""));
+            for (base, target) in [(self.peer, self.target)].into_iter().chain(earlier) {
+                let row = format!(
+                    "{}: {what} for the same CPU time at {per_s} a second, against {}",
+                    build.balancer.name(),
+                    base.name()
+                );
+                match figures.own.inverse_against(base).try_summary(build.balancer) {
+                    Some(ratios) => print_row(&row, target, ratios, 2),
+                    None => print_missing_row(&row, target, "did not keep up; lower --rate"),
+                }
+            }
+        }
+    }
+}
