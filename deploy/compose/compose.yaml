@@ -24,6 +24,8 @@ services:
     stop_grace_period: 20s
     volumes:
       - director:/var/lib/holdfast
+      # The sessions outlive the container in the host's memory. Without this mount, they are written to the volume.
+      - /run/holdfast-memory:/run/holdfast-memory
       - director-logs:/var/log/holdfast
       - socket:/run/holdfast
 

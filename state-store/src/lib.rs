@@ -83,6 +83,6 @@ pub mod witness;
 
 pub use error::{Busy, StoreError};
 pub use limits::Limits;
-pub use store::types::{Fsync, GroupStatus, PeerCalls, PeerStatus, Phase, StoreConfig};
+pub use store::types::{GroupStatus, PeerCalls, PeerStatus, Phase, StoreConfig};
 pub use store::{PeerSource, Peers, RegistrarHandle, Store, authority_expiry_s};
 pub use view::View;

@@ -86,8 +86,22 @@ pub async fn remove(run_id: &str) -> Result<()> {
     if plan.is_some_and(|plan| plan.made_netns_mount) {
         unmount_netns().await?;
     }
+    remove_session_databases(&directory)?;
     disks::detach_all(run_id).await?;
     remove_directory(&directory)
+}
+
+/// Removes the folders that killed daemons have left in memory. The file `data-dir` in each names its director.
+fn remove_session_databases(directory: &Path) -> Result<()> {
+    for entry in std::fs::read_dir("/dev/shm").into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with("holdfast-sessions.")
+            && let Ok(owner) = std::fs::read_to_string(entry.path().join("data-dir"))
+            && Path::new(&owner).starts_with(directory)
+        {
+            remove_directory(&entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Kills the processes in a namespace and removes it, together with its links, rules and routes.

@@ -44,7 +44,7 @@ settings! {
         /// still serves, but the other directors are preferred.
         #[serde(default)]
         "extra-interfaces" extra_interfaces: Vec<String> = Vec::new() => Kind::Texts, absent("there are none");
-        /// The directory for the director's identity, Raft log and checkpoints. Never copy it to another machine.
+        /// The directory for the director's identity, the control group's log and the sessions saved at a stop. Never copy it to another machine.
         "data-dir" data_dir: PathBuf = "/var/lib/holdfast".into() => Kind::Path;
         /// The number of threads for the packets that the fast lane does not forward. It is independent of the
         /// interfaces' queues.

@@ -153,8 +153,9 @@ fn run(args: Arguments) -> anyhow::Result<()> {
     if let Err(error) = sys::raise_file_limit() {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
+    let memory_dir = container::memory_dir(generated.is_some());
     let _volume = generated.map(|text| container::prepare(&text, &spec)).transpose()?;
-    let result = runtime.block_on(daemon::run(spec, token, fd_store));
+    let result = runtime.block_on(daemon::run(spec, token, fd_store, memory_dir));
     // A hung blocking task must not prevent the process from exiting.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     result

@@ -11,7 +11,6 @@ use holdfast_node_backends::single_active::SingleActive;
 use holdfast_node_cluster::format::FormatHold;
 use holdfast_node_cluster::{Node, saved};
 use holdfast_node_http::proxies::Proxies;
-use holdfast_node_os::disk::Disk;
 use holdfast_node_os::fd_store::{FdStorage, StoredFd};
 use holdfast_node_os::guard::child::{Guard, default_program};
 use holdfast_node_os::netlink::{self, Netlink};
@@ -30,6 +29,7 @@ use holdfast_node_traffic::syn_cookies::SynCookies;
 use holdfast_state_store::{Phase, Store, StoreConfig};
 use tokio::sync::Notify;
 
+use super::disk_watch;
 use super::inbox::{Inbox, Receivers};
 
 /// Everything that lives as long as the daemon.
@@ -42,7 +42,11 @@ pub struct Daemon {
 }
 
 /// Assembles the daemon. Resources are opened before any service starts, because opening them can fail.
-pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Daemon> {
+pub async fn assemble(
+    spec: NodeSpec,
+    fd_store: FdStorage,
+    memory_dir: &str,
+) -> anyhow::Result<Daemon> {
     let (netlink, routing) = (Netlink::open()?, Arc::new(Notify::new()));
     if spec.is_lan() {
         // Check for a running daemon first, because a daemon of an earlier release still needs its link.
@@ -97,12 +101,8 @@ pub async fn assemble(spec: NodeSpec, fd_store: FdStorage) -> anyhow::Result<Dae
         StoreConfig::new(spec.data_dir.clone(), spec.id.clone(), spec.peer_address, inbox.clone());
     config.connected = connected;
     config.failure_domain.clone_from(&spec.failure_domain);
-    // On an unwritable disk, run without the store only if there is a saved configuration to serve. Otherwise the store
-    // is opened as usual, and reports the disk's error.
-    let unwritable = Disk::tested(&spec.data_dir)
-        .and_then(Disk::problem)
-        .filter(|_| saved::read(&spec.data_dir).is_some());
-    config.unwritable = unwritable.map(str::to_owned);
+    config.unwritable = disk_watch::unwritable(&spec.data_dir).map(str::to_owned);
+    config.memory_dir = Some(memory_dir.into());
     config.failure_marker = Some(spec.admin_socket.with_extension("disk-failed"));
     config.on_peer_thread = use_worker_priority;
     config.on_driver_thread = use_control_priority;

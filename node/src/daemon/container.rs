@@ -11,11 +11,19 @@ use holdfast_config::{GENERATED_NODE_FILE, NodeSpec, parse_node};
 use holdfast_node_os::netlink::Netlink;
 use holdfast_node_os::netlink::rules::Rules;
 use holdfast_node_traffic::forward::use_worker_priority;
+use holdfast_state_store::storage::sessions::SessionFiles;
 use nix::fcntl::{Flock, FlockArg};
 
 use super::install;
 
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// The directory for the session database. A container's `/dev/shm` ends with its daemon, so a container needs a mount of
+/// the host's memory instead. The first process of a PID namespace is in a container even with its own node file.
+pub fn memory_dir(has_generated_node_file: bool) -> &'static str {
+    let is_container = has_generated_node_file || std::process::id() == 1;
+    if is_container { "/run/holdfast-memory" } else { "/dev/shm" }
+}
 
 /// Locks a folder. A daemon holds a shared lock, so that [`purge`] waits for its end.
 fn lock(folder: &Path, kind: FlockArg) -> std::io::Result<Flock<File>> {
@@ -73,6 +81,7 @@ pub async fn purge(folder: &Path) -> anyhow::Result<()> {
         );
         let spec = parse_node(&fs::read_to_string(&path)?, &path.to_string_lossy())?;
         install::clean_up(&spec).await?;
+        SessionFiles::of(folder).purge_memory()?;
         if let Some(announce) = &spec.announce {
             Rules::from_spec(&spec, announce).remove(&Netlink::open()?).await?;
         }

@@ -2,6 +2,7 @@
 
 mod assemble;
 pub mod container;
+mod disk_watch;
 mod essential;
 mod forwarder;
 mod inbox;
@@ -19,10 +20,9 @@ use futures_util::future::{LocalBoxFuture, OptionFuture};
 use holdfast_config::NodeSpec;
 use holdfast_node_api::{admin, events, metrics};
 use holdfast_node_backends::{discovery, facts};
-use holdfast_node_cluster::{Node, Shutdown, confirmation, format, planned, saved};
+use holdfast_node_cluster::{Shutdown, confirmation, format, planned, saved};
 use holdfast_node_http::proxies;
 use holdfast_node_http::site_certificates::{acme, keys};
-use holdfast_node_os::disk::Disk;
 use holdfast_node_os::fd_store::FdStorage;
 use holdfast_node_os::heartbeat;
 use holdfast_node_routing::{announce, outages, tables};
@@ -37,7 +37,7 @@ use self::assemble::{Daemon, assemble};
 use self::essential::Essential;
 use self::shutdown::Running;
 
-/// Runs the daemon until it receives a stop signal or fails.
+/// Runs the daemon until it receives a stop signal or fails. `memory_dir` is the directory for the session database.
 ///
 /// The future is boxed, so that the tasks are compiled in this crate and share its instances of generic code.
 #[inline(never)]
@@ -45,20 +45,22 @@ pub fn run(
     spec: NodeSpec,
     token: Option<String>,
     fd_store: FdStorage,
+    memory_dir: &'static str,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
-    Box::pin(run_tasks(spec, token, fd_store))
+    Box::pin(run_tasks(spec, token, fd_store, memory_dir))
 }
 
 async fn run_tasks(
     spec: NodeSpec,
     token: Option<String>,
     fd_store: FdStorage,
+    memory_dir: &'static str,
 ) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     ignore_sighup()?;
     let (fail, mut failures) = mpsc::channel::<anyhow::Error>(4);
-    let tasks = Arc::new(Tasks { daemon: assemble(spec, fd_store).await?, fail });
+    let tasks = Arc::new(Tasks { daemon: assemble(spec, fd_store, memory_dir).await?, fail });
     let (api, mut running) = (&tasks.daemon.features.api, Running::default());
     let source = || peers::current().map_err(|error| format!("{error:#}"));
     let gather = OptionFuture::from(peers::are_set().then(|| api.node.store.gather(source)));
@@ -72,25 +74,12 @@ async fn run_tasks(
         // individually, and the other directors would wait for it as long as this daemon appears alive.
         cause = api.node.store.failed() => Err(anyhow::Error::msg(cause)),
         removal = api.node.store.removed() => Err(removal.into()),
-        () = disk_recovered(&api.node) => Err(anyhow::anyhow!("the disk can be written again; restarting to rejoin the cluster")),
+        cause = disk_watch::changed(&api.node) => Err(anyhow::Error::msg(cause)),
         Some(Err(error)) = gather => Err(error.into()),
         Err(error) = tasks.serve(token, &mut running) => Err(error),
     };
     shutdown::stop(api, running, result.is_ok()).await;
     result
-}
-
-/// If this director has started without its store, waits until the disk is writable again. Otherwise it never returns.
-async fn disk_recovered(node: &Node) {
-    let Some(cause) = node.store.offline_cause() else { return std::future::pending().await };
-    tracing::error!(
-        cause,
-        "the store cannot run; serving the saved configuration without the other directors"
-    );
-    // Poll, because file systems do not report changes of their free space.
-    while !Disk::tested(&node.spec.data_dir).is_some_and(Disk::has_recovered) {
-        tokio::time::sleep(Duration::from_secs(2)).await;
-    }
 }
 
 /// Ignores SIGHUP. Operators and log rotation send this signal because many daemons respond by reloading their files.

@@ -27,6 +27,9 @@ const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The systemd unit's `TimeoutStopSec`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The time that systemd allows for the last steps, which copy the session database to the disk.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// Started components that need an orderly shutdown.
 #[derive(Default)]
 pub struct Running {
@@ -129,6 +132,8 @@ pub async fn stop(api: &Api, mut running: Running, clean: bool) {
     }
     tokio::join!(saved::save(&api.persistence), drains::record(node, &api.forwarder));
     node.begin(Shutdown::Stopping);
+    let extension = SAVE_TIMEOUT.as_micros() as u32;
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::ExtendTimeoutUsec(extension)]);
     node.store.clone().shutdown().await;
     if let Some(heartbeat) = running.heartbeat {
         let _ = tokio::task::spawn_blocking(move || heartbeat.stop()).await;

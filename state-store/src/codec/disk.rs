@@ -176,7 +176,7 @@ pub struct Identity {
     pub clean: bool,
     /// Whether the director's replica of a shard stopped because the replica's disk or state could not be trusted.
     pub damaged: bool,
-    /// Whether the shards synced their writes to disk in the last run.
+    /// Unused, and always false. The field is part of the stored format.
     pub durable: bool,
     /// The director's certificate and the CA certificate (PEM).
     pub chain_pem: String,

@@ -20,8 +20,8 @@ pub enum LastShutdown {
     Clean,
     /// The process died while the machine kept running, so no write was lost.
     Crash,
-    /// The stored state of the Raft groups that hold sessions cannot be trusted. Either the machine went down while
-    /// their writes were not being synced to disk, or a write failed.
+    /// The stored state of the Raft groups that hold sessions cannot be trusted. Either the machine went down
+    /// before it was saved, or a write failed.
     Amnesia,
 }
 
@@ -46,12 +46,12 @@ pub fn write(db: &Database, identity: &Identity) -> Result<(), StoreError> {
 }
 
 /// Classifies the last shutdown, and records the new start in `identity`.
-pub fn begin_run(identity: &mut Identity, boot_id: &str, fsync_always: bool) -> LastShutdown {
+pub fn begin_run(identity: &mut Identity, boot_id: &str) -> LastShutdown {
     let shutdown = if std::mem::take(&mut identity.damaged) {
         LastShutdown::Amnesia
     } else if identity.clean {
         LastShutdown::Clean
-    } else if identity.boot_id == boot_id || identity.durable {
+    } else if identity.boot_id == boot_id {
         LastShutdown::Crash
     } else {
         LastShutdown::Amnesia
@@ -59,7 +59,6 @@ pub fn begin_run(identity: &mut Identity, boot_id: &str, fsync_always: bool) -> 
     identity.incarnation += 1;
     identity.boot_id = boot_id.to_owned();
     identity.clean = false;
-    identity.durable = fsync_always;
     shutdown
 }
 
@@ -76,28 +75,26 @@ pub fn boot_id() -> Result<String, StoreError> {
 mod tests {
     use super::*;
 
-    fn identity(clean: bool, durable: bool) -> Identity {
+    fn identity(clean: bool) -> Identity {
         Identity {
             cluster_id: "c".into(),
             name: "a".into(),
             incarnation: 3,
             boot_id: "boot-1".into(),
             clean,
-            durable,
             ..Identity::default()
         }
     }
 
     #[test]
-    fn only_unsynced_machine_crash_makes_state_untrusted() {
-        for (clean, durable, boot, shutdown) in [
-            (false, false, "boot-1", LastShutdown::Crash),
-            (false, false, "boot-2", LastShutdown::Amnesia),
-            (false, true, "boot-2", LastShutdown::Crash),
-            (true, false, "boot-2", LastShutdown::Clean),
+    fn only_machine_crash_makes_state_untrusted() {
+        for (clean, boot, shutdown) in [
+            (false, "boot-1", LastShutdown::Crash),
+            (false, "boot-2", LastShutdown::Amnesia),
+            (true, "boot-2", LastShutdown::Clean),
         ] {
-            let mut identity = identity(clean, durable);
-            assert_eq!(begin_run(&mut identity, boot, false), shutdown, "{clean} {durable} {boot}");
+            let mut identity = identity(clean);
+            assert_eq!(begin_run(&mut identity, boot), shutdown, "{clean} {boot}");
             assert_eq!((identity.incarnation, identity.clean), (4, false));
             assert_eq!(identity.boot_id, boot);
         }
@@ -105,10 +102,10 @@ mod tests {
 
     #[test]
     fn damaged_flag_makes_state_untrusted_for_one_start() {
-        let mut identity = identity(true, true);
+        let mut identity = identity(true);
         identity.damaged = true;
-        assert_eq!(begin_run(&mut identity, "boot-1", false), LastShutdown::Amnesia);
-        assert_eq!(begin_run(&mut identity, "boot-1", false), LastShutdown::Crash);
+        assert_eq!(begin_run(&mut identity, "boot-1"), LastShutdown::Amnesia);
+        assert_eq!(begin_run(&mut identity, "boot-1"), LastShutdown::Crash);
     }
 
     #[test]
@@ -116,9 +113,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let db = Database::open(dir.path()).unwrap();
         assert_eq!(read(&db).unwrap(), None);
-        write(&db, &identity(true, false)).unwrap();
+        write(&db, &identity(true)).unwrap();
         drop(db);
         let db = Database::open(dir.path()).unwrap();
-        assert_eq!(read(&db).unwrap(), Some(identity(true, false)));
+        assert_eq!(read(&db).unwrap(), Some(identity(true)));
     }
 }

@@ -1,5 +1,6 @@
 //! Stores the replicated state in two RocksDB databases. The first holds this director's identity and the control
-//! group, and is always synced to disk. The second holds the Raft groups that store sessions.
+//! group, and is always synced to disk. The second holds the Raft groups that store sessions, and is in memory
+//! while the daemon runs.
 
 mod batch;
 pub mod format;
@@ -7,6 +8,7 @@ pub mod format;
 pub mod gate;
 pub mod identity;
 mod rocks;
+pub mod sessions;
 pub mod spare;
 
 use std::path::{Path, PathBuf};

@@ -47,6 +47,9 @@ impl Rocks {
         options.set_max_background_jobs(2);
         options.set_max_total_wal_size(256 << 20);
         options.set_keep_log_file_num(2);
+        // Periodic statistics would be an idle director's only writes.
+        options.set_stats_dump_period_sec(0);
+        options.set_stats_persist_period_sec(0);
         options.set_max_open_files(256);
         let mut tables = rocksdb::BlockBasedOptions::default();
         tables.set_format_version(TABLE_FORMAT);

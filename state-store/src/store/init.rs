@@ -7,9 +7,7 @@ use holdfast_schema::cluster::{DirectorId, ReplicaId};
 
 use super::Store;
 use super::machines::records_with_history;
-use super::member::Member;
 use super::published::View;
-use super::types::Fsync;
 use crate::codec::disk::{ControlRecord, Identity};
 use crate::codec::wire::Address;
 use crate::control::{self, FOUNDER, InitParams};
@@ -17,6 +15,7 @@ use crate::error::StoreError;
 use crate::history::History;
 use crate::pki::{Authority, ClusterId, DirectorKey, PkiError};
 use crate::raft::{self, ReplicaKey};
+use crate::storage::sessions::SessionFiles;
 use crate::storage::{self, Database};
 
 impl Store {
@@ -99,7 +98,7 @@ impl Store {
             boot_id: storage::identity::boot_id()?,
             clean: false,
             damaged: false,
-            durable: config.fsync == Fsync::Always,
+            durable: false,
             chain_pem,
             key_pem: key.pem(),
             generations: record.shards.iter().map(|form| form.generation).collect(),
@@ -123,8 +122,8 @@ impl Store {
 
     /// Opens an empty session database, deleting anything that an earlier attempt left behind.
     pub(super) fn empty_sessions(&self) -> Result<Database, StoreError> {
-        let path = Member::sessions_path(&self.shared.config.data_dir);
-        Database::destroy(&path)?;
-        Database::open(&path)
+        let files = SessionFiles::of(&self.shared.config.data_dir);
+        files.remove()?;
+        Database::open(&files.path())
     }
 }

@@ -11,7 +11,6 @@ use holdfast_schema::join_token::ANY_NAME;
 use super::Store;
 use super::command::{Attempt, is_running, new_request};
 use super::query::confirm_leadership;
-use super::types::Fsync;
 use crate::codec::disk::Identity;
 use crate::codec::wire::{Address, JoinAnswer, JoinAsk, Proposal, Request, Response};
 use crate::control::Admission;
@@ -105,7 +104,7 @@ impl Store {
             boot_id: storage::identity::boot_id()?,
             clean: false,
             damaged: false,
-            durable: config.fsync == Fsync::Always,
+            durable: false,
             chain_pem,
             key_pem: key.pem(),
             generations,

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use super::living::Submitted;
 use super::machines::{ControlMachine, ShardContext, ShardMachine, SinkSlot};
 use super::published::{Published, View};
-use super::types::{Fsync, StoreConfig};
+use super::types::StoreConfig;
 use super::witness::YoungSessions;
 use super::{damage, stale};
 use crate::codec::disk::Identity;
@@ -28,11 +28,9 @@ use crate::raft::{
     self, DriverConfig, DriverThread, Environment, Feed, GroupState, ReplicaKey, Routes,
 };
 use crate::sealing::Sealing;
+use crate::storage::sessions::{self, SessionFiles};
 use crate::storage::{self, Database, identity};
 use crate::transport::Transport;
-
-/// Subdirectory of the data directory that holds the session groups.
-const SESSIONS: &str = "sessions";
 
 /// A set of Raft groups and their drivers. The drivers may have been stopped.
 pub struct Groups {
@@ -69,6 +67,8 @@ pub struct Member {
     pub control: Groups,
     /// The session groups. If they have to wait for a new replica ID, they start later than the other components.
     pub sessions: OnceLock<Groups>,
+    /// Set when the member stops. The lock is held while the session groups start, so that a stop cannot miss them.
+    is_stopped: Mutex<bool>,
     /// Changes that wait to be proposed.
     pub feed: Arc<Feed>,
     /// The young (not yet replicated) sessions that this director registers with other directors or holds for them.
@@ -198,6 +198,7 @@ impl Member {
             transport,
             control: Groups::new(vec![running]),
             sessions: OnceLock::new(),
+            is_stopped: Mutex::new(false),
             feed: Arc::new(Feed::new(shards, &deps.config.limits)),
             young: Arc::new(YoungSessions::new(me, identity.incarnation, &deps.config.limits)),
             shards,
@@ -219,7 +220,8 @@ impl Member {
 
     /// Starts the session groups with the replica ID stored in the identity.
     pub fn start_sessions(&self) -> Result<(), StoreError> {
-        if self.sessions.get().is_none() && !self.deps.config.is_tie_breaker() {
+        let is_stopped = self.is_stopped.lock();
+        if !*is_stopped && self.sessions.get().is_none() && !self.deps.config.is_tie_breaker() {
             self.publish_sessions(self.open_sessions()?);
         }
         Ok(())
@@ -232,7 +234,11 @@ impl Member {
         identity.replica = ReplicaId(0);
         self.life.lock().forget_replica();
         identity::write(&self.control_db, &identity)?;
-        Database::destroy(&Member::sessions_path(&self.deps.config.data_dir))
+        self.session_files().remove()
+    }
+
+    fn session_files(&self) -> SessionFiles {
+        SessionFiles::of(&self.deps.config.data_dir)
     }
 
     /// Opens the session groups without making them visible to other tasks.
@@ -241,14 +247,14 @@ impl Member {
             let identity = self.identity.lock();
             (identity.replica, identity.generations.clone())
         };
-        let db = Database::open(&self.deps.config.data_dir.join(SESSIONS))?;
+        let db = sessions::open(self.session_files(), self.deps.config.memory_dir.as_deref())?;
         let context = ShardContext {
             published: self.deps.published.clone(),
             sink: self.deps.sink.clone(),
             feed: self.feed.clone(),
             metrics: self.deps.metrics.clone(),
         };
-        let config = self.deps.driver("hf-sessions", self.deps.config.fsync == Fsync::Always);
+        let config = self.deps.driver("hf-sessions", false);
         let drivers = self.deps.config.session_drivers.min(generations.len()).max(1);
         let mut groups: Vec<Vec<_>> = (0..drivers).map(|_| Vec::new()).collect();
         for (shard, generation) in generations.iter().enumerate() {
@@ -362,11 +368,6 @@ impl Member {
     /// The expiry time of this director's certificate, in Unix seconds.
     pub fn certificate_expiry_s(&self) -> Option<i64> {
         Some(self.certificate_expiry_s.load(Ordering::Relaxed)).filter(|s| *s != 0)
-    }
-
-    /// The path of the session database.
-    pub fn sessions_path(data_dir: &std::path::Path) -> std::path::PathBuf {
-        data_dir.join(SESSIONS)
     }
 
     /// Saves the cluster state for the next start.
@@ -561,7 +562,7 @@ impl Member {
         }
     }
 
-    /// Transfers leadership and stops. Records a clean shutdown if no replica has failed.
+    /// Transfers leadership and stops. Saves the sessions and records a clean shutdown if no replica has failed.
     pub async fn stop(self: Arc<Self>) {
         self.tasks.lock().drain(..).for_each(|t| t.abort());
         let all = || {
@@ -579,21 +580,28 @@ impl Member {
         }
         let member = self.clone();
         let stopped = tokio::task::spawn_blocking(move || {
+            *member.is_stopped.lock() = true;
             if let Some(sessions) = member.sessions.get() {
                 sessions.stop();
             }
             member.control.stop();
+            if member.failure().is_none()
+                && let Err(e) = member.record_clean_shutdown()
+            {
+                tracing::error!(%e, "failed to save the sessions and record the clean shutdown");
+            }
         });
         // The result can be ignored: if a driver panicked, its groups have already been reported as halted.
         let _ = stopped.await;
-        if self.failure().is_none() {
-            let mut identity = self.identity.lock();
-            identity.clean = true;
-            if let Err(e) = identity::write(&self.control_db, &identity) {
-                tracing::error!(%e, "failed to record the clean shutdown");
-            }
-        }
         self.transport.close().await;
+    }
+
+    /// After an error, the sessions stay in memory, and the next start finds them as it does after a crash.
+    fn record_clean_shutdown(&self) -> Result<(), StoreError> {
+        self.session_files().move_to_disk()?;
+        let mut identity = self.identity.lock();
+        identity.clean = true;
+        identity::write(&self.control_db, &identity)
     }
 }
 

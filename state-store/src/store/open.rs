@@ -22,8 +22,9 @@ use crate::error::StoreError;
 use crate::keyring::Keyring;
 use crate::life::End;
 use crate::metrics::Metrics;
+use crate::storage;
 use crate::storage::identity::{self, LastShutdown};
-use crate::storage::{self, Database};
+use crate::storage::sessions::SessionFiles;
 use crate::transport::Connector;
 
 /// How long `open` waits for the cluster to accept or refuse this start. After this time, `open` continues anyway.
@@ -126,16 +127,15 @@ impl Store {
         }
         self.refuse_copy(&identity).await?;
         let boot_id = storage::identity::boot_id()?;
-        let durable = shared.config.fsync == super::types::Fsync::Always;
         // If the control log is lost, the sessions on the same disk are not trusted either.
         let marker = shared.config.failure_marker.as_ref().filter(|path| path.exists());
         identity.damaged |= lost || marker.is_some();
-        let mut end = identity::begin_run(&mut identity, &boot_id, durable);
+        let mut end = identity::begin_run(&mut identity, &boot_id);
         if lost {
             damage::create_empty_replica(&shared.control_db, &identity)?;
         }
-        let sessions = Member::sessions_path(&shared.config.data_dir);
-        if !sessions.exists() {
+        let sessions = SessionFiles::of(&shared.config.data_dir);
+        if !sessions.exist() {
             // The session database is missing, so its data is lost regardless of how the last run ended.
             end = LastShutdown::Amnesia;
         }
@@ -147,7 +147,7 @@ impl Store {
             // Record the loss before deleting the data, so that the loss is still known if the daemon crashes in
             // between.
             identity::write(&shared.control_db, &identity)?;
-            Database::destroy(&sessions)?;
+            sessions.remove()?;
             if let Some(Err(e)) = marker.map(std::fs::remove_file) {
                 tracing::warn!(%e, "cannot remove the marker of the failed write");
             }

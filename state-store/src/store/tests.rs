@@ -20,6 +20,7 @@ use crate::codec::wire::Response;
 use crate::memory::MemoryNetwork;
 use crate::peer::tests::{TIMEOUT, wait_until};
 use crate::shard::tests::key;
+use crate::storage::sessions::SessionFiles;
 
 const SHARDS: u16 = 4;
 
@@ -93,7 +94,7 @@ async fn failure_marker_discards_the_sessions_once() {
     let marker = dir.path().join("disk-failed");
     let config =
         StoreConfig { failure_marker: Some(marker.clone()), ..store.shared.config.clone() };
-    let witness = Member::sessions_path(&config.data_dir).join("witness");
+    let witness = SessionFiles::of(&config.data_dir).path().join("witness");
     for has_failed in [false, true, false] {
         wait_until("caught up", || store.caught_up().is_ok()).await;
         store.shutdown().await;

@@ -25,8 +25,9 @@ pub struct StoreConfig {
     pub failure_domain: Option<String>,
     /// Handles calls and messages from the node layers of other directors.
     pub on_call: Arc<dyn PeerCalls>,
-    /// The policy for syncing the session groups' writes to disk.
-    pub fsync: Fsync,
+    /// A directory on a tmpfs that outlives the process. It holds the session database while the store runs. Without
+    /// such a directory, the database is in the data directory.
+    pub memory_dir: Option<PathBuf>,
     /// Limits of memory and queues.
     pub limits: Limits,
     /// The number of threads that run the session groups.
@@ -71,7 +72,7 @@ impl StoreConfig {
             connected: Vec::new(),
             failure_domain: None,
             on_call,
-            fsync: Fsync::Never,
+            memory_dir: None,
             limits: Limits::default(),
             session_drivers: default_session_drivers(),
             on_peer_thread: || {},
@@ -80,16 +81,6 @@ impl StoreConfig {
             failure_marker: None,
         }
     }
-}
-
-/// The policy for syncing the session groups' writes to disk. Votes, terms and the control group are always synced.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fsync {
-    /// Writes are synced before every acknowledgement.
-    Always,
-    /// Syncing is left to the operating system. A process crash loses nothing. After a machine crash, the director
-    /// rejoins its session groups as a new replica.
-    Never,
 }
 
 /// The node layer's handlers for requests and messages from other directors. The handlers are called from network tasks

@@ -34,6 +34,7 @@ fn host(site: &Site, image: &Path, number: u8, peers: &str) -> Result<Machine> {
             mount("/sys", "sysfs", "sysfs", "ro"),
             mount("/run", "tmpfs", "tmpfs", "rw"),
             mount("/var/lib/holdfast", "bind", "/var/volume", "bind"),
+            mount("/run/holdfast-memory", "bind", "/run/holdfast-memory", "bind"),
         ],
         "process": {
             "args": ["holdfastd"],
@@ -45,7 +46,7 @@ fn host(site: &Site, image: &Path, number: u8, peers: &str) -> Result<Machine> {
         },
         "linux": { "namespaces": [{ "type": "pid" }, { "type": "mount" }], "readonlyPaths": ["/proc/sys"] },
     });
-    machine.ok("mkdir /var/volume")?;
+    machine.ok("mkdir /var/volume /run/holdfast-memory")?;
     machine.write("/run/config.json", &config.to_string())?;
     Ok(machine)
 }
@@ -142,8 +143,10 @@ fn containers_form_one_cluster_that_outlives_their_volumes() -> Result<()> {
     let first = start_empty(&lb1)?;
     check(&connections, &first).context("after the loss of the founder's volume")?;
     drop(second);
+    lb2.ok("test -L /var/volume/sessions -a -e /var/volume/sessions/CURRENT")?;
     let second = Container::start(&lb2)?;
     check(&connections, &second).context("after a kill")?;
+    lb2.ok("! grep 'fetching them again' /run/log")?;
 
     first.holdfast("node drain lb3")?;
     first.holdfast("node remove lb3")?;
@@ -160,6 +163,8 @@ fn containers_form_one_cluster_that_outlives_their_volumes() -> Result<()> {
         "holdfastd --purge /var/volume; test ! -e /var/volume; ip rule; ip route show table all",
     )?;
     ensure!(!rules.contains("4243"), "{rules}");
+    drop(second);
+    lb2.ok("holdfastd --purge /var/volume; rmdir /run/holdfast-memory")?;
     Ok(())
 }
 

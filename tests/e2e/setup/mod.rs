@@ -4,6 +4,7 @@ mod bgp;
 pub mod containers;
 mod lan;
 mod machine;
+mod memory;
 mod readme;
 mod topologies;
 

@@ -27,6 +27,7 @@ for program in holdfast holdfastd holdfast-guard holdfast-proxy; do
 done
 install "$site/systemctl" /usr/local/bin/systemctl
 ln -s systemctl /usr/local/bin/journalctl
+mount -t tmpfs tmpfs /dev/shm
 
 echo booted
 exec cat >/dev/null

@@ -51,18 +51,8 @@ pub async fn disk_full(run: &mut Run, target: Machine) -> Result<Effect> {
     disks::free_space(&run.plan, target)?;
     run.ongoing_fault = None;
     run.progress.detail("the disk has free space again");
-    if logged_no_space(run, target) {
-        effect.notes.push("the daemon kept running and logged the write error".into());
-    } else {
-        effect.problems.push("the daemon did not detect the full disk".into());
-    }
+    effect.problems.push("the daemon did not detect the full disk".into());
     Ok(effect)
-}
-
-/// Whether a daemon's log reports a full disk.
-fn logged_no_space(run: &Run, machine: Machine) -> bool {
-    let log = std::fs::read_to_string(run.plan.file(&machine.name(), "holdfastd.log"));
-    log.is_ok_and(|text| text.contains("No space left"))
 }
 
 /// Blocks all writes to the director's disk. The router also switches to other hash fields, so most connections
@@ -74,6 +64,12 @@ pub async fn disk_stall(run: &mut Run, target: Machine) -> Result<Effect> {
     run.ongoing_fault = Some(OngoingFault {
         until_ms: effect.begin_ms + DURATION_MS,
         recovery: Recovery::Unfreeze(target),
+    });
+    // Serving writes nothing to the disk, so make the control group write. The command cannot finish during the
+    // stall, and its result does not matter.
+    let (plan, name) = (run.plan.clone(), format!("stall-{}", effect.begin_ms));
+    tokio::spawn(async move {
+        cluster::holdfast(&plan, target, &["token", "add", &name, "--role", "viewer"]).await.ok()
     });
     let waits = until("a thread blocks on the disk", WRITE_TIMEOUT, async || {
         ensure!(spawn::is_blocked_on_io(pid), "no thread is blocked");

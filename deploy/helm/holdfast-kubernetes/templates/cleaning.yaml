@@ -30,6 +30,7 @@ spec:
           volumeMounts:
             # Only a mount of the parent folder can remove the director's folder.
             - {name: parent, mountPath: /var/lib}
+            - {name: memory, mountPath: /run/holdfast-memory}
       containers:
         - name: release
           {{- include "holdfast-kubernetes.image" . | nindent 10 }}
@@ -41,6 +42,8 @@ spec:
       volumes:
         - name: parent
           hostPath: {path: /var/lib, type: Directory}
+        - name: memory
+          hostPath: {path: /run/holdfast-memory, type: DirectoryOrCreate}
 ---
 apiVersion: batch/v1
 kind: Job

@@ -91,6 +91,7 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/holdfast}
             - {name: run, mountPath: /run}
+            - {name: memory, mountPath: /run/holdfast-memory}
             - {name: members, mountPath: /etc/holdfast/members, readOnly: true}
             {{- if $directors.filesSecret }}
             - {name: files, mountPath: /etc/holdfast/files, readOnly: true}
@@ -122,6 +123,9 @@ spec:
           hostPath: {path: /var/lib/holdfast-node, type: DirectoryOrCreate}
         - name: run
           emptyDir: {medium: Memory}
+        # Unlike an emptyDir, this volume keeps the sessions of a pod that is killed and replaced.
+        - name: memory
+          hostPath: {path: /run/holdfast-memory, type: DirectoryOrCreate}
         - name: members
           secret: {secretName: "{{ $name }}-members", defaultMode: 256}
         {{- with $directors.filesSecret }}

@@ -1,6 +1,5 @@
 //! Examines the file system of the data directory.
 
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use nix::sys::statvfs::{FsFlags, statvfs};
@@ -40,12 +39,12 @@ impl Disk {
         Some(Disk { free_bytes, is_read_only: stat.flags().contains(FsFlags::ST_RDONLY) })
     }
 
-    /// Like [`Disk::of`], but also tries to create a file, because after an error ext4 refuses writes while still
-    /// reporting that it is writable. This call blocks on a stalled disk.
+    /// Like [`Disk::of`], but also opens the data directory's file `format` for writing, because after an error ext4
+    /// refuses writes while still reporting that it is writable. This call writes nothing, but can block on a stalled disk.
     pub fn tested(path: &Path) -> Option<Disk> {
-        let created = std::fs::File::options().write(true).custom_flags(libc::O_TMPFILE).open(path);
+        let opened = std::fs::File::options().write(true).open(path.join("format"));
         let refuses =
-            created.is_err_and(|e| matches!(e.raw_os_error(), Some(libc::EROFS | libc::EIO)));
+            opened.is_err_and(|e| matches!(e.raw_os_error(), Some(libc::EROFS | libc::EIO)));
         Disk::of(path).map(|disk| Disk { is_read_only: disk.is_read_only || refuses, ..disk })
     }
 

@@ -14,6 +14,7 @@ use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use holdfast_schema::config::GroupSpec;
+use holdfast_state_store::storage::sessions::SessionFiles;
 use holdfast_test_support::netns::Namespace;
 use holdfast_test_support::poll::retry;
 use holdfast_test_support::privileged;
@@ -87,6 +88,12 @@ impl Machine {
         assert_eq!(code, 200, "{done}");
         daemon.wait_until_settled();
         daemon
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        let _ = SessionFiles::of(&self.path("data")).remove();
     }
 }
 

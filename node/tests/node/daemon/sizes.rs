@@ -67,6 +67,7 @@ fn largest_configuration_is_read_back_from_file_request_and_backup() {
     let (code, mut backup) = daemon.request("POST", "/v1/cluster/backup", &secret);
     assert_eq!(code, 200, "{backup}");
     drop(daemon);
+    SessionFiles::of(&machine.path("data")).remove().unwrap();
     std::fs::remove_dir_all(machine.path("data")).unwrap();
     let daemon = machine.start();
     daemon.limit_memory();

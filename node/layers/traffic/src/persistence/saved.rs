@@ -1,6 +1,7 @@
 //! Saves the bindings of a cluster's only director in its data directory. In a larger cluster, a restarted director
 //! copies the bindings from the other directors instead.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,8 +19,15 @@ use super::service::Persistence;
 /// The interval between two saves. A crash loses the bindings that were created since the last save.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Held while the file is written. The value is whether the file has been read, before which it must not be replaced.
-static RESTORED: Mutex<bool> = Mutex::new(false);
+/// Held while the file is written.
+static STATE: Mutex<FileState> = Mutex::new(FileState { is_restored: false, digest: None });
+
+struct FileState {
+    /// Whether the file has been read, before which it must not be replaced.
+    is_restored: bool,
+    /// A hash of the bindings that this process has saved last.
+    digest: Option<u64>,
+}
 
 #[derive(Serialize, Deserialize)]
 struct Saved {
@@ -40,22 +48,37 @@ fn sole_member_of(node: &Node) -> Option<String> {
         .map(|cluster| cluster.cluster_id.clone())
 }
 
+/// Writes the file, unless `digest` shows that it has the same bindings with the same times of expiry.
 fn write(
     path: &Path,
     cluster_id: String,
     table: &Bindings,
     (now_ms, at_ms): (u64, u64),
+    digest: &mut Option<u64>,
 ) -> std::io::Result<()> {
-    let mut bindings = Vec::new();
+    let (mut bindings, mut hasher) = (Vec::new(), DefaultHasher::new());
     table.scan(0, now_ms, |binding| {
+        let Binding { key, backend, generation, stamp, evidence, ttl_ms } = binding;
+        let expires_ms = now_ms + u64::from(ttl_ms);
+        (key, backend, generation, stamp, evidence as u8, expires_ms).hash(&mut hasher);
         bindings.push(binding);
         true
     });
-    holdfast_common::file::replace_through(&path.with_extension("json.new"), path, 0o600, |file| {
-        let mut output = BufWriter::new(file);
-        serde_json::to_writer(&mut output, &Saved { cluster_id, at_ms, bindings })?;
-        output.flush()
-    })
+    if *digest == Some(hasher.finish()) {
+        return Ok(());
+    }
+    holdfast_common::file::replace_through(
+        &path.with_extension("json.new"),
+        path,
+        0o600,
+        |file| {
+            let mut output = BufWriter::new(file);
+            serde_json::to_writer(&mut output, &Saved { cluster_id, at_ms, bindings })?;
+            output.flush()
+        },
+    )?;
+    *digest = Some(hasher.finish());
+    Ok(())
 }
 
 fn read(
@@ -79,7 +102,7 @@ fn read(
 /// Loads the bindings that the previous process saved. Blocks.
 pub fn restore(persistence: &Persistence) {
     let node = &persistence.node;
-    let mut restored = RESTORED.lock();
+    let mut state = STATE.lock();
     if let Some((cluster_id, table)) = sole_member_of(node).zip(persistence.bindings())
         && let Err(error) =
             read(&file(&node.spec.data_dir), &cluster_id, &table, (mono_ms(), unix_ms()))
@@ -87,19 +110,22 @@ pub fn restore(persistence: &Persistence) {
     {
         tracing::warn!(%error, "cannot read the saved persistence entries; clients are assigned again");
     }
-    *restored = true;
+    state.is_restored = true;
 }
 
 /// Saves the bindings if this director is the only member, and otherwise removes the file.
 pub async fn save(persistence: &Arc<Persistence>) {
     let (node, persistence) = (persistence.node.clone(), persistence.clone());
     let saving = tokio::task::spawn_blocking(move || {
-        let (restored, path) = (RESTORED.lock(), file(&node.spec.data_dir));
-        match (sole_member_of(&node), persistence.bindings().filter(|_| *restored)) {
+        let (mut state, path) = (STATE.lock(), file(&node.spec.data_dir));
+        match (sole_member_of(&node), persistence.bindings().filter(|_| state.is_restored)) {
             (Some(cluster_id), Some(table)) => {
-                write(&path, cluster_id, &table, (mono_ms(), unix_ms()))
+                write(&path, cluster_id, &table, (mono_ms(), unix_ms()), &mut state.digest)
             }
-            (None, Some(_)) if path.exists() => std::fs::remove_file(path),
+            (None, Some(_)) if path.exists() => {
+                state.digest = None;
+                std::fs::remove_file(path)
+            }
             _ => Ok(()),
         }
     });
@@ -141,7 +167,11 @@ mod tests {
             },
             0,
         );
-        write(&file(dir.path()), "a".to_owned(), &before, (1_000, 50_000)).unwrap();
+        let (path, mut digest) = (file(dir.path()), None);
+        write(&path, "a".to_owned(), &before, (1_000, 50_000), &mut digest).unwrap();
+        let first = std::fs::read(&path).unwrap();
+        write(&path, "a".to_owned(), &before, (2_000, 51_000), &mut digest).unwrap();
+        assert_eq!(std::fs::read(&path).unwrap(), first, "unchanged bindings are not saved again");
         let remaining = |cluster_id, unix_ms| {
             let after = table();
             read(&file(dir.path()), cluster_id, &after, (0, unix_ms)).unwrap();
@@ -151,6 +181,10 @@ mod tests {
             [remaining("a", 53_000), remaining("a", 58_000), remaining("b", 50_000)],
             [Some(5_000), None, None]
         );
+        let saved = before.try_get(&key, 3_000).unwrap().unwrap();
+        before.merge(&Binding { ttl_ms: 9_000, ..saved }, 3_000);
+        write(&path, "a".to_owned(), &before, (3_000, 52_000), &mut digest).unwrap();
+        assert_eq!(remaining("a", 53_000), Some(8_000), "a prolonged binding is saved");
     }
 
     #[test]
