@@ -14,7 +14,7 @@
 /* The parameters that the daemon sets when the program is loaded. */
 struct setup {
 	__u32 key[4];           /* hash key; needed because clients choose the hashed values */
-	__u32 mask;             /* number of groups minus one */
+	__u32 groups;           /* number of groups of flow entries */
 	__u32 max_ticket_frame; /* length of the longest frame that has room for a ticket */
 	__u32 enabled;          /* 0: the fast lane is disabled, and needs no kernel features */
 	__u32 interfaces;       /* number of data interfaces */

@@ -282,7 +282,7 @@ static __always_inline int forward(struct context *ctx, struct pass_info *pass, 
 	key.kind = LIVE | (p.protocol == UDP ? IS_UDP : 0) | (is_v6 ? IS_V6 : 0);
 	pass->needs_ticket = 1;
 	hash = flow_hash(is_v6 ? hash_prefixes(ip) : 0, &key, p.protocol);
-	index = hash >> 4 & setup.mask;
+	index = scale_hash(hash, setup.groups);
 	group = bpf_map_lookup_elem(&lines, &index);
 	if (!group)
 		return -1;

@@ -137,7 +137,7 @@ struct counter_slot {
 		__type(value, of);                        \
 	} name SEC(".maps")
 
-SHARED(lines, 1, struct group); /* the flow entries; resized to setup.mask + 1 groups */
+SHARED(lines, 1, struct group); /* the flow entries; resized to setup.groups */
 SHARED(hops, HOPS * GENERATIONS, struct hop);
 SHARED(control, 1, struct control);
 SHARED(queues, CARD_QUEUES + BUCKETS, struct queue);
@@ -177,6 +177,12 @@ static __always_inline __u32 flow_hash(__u64 prefixes, const struct flow_key *ke
 	__u64 hash = mix_hash(hash_pair(hash_pair(prefixes, key->source, key->destination, 0), key->ports, protocol, 2));
 
 	return hash ^ hash >> 29;
+}
+
+/* Maps a hash to an index below `count`. The hash's high bits decide, so its low bits can select a group's entry. */
+static __always_inline __u32 scale_hash(__u32 hash, __u32 count)
+{
+	return (__u64)hash * count >> 32;
 }
 
 static __always_inline int has_key(struct flow_entry *entry, __u64 word, const struct flow_key *key)

@@ -28,7 +28,7 @@ static __always_inline void inspect_jumbo(struct context *ctx, struct pass_info 
 	if (!setup.enabled)
 		return;
 	pass->needs_ticket = 1;
-	group = bpf_map_lookup_elem(&lines, &(__u32){ hash >> 4 & setup.mask });
+	group = bpf_map_lookup_elem(&lines, &(__u32){ scale_hash(hash, setup.groups) });
 	if (group && (index = find_entry(group, hash, &key)) < GROUP)
 		pass->entry = entry_at(group, index);
 }

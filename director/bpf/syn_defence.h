@@ -81,7 +81,7 @@ SHARED(syn_notes, NOTES_PER_GROUP, __u64);
 
 static __always_inline __u64 *note_cell(__u64 fingerprint)
 {
-	__u32 index = fingerprint >> 32 & ((setup.mask + 1) * NOTES_PER_GROUP - 1);
+	__u32 index = scale_hash(fingerprint >> 32, setup.groups * NOTES_PER_GROUP);
 
 	return bpf_map_lookup_elem(&syn_notes, &index);
 }
@@ -94,7 +94,7 @@ static __always_inline int has_flow_entry(void *ip, const int is_v6)
 				.destination = WORD32(l4 - 4),
 				.ports = WORD32(l4),
 				.kind = LIVE | (is_v6 ? IS_V6 : 0) };
-	__u32 hash = flow_hash(is_v6 ? hash_prefixes(ip) : 0, &key, TCP), index = hash >> 4 & setup.mask;
+	__u32 hash = flow_hash(is_v6 ? hash_prefixes(ip) : 0, &key, TCP), index = scale_hash(hash, setup.groups);
 	struct group *group = bpf_map_lookup_elem(&lines, &index);
 
 	return group && find_entry(group, hash, &key) < GROUP;

@@ -13,7 +13,7 @@ use super::layout::{
     CLEAR, ENTRY_WORDS, GENERATIONS, GROUP, HOP_WORDS, HOPS, MAX_CLOCK_LEAD, UNKNOWN, extension,
     state, word,
 };
-use super::{FastLane, LastPacket};
+use super::{FastLane, LastPacket, scale_hash};
 use crate::counter_slots::CounterSlot;
 use crate::memory_hints::prefetch;
 use crate::rewrite::{Action, Rewrite, Shift, Splice};
@@ -182,7 +182,7 @@ impl FastLane {
     /// The index of the `nth` entry that a lookup examines.
     #[inline]
     fn probe(&self, hash: u32, nth: u32) -> u32 {
-        (hash >> 4 & self.setup[4]) * GROUP as u32 + hash.wrapping_add(nth) % GROUP as u32
+        scale_hash(hash, self.setup[4]) * GROUP as u32 + hash.wrapping_add(nth) % GROUP as u32
     }
 
     /// Returns a key's hash, and prefetches the first two entries that a lookup examines. A third of all lookups need

@@ -135,14 +135,14 @@ impl FastLane {
         enabled: bool,
     ) -> layout::Setup {
         let entries = (max_sessions as usize * ENTRIES_PER_SESSION).max(GROUP);
-        let groups = entries.div_ceil(GROUP).next_power_of_two();
+        let groups = entries.div_ceil(GROUP);
         let max_ticket_frame = chunk_bytes.saturating_sub(HEADROOM + TICKET_BYTES as u32);
         [
             key[0],
             key[1],
             key[2],
             key[3],
-            groups as u32 - 1,
+            groups as u32,
             max_ticket_frame,
             enabled.into(),
             1,
@@ -307,9 +307,15 @@ pub(crate) fn ticket(frame: &[u8]) -> Option<(Ticket, usize)> {
     (u16::from_ne_bytes([a, b]) == layout::TICKET).then_some((ticket, TICKET_BYTES))
 }
 
+/// Maps a hash to an index below `count`, like `scale_hash` in `bpf/flow_table.h`.
+#[inline]
+pub(crate) fn scale_hash(hash: u32, count: u32) -> u32 {
+    ((u64::from(hash) * u64::from(count)) >> 32) as u32
+}
+
 /// The number of progress cells, which is the number of sessions that the flow entries were sized for.
 pub(crate) fn progress_cells(setup: &layout::Setup) -> u32 {
-    (setup[4] + 1) * (GROUP / ENTRIES_PER_SESSION) as u32
+    setup[4] * (GROUP / ENTRIES_PER_SESSION) as u32
 }
 
 impl Memory {
@@ -320,7 +326,7 @@ impl Memory {
         cpus: usize,
         mut share: impl FnMut(&'static str, usize) -> Result<SharedWords, E>,
     ) -> Result<Memory, E> {
-        let groups = setup[4] as usize + 1;
+        let groups = setup[4] as usize;
         Ok(Memory {
             entries: share("lines", groups * GROUP * ENTRY_WORDS)?,
             hops: share("hops", HOPS * layout::GENERATIONS * HOP_WORDS)?,

@@ -5,8 +5,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use super::FastLane;
 use super::layout::CPU_STATS_WORDS;
+use super::{FastLane, scale_hash};
 
 /// The size of the table of SYN notes, in notes per group of flow entries. Must match `bpf/syn_defence.h`.
 pub(crate) const NOTES_PER_GROUP: usize = 4;
@@ -24,7 +24,7 @@ impl FastLane {
 
     fn note_cell(&self, fingerprint: u64) -> Option<&AtomicU64> {
         let cells = self.memory.syn_notes.get();
-        cells.get((fingerprint >> 32) as usize & cells.len().wrapping_sub(1))
+        cells.get(scale_hash((fingerprint >> 32) as u32, cells.len() as u32) as usize)
     }
 
     pub(crate) fn note(&self, fingerprint: u64) -> Option<u32> {

@@ -12,6 +12,7 @@ use holdfast_schema::flow::FlowKey;
 
 use super::table::SessionTable;
 use super::{Side, Slot};
+use crate::fast_lane::scale_hash;
 use crate::memory_hints::{prefer_huge_pages, prefetch};
 use crate::session::storage::key::PackedKey;
 use crate::session::storage::record::{side_offset, word};
@@ -43,8 +44,7 @@ pub struct FlowCache {
     entries: Vec<u64>,
     /// The number of elements to skip at the start of `entries`, so that each bucket begins on a cache line.
     align_offset: usize,
-    /// The number of buckets minus one. The number of buckets is a power of two.
-    mask: usize,
+    buckets: u32,
     victim: usize,
     stats: CacheStats,
 }
@@ -64,7 +64,7 @@ impl FlowCache {
     /// Creates a cache with four entries per session, which is twice as many as the two directions need. The seed must
     /// be random in production, because clients could otherwise choose ports that collide.
     pub fn new(max_sessions: u32, seed: u64) -> FlowCache {
-        let buckets = (max_sessions as usize * 4 / BUCKET_ENTRIES).next_power_of_two().max(16);
+        let buckets = (max_sessions as usize * 4 / BUCKET_ENTRIES).max(16);
         let entries = vec![0u64; (buckets + 1) * BUCKET_ENTRIES];
         prefer_huge_pages(&entries);
         let align_offset = entries.as_ptr().align_offset(64).min(BUCKET_ENTRIES);
@@ -77,7 +77,7 @@ impl FlowCache {
             ),
             entries,
             align_offset,
-            mask: buckets - 1,
+            buckets: buckets as u32,
             victim: 0,
             stats: CacheStats::default(),
         }
@@ -88,9 +88,15 @@ impl FlowCache {
         self.stats
     }
 
+    /// The position of a hash's bucket. The hash's low half selects the bucket, because its high half is the tag.
+    #[inline]
+    fn first_entry(&self, hash: u64) -> usize {
+        self.align_offset + scale_hash(hash as u32, self.buckets) as usize * BUCKET_ENTRIES
+    }
+
     #[inline]
     fn bucket(&self, hash: u64) -> &[u64; BUCKET_ENTRIES] {
-        let first = self.align_offset + (hash as usize & self.mask) * BUCKET_ENTRIES;
+        let first = self.first_entry(hash);
         self.entries
             .get(first..)
             .and_then(|rest| rest.first_chunk())
@@ -99,7 +105,7 @@ impl FlowCache {
 
     #[inline]
     fn bucket_mut(&mut self, hash: u64) -> Option<&mut [u64; BUCKET_ENTRIES]> {
-        let first = self.align_offset + (hash as usize & self.mask) * BUCKET_ENTRIES;
+        let first = self.first_entry(hash);
         self.entries.get_mut(first..)?.first_chunk_mut()
     }
 

@@ -206,17 +206,17 @@ impl Steering {
         let cpus = aya::util::nr_cpus()
             .map_err(|(file, e)| XdpError::Load { reason: format!("reading {file}: {e}") })?
             .get();
-        crate::memory_hints::prefault_kernel_memory((setup[4] as usize + 1) * GROUP_BYTES);
+        crate::memory_hints::prefault_kernel_memory(setup[4] as usize * GROUP_BYTES);
         let mut ebpf = EbpfLoader::new()
             .override_global("setup", &setup, true)
-            .map_max_entries("lines", setup[4] + 1)
+            .map_max_entries("lines", setup[4])
             .map_max_entries("notice_rings", cpus * setup[9])
             .map_max_entries("progress_cells", crate::fast_lane::progress_cells(&setup))
             .map_max_entries("tallies", cpus)
             .map_max_entries("accounts", cpus * COUNTER_SLOTS as u32)
             .map_max_entries("request_counts", cpus * COUNTER_SLOTS as u32)
             .map_max_entries("syn_counts", cpus * plan::PLAN_LISTENERS as u32)
-            .map_max_entries("syn_notes", (setup[4] + 1) * NOTES_PER_GROUP as u32)
+            .map_max_entries("syn_notes", setup[4] * NOTES_PER_GROUP as u32)
             .load(program)
             .map_err(|e| failed(&e))?;
         let (addresses, sources, counters) = (

@@ -74,7 +74,7 @@ fn removed_entries_leave_no_tombstones() {
 #[test]
 fn capacity_follows_max_sessions() {
     for sessions in [1_024, 3_000_000, 64_000_000] {
-        let groups = super::FastLane::setup(sessions, 2_048, [0; 4], true)[4] + 1;
-        assert!((4..8).contains(&(groups * super::GROUP as u32 / sessions)), "{sessions}");
+        let groups = super::FastLane::setup(sessions, 2_048, [0; 4], true)[4];
+        assert_eq!(groups * super::GROUP as u32, 4 * sessions);
     }
 }

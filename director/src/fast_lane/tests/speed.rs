@@ -92,7 +92,7 @@ impl Bench {
             .override_global("setup", &setup, true)
             .override_global("sessions", &sessions, true)
             .override_global("pushed", &pushed, true)
-            .map_max_entries("lines", setup[4] + 1)
+            .map_max_entries("lines", setup[4])
             .map_max_entries("notice_rings", cpus)
             .map_max_entries("progress_cells", crate::fast_lane::progress_cells(&setup))
             .map_max_entries("tallies", cpus)
