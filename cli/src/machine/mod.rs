@@ -21,7 +21,7 @@ pub const NODE_FILE: &str = "/etc/holdfast/node.toml";
 pub const ARP_INSPECTION: &str = "ARP inspection blocks the VIPs and can disable the port, unless it has `ip arp inspection trust`";
 
 /// The largest number of workers that `setup` chooses.
-const MAX_DEFAULT_WORKERS: u32 = 8;
+const MAX_DEFAULT_WORKERS: u32 = 2;
 
 /// The properties of a machine that matter to a director.
 #[derive(Clone, Debug, Default)]
@@ -198,7 +198,8 @@ impl Link {
         self.offloads.get(name).copied().unwrap_or_default()
     }
 
-    /// The number of workers that suits this interface. Each costs memory, and only new connections need a worker.
+    /// The number of workers that suits this interface. Only new connections need a worker, and each worker wakes and
+    /// batches alone, so more of them need more CPU time for the same load.
     pub fn recommended_workers(&self, cpus: u32) -> u32 {
         self.queues.min(cpus).clamp(1, MAX_DEFAULT_WORKERS)
     }

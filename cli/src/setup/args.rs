@@ -76,7 +76,7 @@ pub struct SetupArgs {
     /// The UDP port at which other directors reach this machine [default: the port in the token, else 7400]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub port: Option<u16>,
-    /// The number of workers [default: one for each receive queue, at most one for each processor, and at most 8]
+    /// The number of workers [default: one for each receive queue, at most one for each processor, and at most 2]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub workers: Option<u16>,
     /// The size of the session table [default: 100000 with --lan, otherwise 1000000; less with little memory]

@@ -94,8 +94,8 @@ fn card_keeps_its_queues_and_offloads() {
     let mut facts = facts();
     (facts.links[0].queues, facts.cpus) = (128, 8);
     let host = director(&lan(), &facts);
-    assert_eq!((host.node.as_ref().unwrap().workers, host.file(DAEMON_DROP_IN)), (8, None));
-    facts.links[0].queues = 2;
+    assert_eq!((host.node.as_ref().unwrap().workers, host.file(DAEMON_DROP_IN)), (2, None));
+    facts.links[0].queues = 1;
     assert_eq!(try_plan(&SetupArgs::default(), &facts, &host).unwrap().steps, []);
 }
 

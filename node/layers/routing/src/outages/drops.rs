@@ -122,6 +122,10 @@ pub struct Sample {
     /// Whether any director is using a stateless defence against a SYN flood. If so, drops with a `BACKSCATTER` reason
     /// do not count towards an outage.
     pub expects_backscatter: bool,
+    /// The number of workers.
+    pub workers: usize,
+    /// The number of processors that the daemon may use.
+    pub processors: usize,
 }
 
 impl Sample {
@@ -151,7 +155,21 @@ impl Sample {
             dropped.insert(reason, count);
         }
         let answered = core.count(Count::AnsweredEcho) + core.count(Count::AnsweredCookie);
-        Sample { packets: packets.saturating_sub(answered), dropped, expects_backscatter: false }
+        let workers = counted.by_worker.len();
+        Sample { packets: packets.saturating_sub(answered), dropped, workers, ..Sample::default() }
+    }
+
+    /// The remedy for overloaded workers. A further worker helps only if there is a processor for it.
+    fn overload_remedy(&self) -> String {
+        let Sample { workers, processors, .. } = self;
+        if workers < processors {
+            format!(
+                "raise `workers` in the node file, which is {workers} on {processors} processors, and restart holdfastd"
+            )
+        } else {
+            "add processors or directors; more workers cannot help, because each processor has one"
+                .to_owned()
+        }
     }
 
     fn since(&self, earlier: &Sample, reason: &str) -> u64 {
@@ -215,17 +233,20 @@ impl Drops {
     /// Returns an outage if new connections are shed in several rounds. Their share of the packets is irrelevant,
     /// because a shed connection has only one packet.
     fn shedding(&self) -> Option<Fault> {
+        let overload = holdfast_node_traffic::forward::KernelDrop::Overload.label();
         let causes = [
-            (
-                holdfast_node_traffic::forward::KernelDrop::Overload.label(),
-                "the workers are overloaded",
-            ),
+            (overload, "the workers are overloaded"),
             (DropReason::CommitQueueFull.label(), "second copies are acknowledged too slowly"),
             (DropReason::CommitTimeout.label(), "second copies are not acknowledged"),
         ];
         let (reason, cause) = causes.into_iter().find(|(reason, _)| self.persists(reason, 1))?;
         let message = format!("{cause}, so new connections are dropped as `{reason}`");
-        Some(Fault::new(FindingKind::Drops, message, remedy(reason)?))
+        let remedy = if reason == overload {
+            self.0.back()?.overload_remedy()
+        } else {
+            remedy(reason)?.to_owned()
+        };
+        Some(Fault::new(FindingKind::Drops, message, remedy))
     }
 
     /// Returns an outage if the most frequent drop reason accounts for more than half of all packets, and the drops
@@ -315,6 +336,15 @@ mod tests {
     }
 
     #[test]
+    fn more_workers_are_advised_only_for_spare_processors() {
+        for (processors, advice) in [(16, "raise `workers`"), (2, "add processors")] {
+            let mut drops = drops_after("xdp_overload", &[(100_000, 10); MIN_ROUNDS_WITH_DROPS]);
+            drops.record(Sample { workers: 2, processors, ..drops.0.back().unwrap().clone() });
+            assert!(drops.finding().unwrap().remedy.starts_with(advice), "{processors}");
+        }
+    }
+
+    #[test]
     fn commit_drops_are_an_outage_only_if_they_last() {
         for reason in ["commit_queue_full", "commit_timeout"] {
             assert_eq!(drops_after(reason, &[(2_000, 2_000); 2]).finding(), None);
@@ -340,11 +370,7 @@ mod tests {
             for round in 0..10 {
                 let dropped =
                     [("ask_budget", round * 5_000), ("miss_timeout", round * timeouts)].into();
-                drops.record(Sample {
-                    packets: round * 5_010,
-                    dropped,
-                    expects_backscatter: false,
-                });
+                drops.record(Sample { packets: round * 5_010, dropped, ..Sample::default() });
             }
             assert_eq!(drops.finding().unwrap().kind, kind);
         }
@@ -368,7 +394,12 @@ mod tests {
             let mut drops = Drops::default();
             for round in 0..10 {
                 let dropped = [("ask_budget", round * 5_000), ("no_route", round * faults)].into();
-                drops.record(Sample { packets: round * 5_010, dropped, expects_backscatter });
+                drops.record(Sample {
+                    packets: round * 5_010,
+                    dropped,
+                    expects_backscatter,
+                    ..Sample::default()
+                });
             }
             drops.finding().map(|finding| finding.message)
         };

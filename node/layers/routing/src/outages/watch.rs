@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use holdfast_admin::{
@@ -44,6 +44,10 @@ use super::unprotected::{self, RecentRise, Reported};
 use super::verdict::{Judge, Judgement, Subject};
 
 const ROUND: Duration = Duration::from_secs(1);
+
+/// The number of processors that the daemon may use.
+static PROCESSORS: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
 
 /// The broadcast of a report. Older software releases ignore it.
 #[derive(Debug, Serialize, Deserialize)]
@@ -356,7 +360,8 @@ impl Watch {
             let expects_backscatter = reports
                 .flat_map(|report| report.syns.values())
                 .any(|syns| syns.flood_rate.is_some() && syns.defence.is_active());
-            self.drops.record(Sample { expects_backscatter, ..Sample::from_counters(&counters) });
+            let sample = Sample::from_counters(&counters);
+            self.drops.record(Sample { expects_backscatter, processors: *PROCESSORS, ..sample });
             report.floods.skips_commits =
                 self.opened_in_flood.record(counters.packets.count(Count::OpenedInFlood));
             // During a flood, the shed SYNs are mostly forged.

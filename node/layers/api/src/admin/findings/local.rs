@@ -310,7 +310,7 @@ impl Watch {
             self.own.push(Kind::Interface.problem(
                 "",
                 "has recently dropped packets of receive queues without a worker",
-                "see its log for the reason, and set `workers` to the number of queues",
+                "see its log for the reason",
             ));
         }
         let dropped = api.sessions.dropped_log_lines().map(|(_, count)| count).sum();
