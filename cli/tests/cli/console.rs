@@ -349,7 +349,7 @@ fn site_of_earlier_release_is_listed_and_removed() {
     }
     let mut spec = site();
     let rule = parse_rule("name = 'web', host = 'shop.test', group = 'web'").unwrap();
-    spec.listeners[0].options.http.rules = vec![rule];
+    spec.listeners[0].options.http.rules = [rule].into();
     let (director, spec) = director(&spec);
     let console = Console::logged_in(&director);
     has(between(&console.get("/sites"), "id=\"site-web\"", "</tr>"), "shop.test");
@@ -539,7 +539,7 @@ fn failing_site_is_named_beside_a_served_listener() {
     }
     let mut spec = site();
     let rule = parse_rule("name = 'web', host = 'shop.test', group = 'web'").unwrap();
-    spec.listeners[0].options.http.rules = vec![rule];
+    spec.listeners[0].options.http.rules = [rule].into();
     let mut status = serving(None);
     let failing = Verdict { is_site: true, ..verdict("web", Served::Degraded) };
     status.cluster.as_mut().unwrap().verdicts.push(failing);
@@ -611,7 +611,7 @@ fn cluster_file_without_its_secrets_is_refused() {
     let console = Console::logged_in(&director);
     has(&console.get("/cluster.toml"), "kind = \"cluster\"");
     let rule = parse_rule("path = '/a', status = 200, body = '[redacted]'").unwrap();
-    stored.lock().unwrap().spec.listeners[0].options.http.rules = vec![rule];
+    stored.lock().unwrap().spec.listeners[0].options.http.rules = [rule].into();
     let response = console.get("/cluster.toml");
     has(&response, " 422 ");
     has(&response, "lacks its secrets");

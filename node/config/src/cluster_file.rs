@@ -170,7 +170,7 @@ impl Reader {
             }
         }
         let Some(mut listener) = listener else { return };
-        listener.options.http.rules = rules;
+        listener.options.http.rules = rules.into();
         listener.complete(&|key| table.has(key));
         if !table.has("group") {
             self.listeners_without_group.insert(listener.name.clone());

@@ -63,7 +63,7 @@ pub(super) fn check(context: &mut Context<'_>, origin: &Origin, listener: &mut L
         rules.push(rule);
     }
     number_reviews(&mut rules);
-    http.rules = rules;
+    http.rules = rules.into();
 }
 
 /// Finds a header in `owned` that the original load balancer forwards from the client to at least one server.

@@ -61,7 +61,7 @@ fn add_review_rules(listener: &mut ListenerSpec, groups: &HashSet<String>) -> bo
     number_reviews(&mut rules);
     let fits = rules.len() <= limits::RULES;
     if fits {
-        listener.options.http.rules = rules;
+        listener.options.http.rules = rules.into();
     }
     fits
 }

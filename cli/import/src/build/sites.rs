@@ -68,7 +68,7 @@ fn site(listener: &ListenerSpec, positions: &[usize]) -> SiteSpec {
     rules.pop_if(|rule| *rule == RuleSpec { group: group.clone(), ..Default::default() });
     number_reviews(&mut rules);
     let mut site = SiteSpec { group, ..Default::default() };
-    site.http.rules = rules;
+    site.http.rules = rules.into();
     site
 }
 

@@ -188,7 +188,7 @@ pub fn apply<'s>(
         context.note_refusal(&statement.origin(), CLOSED_REASON);
     }
     let (rules, counters) = list(tables);
-    service.options.http.rules = rules;
+    service.options.http.rules = rules.into();
     shared::move_rate(&mut service.options.http, &counters);
     shared::move_to_listener(service);
     Ok(())

@@ -19,7 +19,7 @@ use crate::operations::rates::Numbers;
 #[derive(Clone, Copy)]
 pub enum Scope<'s> {
     All,
-    Groups(&'s [&'s str]),
+    Groups(&'s HashSet<&'s str>),
     Group(&'s GroupSpec),
 }
 
@@ -27,7 +27,7 @@ impl Scope<'_> {
     fn contains(self, group: &str) -> bool {
         match self {
             Scope::All => true,
-            Scope::Groups(names) => names.contains(&group),
+            Scope::Groups(names) => names.contains(group),
             Scope::Group(own) => own.name == group,
         }
     }

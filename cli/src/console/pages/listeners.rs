@@ -165,7 +165,7 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
         @if let Some(syns) = status.and_then(|s| s.syns.as_ref()) { (syn_defence(syns)) }
         (graph::traffic(&visit.view, None, &numbers))
         (requests::section(visit, |_, item| requests::belongs_to(item, name)))
-        @if !groups.is_empty() { (backends::section(visit, &config.spec, backends::Scope::Groups(groups))?) }
+        @if !groups.is_empty() { (backends::section(visit, &config.spec, backends::Scope::Groups(&groups.iter().copied().collect()))?) }
         @if listener.protocol.is_proxied() { (rules::section(visit, ("listener", name), &listener.options.http.rules)) }
         (card(
             "Settings",

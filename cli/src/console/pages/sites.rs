@@ -1,6 +1,6 @@
 //! Renders the list of sites, and the page of one site.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use holdfast_admin::{CertificateList, HttpCounts, Route, StoredCertificate, Verdict};
 use holdfast_schema::config::{ClusterSpec, Fronts, ListenerSpec, SiteSpec};
@@ -206,7 +206,7 @@ pub async fn one(visit: &Visit, name: &str) -> Result<Page, Problem> {
     let facts = Facts::gather(visit, spec).await?;
     let labels = facts.labels(&site);
     let group = spec.groups.iter().find(|group| Some(&group.name) == site.group.as_ref());
-    let groups = Vec::from_iter(site.groups());
+    let groups = HashSet::from_iter(site.groups());
     let scope = group.filter(|own| groups.iter().all(|name| *name == own.name));
     let scope = scope.map_or(Scope::Groups(&groups), Scope::Group);
     let stored = Vec::from_iter(facts.certificates(&site).cloned());

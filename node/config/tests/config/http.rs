@@ -305,8 +305,14 @@ fn admin_api_cannot_bypass_rules() {
         (|l| l.options.client_address = ClientAddress::ProxyV1, "`client-address`"),
         (|l| l.options.http.set_request_headers = vec!["A: \n".into()], "control character"),
         (|l| (l.group, l.options.http.rules) = Default::default(), "has no `group`"),
-        (|l| l.options.http.rules = vec![RuleSpec::default(); limits::RULES + 1], "1001 rules"),
-        (|l| l.options.http.rules = vec![RuleSpec::default(); limits::ALL_RULES], "in total"),
+        (
+            |l| l.options.http.rules = vec![RuleSpec::default(); limits::RULES + 1].into(),
+            "1001 rules",
+        ),
+        (
+            |l| l.options.http.rules = vec![RuleSpec::default(); limits::ALL_RULES].into(),
+            "in total",
+        ),
         (|l| rule(l).hosts = vec!["A.example".into()], "capital letters"),
         (|l| rule(l).group = Some("web".into()), "both `group` and `split`"),
         (|l| rule(l).split[0] = SplitSpec { weight: 1001, ..rule(l).split[0].clone() }, "1001"),

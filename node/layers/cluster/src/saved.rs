@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::cluster::ClusterState;
+use holdfast_schema::config::ClusterSpec;
 use holdfast_state_store::Store;
+use parking_lot::Mutex;
 
 use crate::Node;
 
@@ -47,21 +49,50 @@ pub fn at_start(store: &Store, data_dir: &Path) -> Option<Arc<ClusterState>> {
     committed.ok().flatten().or_else(|| read(data_dir).map(Arc::new))
 }
 
-/// Replaces the saved state atomically.
-pub fn write(data_dir: &Path, cluster: &ClusterState) -> std::io::Result<()> {
-    holdfast_common::file::replace(&file(data_dir), 0o600, &serde_json::to_vec(cluster)?)
+/// Writes successive states. It keeps the JSON of the declared listeners and sites, which can have thousands of rules.
+#[derive(Default)]
+struct Writer {
+    /// Holds the listeners and the sites of `json`.
+    encoded: ClusterSpec,
+    json: Option<String>,
+}
+
+impl Writer {
+    /// Replaces the saved state atomically.
+    fn write(&mut self, data_dir: &Path, cluster: &ClusterState) -> std::io::Result<()> {
+        let mut rest = cluster.clone();
+        let listeners = std::mem::take(&mut rest.spec.listeners);
+        let sites = std::mem::take(&mut rest.spec.sites);
+        let is_known = self.encoded.listeners == listeners && self.encoded.sites == sites;
+        let json = match self.json.take() {
+            Some(json) if is_known => json,
+            _ => format!(
+                r#""listeners":{},"sites":{}"#,
+                serde_json::to_string(&listeners)?,
+                serde_json::to_string(&sites)?
+            ),
+        };
+        self.encoded = ClusterSpec { listeners, sites, ..ClusterSpec::default() };
+        // The configuration has the first list of this name, and an empty list of sites is omitted.
+        let text =
+            serde_json::to_string(&rest)?.replacen(r#""listeners":[]"#, self.json.insert(json), 1);
+        holdfast_common::file::replace(&file(data_dir), 0o600, text.as_bytes())
+    }
 }
 
 /// Rewrites the file whenever the cluster state changes.
 pub async fn run(node: Arc<Node>) {
     let mut changed = node.store.cluster();
+    let writer = Arc::new(Mutex::new(Writer::default()));
     loop {
         let current = changed.borrow_and_update().clone();
         let groups = current.iter().flat_map(|cluster| cluster.groups.values());
         let backends: usize = groups.map(|group| group.backends.len()).sum();
         if let Some(cluster) = current {
             let dir = node.spec.data_dir.clone();
-            let written = tokio::task::spawn_blocking(move || write(&dir, &cluster)).await;
+            let writer = writer.clone();
+            let written =
+                tokio::task::spawn_blocking(move || writer.lock().write(&dir, &cluster)).await;
             if let Ok(Err(error)) = written {
                 tracing::warn!(%error, "cannot save the cluster state in the data directory; retrying");
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -77,7 +108,7 @@ pub async fn run(node: Arc<Node>) {
 
 #[cfg(test)]
 mod tests {
-    use holdfast_node_fixture::cluster;
+    use holdfast_node_fixture::{cluster, with_proxies};
 
     use super::*;
 
@@ -87,11 +118,30 @@ mod tests {
         assert!(read(dir.path()).is_none());
         let mut state = cluster();
         state.ca_key = "secret".to_owned();
-        write(dir.path(), &state).unwrap();
+        Writer::default().write(dir.path(), &state).unwrap();
         assert!(!std::fs::read_to_string(file(dir.path())).unwrap().contains("secret"));
         state.ca_key.clear();
         assert_eq!(read(dir.path()), Some(state));
         std::fs::write(file(dir.path()), "{").unwrap();
         assert!(read(dir.path()).is_none());
+    }
+
+    #[test]
+    fn each_kind_of_change_is_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut state = with_proxies();
+        let mut writer = Writer::default();
+        let changes: [fn(&mut ClusterSpec); 5] = [
+            |spec| spec.listeners[0].port += 1,
+            |spec| spec.groups[0].backends[0].weight += 1,
+            |spec| spec.sites.push(Default::default()),
+            |spec| spec.sites.clear(),
+            |spec| spec.listeners.clear(),
+        ];
+        for change in changes {
+            change(&mut state.spec);
+            writer.write(dir.path(), &state).unwrap();
+            assert_eq!(read(dir.path()).unwrap().spec, state.spec);
+        }
     }
 }

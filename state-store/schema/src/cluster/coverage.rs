@@ -102,7 +102,8 @@ mod tests {
         let vip = [192, 0, 2, 1].into();
         let mut listener = ListenerSpec::new("web", vip, 443, ListenerProtocol::Https, "app");
         listener.options.http.certificates = words("0 1");
-        listener.options.http.rules = vec![RuleSpec { hosts: words(hosts), ..Default::default() }];
+        listener.options.http.rules =
+            [RuleSpec { hosts: words(hosts), ..Default::default() }].into();
         let coverage =
             Coverage::of(&listener, |name| Some(&names[name.parse::<usize>().ok()?][..]));
         name_list(coverage.uncovered_hosts(&listener))

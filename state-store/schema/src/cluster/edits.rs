@@ -1,11 +1,11 @@
 //! Defines the changes of a single listener, group or backend.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::{Author, Backend, ClusterState, Group, is_owned};
+use super::{Author, Backend, BackendId, ClusterState, Group, is_owned};
 use crate::config::{BackendSpec, GroupSpec, ListenerSpec};
 
 /// A change of one item of the configuration. A new item is appended to its list, and a replaced item keeps its place.
@@ -74,6 +74,15 @@ impl ClusterState {
             .get(name)
             .filter(|_| !is_owned(name))
             .map(|listener| self.as_written(listener))
+    }
+
+    /// The name of each backend's group, and the backend's own name.
+    pub fn backend_names(&self) -> HashMap<BackendId, (&str, &str)> {
+        let mut names = HashMap::new();
+        for (group, Group { backends, .. }) in &self.groups {
+            names.extend(backends.iter().map(|(name, b)| (b.id, (group.as_str(), name.as_str()))));
+        }
+        names
     }
 
     /// The group with this name, unless it is the group of the proxies or of an owner's service.

@@ -190,7 +190,8 @@ impl ClusterState {
         if lowered.group != PROXY_GROUP {
             return lowered;
         }
-        self.proxied_listeners().find(|written| written.name == lowered.name).unwrap_or(lowered)
+        let written = self.spec.listeners.named(&lowered.name, |listener| &listener.name);
+        written.filter(|written| written.protocol.is_proxied()).unwrap_or(lowered)
     }
 
     /// The time for which a listener's backend may be unhealthy before its clients are reset. By default, the clients

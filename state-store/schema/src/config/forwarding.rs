@@ -1,5 +1,6 @@
 //! Checks that a listener's options and backends are compatible with its forwarding mode.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::net::IpAddr;
 
@@ -115,6 +116,12 @@ pub fn groups_of<'s>(
     groups: &'s [GroupSpec],
     mode: ForwardingMode,
 ) -> impl Iterator<Item = (&'s ListenerSpec, &'s GroupSpec)> {
-    let listeners = listeners.iter().filter(move |l| l.mode == mode);
-    listeners.flat_map(|l| groups.iter().filter(|g| g.name == l.group).map(move |g| (l, g)))
+    let mut by_name: HashMap<&str, Vec<&GroupSpec>> = HashMap::new();
+    for group in groups {
+        by_name.entry(&group.name).or_default().push(group);
+    }
+    listeners.iter().filter(move |l| l.mode == mode).flat_map(move |listener| {
+        let groups = by_name.get(listener.group.as_str()).cloned().unwrap_or_default();
+        groups.into_iter().map(move |group| (listener, group))
+    })
 }

@@ -6,7 +6,8 @@ use super::keys::{Kind, Only, Section};
 use super::settings::{nested_table, section, settings};
 use super::value::keywords;
 use super::{
-    Fields, RequestOptions, Setting, Settings, Template, Value, ValueError, http_rules, limits,
+    Fields, RequestOptions, Rules, Setting, Settings, Value, ValueError, http_rules, http_summary,
+    limits,
 };
 use crate::prefix::PrefixList;
 
@@ -89,7 +90,7 @@ settings! {
             only(&[Only::Is("access-log", &["files"])]), absent("7");
         /// The rules, in the order in which they are tried. Requests that match no rule go to `redirect` or
         /// `group`. A listener without either answers them with 404, or closes a `tls` connection.
-        "rule" rules: Vec<RuleSpec> => Kind::Tables(&RULE), only(&[PROXIED]), absent("no rules");
+        "rule" rules: Rules => Kind::Tables(&RULE), only(&[PROXIED]), absent("no rules");
     }
     since 6 {
         /// The addresses of the proxies in front of this listener, such as a CDN, that may name the real client. See
@@ -136,7 +137,14 @@ impl HttpOptions {
 
     /// The groups that `forward-auth` names, on the listener or in its rules.
     pub fn authentication_groups(&self) -> impl Iterator<Item = &str> {
-        self.request_options().filter_map(|options| options.forward_auth.as_deref())
+        let of_rules = &self.rules.summary().authentication_groups;
+        self.request.forward_auth.iter().chain(of_rules).map(String::as_str)
+    }
+
+    /// The files that `basic-auth` names, on the listener or in its rules.
+    pub fn password_files(&self) -> impl Iterator<Item = &str> {
+        let of_rules = &self.rules.summary().password_files;
+        self.request.basic_auth.iter().chain(of_rules).map(String::as_str)
     }
 
     /// Whether trusted proxies name the client in a header of the PROXY protocol.
@@ -147,22 +155,13 @@ impl HttpOptions {
     /// The lowest `KEY_LEVEL` (the version of the set of configuration keys) that supports all variables in the
     /// redirect targets.
     pub(super) fn redirect_level(&self) -> u16 {
-        let targets = self.redirect.iter().chain(self.rules.iter().flat_map(|rule| &rule.redirect));
-        let parts = targets.flat_map(|target| Template::parse(target).unwrap_or_default().parts);
-        parts.map(|(_, variable)| variable.since()).max().unwrap_or(1)
+        http_summary::redirect_level(&self.redirect).max(self.rules.summary().redirect_level)
     }
 
     /// Whether a header has the variable `{certificate}`, which needs key level 9.
     pub(super) fn sends_certificate(&self) -> bool {
-        let of_rules = self.rules.iter().flat_map(|rule| &rule.set_request_headers);
-        self.set_request_headers.iter().chain(of_rules).any(|line| line.contains("{certificate}"))
-    }
-
-    /// Whether a rule has a condition on the header `Host`, which needs key level 9.
-    pub(super) fn tests_host_header(&self) -> bool {
-        let mut conditions = self.rules.iter().flat_map(|rule| &rule.headers);
-        conditions
-            .any(|text| super::FieldCondition::parse(text, ':').name.eq_ignore_ascii_case("host"))
+        http_summary::sends_certificate(&self.set_request_headers)
+            || self.rules.summary().sends_certificate
     }
 
     /// The effective `header-timeout`.

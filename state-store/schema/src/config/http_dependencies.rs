@@ -20,9 +20,7 @@ fn check_variables(http: &HttpOptions, text: &str) -> Result<(), ValueError> {
             {
                 "client-ca"
             }
-            Variable::User if http.request_options().all(|o| o.basic_auth.is_none()) => {
-                "basic-auth"
-            }
+            Variable::User if http.password_files().next().is_none() => "basic-auth",
             _ => continue,
         };
         let message = format!("has {{{}}}, which is always empty", variable.word());

@@ -7,7 +7,7 @@ use super::validate::{Location, Validator};
 use super::values::{ValueError, problem};
 use super::{
     ClientAddress, CookieMode, Keys, ListenerProtocol, ListenerSpec, RequestOptions, RuleSpec,
-    Settings, Value, closest, http_syntax, limits, split_header,
+    Rules, Settings, Value, closest, http_syntax, limits, split_header,
 };
 use crate::prefix::PrefixList;
 use crate::session::ForwardingMode;
@@ -185,11 +185,14 @@ impl Validator<'_> {
             self.check_proxied_keys(index, listener, with_sites.contains(listener.name.as_str()));
             self.check_protective_rules(index, listener);
             self.check_dependencies(index, listener);
+            let has_valid_keys = self.has_valid_keys(&listener.options.http.rules);
             let mut labels = HashSet::new();
             for (position, rule) in listener.options.http.rules.iter().enumerate() {
                 let location = |key| Location::Rule(index, position, key);
                 let item = || rule_text(listener, position);
-                self.check_keys(rule, item, location);
+                if !has_valid_keys {
+                    self.check_keys(rule, item, location);
+                }
                 self.check_action(listener, position, location);
                 if !labels.insert(rule.label(position)) {
                     let (name, label) = (&listener.name, rule.label(position));
@@ -214,6 +217,16 @@ impl Validator<'_> {
                 }
             }
         }
+    }
+
+    /// Whether `check_keys` accepts all rules. An unchanged list is not checked again.
+    fn has_valid_keys(&self, rules: &Rules) -> bool {
+        let is_valid = |rule: &RuleSpec| {
+            let mut trial = Validator { errors: Vec::new(), ..*self };
+            trial.check_keys(rule, String::new, Location::Cluster);
+            trial.errors.is_empty()
+        };
+        *rules.summary().has_valid_keys.get_or_init(|| rules.iter().all(is_valid))
     }
 
     fn check_rules_absent(&mut self, index: usize, listener: &ListenerSpec) {

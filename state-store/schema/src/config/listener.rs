@@ -411,10 +411,16 @@ impl ListenerSpec {
 
     /// The names of all groups that the listener and its rules use, each once.
     pub fn groups(&self) -> Vec<&str> {
-        let of_rules = self.options.http.rules.iter().flat_map(|rule| rule.groups());
+        let of_rules = self.options.http.rules.summary().groups.iter().map(String::as_str);
         let of_rules = of_rules.chain(self.options.http.authentication_groups());
         let mut seen = HashSet::new();
         self.default_group().into_iter().chain(of_rules).filter(|name| seen.insert(*name)).collect()
+    }
+
+    /// The groups that answer the listener's clients, unlike those that only authenticate them. A group may appear twice.
+    pub fn answering_groups(&self) -> impl Iterator<Item = &str> {
+        let of_rules = &self.options.http.rules.summary().receiving_groups;
+        self.default_group().into_iter().chain(of_rules.iter().map(String::as_str))
     }
 
     /// The ports that clients connect to.

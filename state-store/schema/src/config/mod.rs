@@ -25,6 +25,7 @@ mod http_dependencies;
 mod http_owned;
 mod http_request;
 mod http_rules;
+mod http_summary;
 mod http_syntax;
 mod http_template;
 mod http_warnings;
@@ -69,6 +70,7 @@ pub use http::{
 pub use http_bypass::bypassed_rules;
 pub use http_condition::{FieldCondition, FieldTest};
 pub use http_request::{ErrorPage, RequestBody, RequestOptions, parse_size};
+pub use http_summary::{RuleSummary, Rules};
 pub use http_syntax::split_header;
 pub use http_template::{Template, Variable};
 pub use http_warnings::shadowed_rules;

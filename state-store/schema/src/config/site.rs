@@ -134,7 +134,7 @@ impl SiteSpec {
 
     /// The groups that the site and its rules use. A group may appear more than once.
     pub fn groups(&self) -> impl Iterator<Item = &str> {
-        let of_rules = self.http.rules.iter().flat_map(|rule| rule.groups());
+        let of_rules = self.http.rules.summary().groups.iter().map(String::as_str);
         self.group.as_deref().into_iter().chain(of_rules).chain(self.http.authentication_groups())
     }
 

@@ -73,7 +73,7 @@ impl ListenerSpec {
         let plain =
             RuleSpec { name: site.group.clone(), group: site.group.clone(), ..Default::default() };
         rules.pop_if(|last| *last == plain);
-        site.http.rules = rules;
+        site.http.rules = rules.into();
         site.absorb_sole_rule();
         let own = http.certificates.iter().filter(|certificate| *certificate == name);
         site.http.certificates = own.cloned().collect();

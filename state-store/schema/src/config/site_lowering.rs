@@ -196,12 +196,12 @@ impl ClusterSpec {
 
 impl ListenerSpec {
     /// The settings that the listener passes on to its sites.
-    pub(super) fn inherited(&self) -> ListenerSpec {
+    pub fn inherited(&self) -> ListenerSpec {
         let mut base = self.clone();
         base.group.clear();
         base.options.allow = Default::default();
         base.options.deny = Default::default();
-        base.options.http.rules.clear();
+        base.options.http.rules = Default::default();
         base.options.http.redirect = None;
         base
     }

@@ -10,7 +10,7 @@ use super::{GroupSpec, HealthSpec, ListenerSpec, OwnerSpec, SessionCopies, Setti
 use crate::format::Format;
 use crate::prefix::Prefix;
 use crate::session::ForwardingMode;
-use crate::shared::Shared;
+use crate::shared::{ListCache, Shared};
 
 /// The services that the cluster provides, as configured in a cluster file (`kind = "cluster"`).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -23,7 +23,7 @@ pub struct ClusterSpec {
     #[serde(default, skip_serializing_if = "SessionCopies::is_default")]
     pub session_copies: SessionCopies,
     /// Listeners.
-    pub listeners: Shared<Vec<ListenerSpec>>,
+    pub listeners: Shared<Vec<ListenerSpec>, ListCache>,
     /// Server groups.
     pub groups: Vec<GroupSpec>,
     /// The grants of the owners.
@@ -31,7 +31,7 @@ pub struct ClusterSpec {
     pub owners: Vec<OwnerSpec>,
     /// Web sites.
     #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
-    pub sites: Shared<Vec<SiteSpec>>,
+    pub sites: Shared<Vec<SiteSpec>, ListCache>,
 }
 
 impl ClusterSpec {
@@ -84,7 +84,7 @@ impl ClusterSpec {
                 ("access-log", if logs_sessions { 9 } else { 1 }),
                 ("certificates", if decrypts { 6 } else { 1 }),
                 ("redirect", http.redirect_level()),
-                ("header", if http.tests_host_header() { 9 } else { 1 }),
+                ("header", if http.rules.summary().tests_host_header { 9 } else { 1 }),
                 ("alpn", if offers_protocols { 9 } else { 1 }),
                 ("set-request-headers", if http.sends_certificate() { 9 } else { 1 }),
                 // At level 8, 0 is the default, which a director omits when it stores or sends the configuration.

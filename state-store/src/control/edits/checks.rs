@@ -7,7 +7,9 @@ use std::collections::HashSet;
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, Edit, NewEdit, Refusal, RefusalCode, RevisionCommand,
 };
-use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, SpecError, validate};
+use holdfast_schema::config::{
+    BackendSpec, ClusterSpec, GroupSpec, HttpOptions, ListenerSpec, SiteSpec, SpecError, validate,
+};
 
 use super::{Adjustments, change_spec, unknown};
 use crate::codec;
@@ -50,7 +52,8 @@ impl<'c> Scope<'c> {
 }
 
 /// Builds a configuration with only the adjusted backends, their group and its listeners. It also includes one other
-/// backend that accepts sessions, to represent the rest of the group.
+/// backend that accepts sessions, to represent the rest of the group. Listeners and sites lose their rules and access
+/// lists, which cannot make an adjustment invalid, and use the group directly.
 fn excerpt(
     cluster: &ClusterState,
     name: &str,
@@ -67,12 +70,26 @@ fn excerpt(
     Ok(ClusterSpec {
         lip_pool: cluster.spec.lip_pool.clone(),
         lips_per_director: cluster.spec.lips_per_director,
-        listeners: users.into_iter().cloned().collect(),
-        sites: sites.cloned().collect(),
+        listeners: users.into_iter().map(|listener| bare_listener(listener, name)).collect(),
+        sites: sites.map(|site| bare_site(site, name)).collect(),
         groups: vec![GroupSpec { backends, ..group.spec.without_backends() }],
         owners: Vec::new(),
         session_copies: Default::default(),
     })
+}
+
+fn bare_listener(listener: &ListenerSpec, group: &str) -> ListenerSpec {
+    ListenerSpec { group: group.to_owned(), ..listener.inherited() }
+}
+
+fn bare_site(site: &SiteSpec, group: &str) -> SiteSpec {
+    SiteSpec {
+        group: Some(group.to_owned()),
+        allow: Default::default(),
+        deny: Default::default(),
+        http: HttpOptions { rules: Default::default(), redirect: None, ..site.http.clone() },
+        ..site.clone()
+    }
 }
 
 /// Hashes a value with the cluster's key, so that the hash does not help to guess a secret in the value.

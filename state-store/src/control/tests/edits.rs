@@ -1,7 +1,7 @@
 //! Tests the commands that change a single listener, group or backend.
 
 use holdfast_schema::cluster::{BackendAdjustment, Edit, NewEdit, NewRevision, RevisionCommand};
-use holdfast_schema::config::{ListenerProtocol, warnings};
+use holdfast_schema::config::{ListenerProtocol, RuleSpec, warnings};
 use holdfast_schema::format::Format;
 
 use super::*;
@@ -218,6 +218,19 @@ fn adjustment_is_small_in_a_large_group() {
     let scope = Scope::of(&cluster.record.cluster, &weight("c7", 0)).unwrap();
     assert_eq!((scope.new.groups[0].backends.len(), scope.introduced(warnings).len()), (2, 0));
     assert!(codec::encoded_len(&cluster.checked(weight("c7", 0))) < 200);
+}
+
+#[test]
+fn adjustment_is_checked_without_the_rules() {
+    let scope_bytes = |rules: usize| {
+        let (mut cluster, mut spec) = (Cluster::new(), spec());
+        let rule = |n| RuleSpec { path: Some(format!("/{n}")), ..Default::default() };
+        spec.listeners[0].protocol = ListenerProtocol::Http;
+        spec.listeners[0].options.http.rules = (0..rules).map(rule).collect();
+        cluster.configure(spec).unwrap();
+        codec::encoded_len(&Scope::of(&cluster.record.cluster, &drain("b1", None)).unwrap().new)
+    };
+    assert_eq!(scope_bytes(1_000), scope_bytes(1));
 }
 
 #[test]

@@ -433,7 +433,7 @@ fn add_secrets(command: &mut ControlCommand) {
         listener.options.quic_key = Some(SECRET.into());
         if listener.protocol.is_proxied() {
             let (http, headers) = (&mut listener.options.http, vec![SECRET.to_owned()]);
-            http.rules = vec![RuleSpec { headers: headers.clone(), ..Default::default() }];
+            http.rules = [RuleSpec { headers: headers.clone(), ..Default::default() }].into();
             (http.set_request_headers, http.certificates) = (headers, vec!["site".into()]);
         }
     }

@@ -296,7 +296,7 @@ mod tests {
     fn older_client_cannot_drop_the_authentication_of_a_rule() {
         let with_rule = |rule| {
             let mut listener = ListenerSpec::default();
-            listener.options.http.rules = vec![parse_rule(rule).unwrap()];
+            listener.options.http.rules = [parse_rule(rule).unwrap()].into();
             listener
         };
         let completer = Completer { client_level: Some(5), any_omitted: false };
@@ -445,12 +445,12 @@ mod tests {
         let listener = &mut cluster.spec.listeners[0];
         (listener.protocol, listener.options) = (ListenerProtocol::Https, Default::default());
         listener.options.http.certificates = vec!["site".to_owned()];
-        listener.options.http.rules = vec![parse_rule("path = '/admin', status = 403").unwrap()];
+        listener.options.http.rules = [parse_rule("path = '/admin', status = 403").unwrap()].into();
         let kept = listener_after_change(&cluster, 1, first_release_listener(&cluster)).unwrap();
         assert_eq!(kept, cluster.spec.listeners[0]);
         let mut listener = first_release_listener(&cluster);
         listener["rules"] = json!([]);
-        assert_eq!(listener_after_change(&cluster, 1, listener).unwrap().options.http.rules, []);
+        assert_eq!(*listener_after_change(&cluster, 1, listener).unwrap().options.http.rules, []);
     }
 
     #[test]

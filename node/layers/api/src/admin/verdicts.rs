@@ -3,6 +3,7 @@
 //! A verdict comes from the outcome of recent attempts. Clients whose packets reach no director, and clients who have
 //! yet to try, are covered by what the cluster knows: whether the VIP is attracted, and whether a backend is available.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -138,13 +139,13 @@ fn remedy(failures: &Failures, mode: ForwardingMode) -> &'static str {
 struct Traffic<'c> {
     cluster: &'c ClusterState,
     judgements: Arc<BTreeMap<Subject, Judgement>>,
+    names: OnceCell<HashMap<BackendId, (&'c str, &'c str)>>,
 }
 
 impl Traffic<'_> {
     fn backend_name(&self, id: BackendId) -> Option<String> {
-        self.cluster.groups.iter().find_map(|(group, g)| {
-            g.backends.iter().find(|(_, b)| b.id == id).map(|(name, _)| format!("{group}/{name}"))
-        })
+        let (group, name) = self.names.get_or_init(|| self.cluster.backend_names()).get(&id)?;
+        Some(format!("{group}/{name}"))
     }
 
     fn failures(&self, judged: &Judgement) -> Vec<Failures> {
@@ -233,7 +234,7 @@ pub(super) fn judge(
     const CERTIFICATE_REMEDY: &str =
         "replace a certificate with `holdfast certificate replace`, or add one to the listener";
 
-    let traffic = Traffic { cluster, judgements: api.outages.judgements() };
+    let traffic = Traffic { cluster, judgements: api.outages.judgements(), names: OnceCell::new() };
     let mut live = status.nodes.iter().filter(|node| node.up);
     let unannounced = obstacle(
         Served::Down,

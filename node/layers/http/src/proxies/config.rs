@@ -1,6 +1,6 @@
 //! Derives the proxies' configuration from the cluster's state and the backends' health. This module does no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 
 use holdfast_node_backends::health::aggregate::HealthVersion;
 use holdfast_schema::availability::RAMP_STEPS;
@@ -51,16 +51,9 @@ pub fn group_names(spec: &ClusterSpec) -> BTreeSet<&str> {
 
 /// The groups to which a listener sends traffic. A group that appears only in splits, with weight 0, receives none.
 pub fn used_groups(listener: &ListenerSpec) -> Vec<&str> {
-    let rules = &listener.options.http.rules;
-    let receives = |group: &&str| {
-        listener.group == *group
-            || listener.options.http.authentication_groups().any(|name| name == *group)
-            || rules.iter().any(|rule| {
-                rule.group.as_deref() == Some(*group)
-                    || rule.split.iter().any(|share| share.group == *group && share.weight > 0)
-            })
-    };
-    listener.groups().into_iter().filter(receives).collect()
+    let used = listener.answering_groups().chain(listener.options.http.authentication_groups());
+    let used: HashSet<&str> = used.collect();
+    listener.groups().into_iter().filter(|group| used.contains(group)).collect()
 }
 
 /// A proxy's share of a backend's `max-connections`. Each proxy admits at least one request.

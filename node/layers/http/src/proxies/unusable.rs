@@ -127,8 +127,7 @@ impl Shortfalls<'_> {
             return None;
         }
         let groups = config::used_groups(listener).into_iter();
-        let options = listener.options.http.request_options();
-        let files = options.filter_map(|options| self.files.get(options.basic_auth.as_ref()?));
+        let files = listener.options.http.password_files().filter_map(|file| self.files.get(file));
         groups
             .filter_map(|group| self.groups.get(group))
             .chain(files)

@@ -47,15 +47,6 @@ struct Destination {
 /// The groups behind each VIP that has a listener with `no-backend = "withdraw"`.
 pub struct Needs(BTreeMap<IpAddr, BTreeSet<Destination>>);
 
-/// The groups that answer a listener's clients. A group that only authenticates them serves no client by itself.
-fn answering_groups(listener: &ListenerSpec) -> impl Iterator<Item = &str> {
-    let of_rules = listener.options.http.rules.iter().flat_map(|rule| {
-        let shares = rule.split.iter().filter(|share| share.weight > 0);
-        rule.group.as_deref().into_iter().chain(shares.map(|share| share.group.as_str()))
-    });
-    listener.default_group().into_iter().chain(of_rules)
-}
-
 impl Needs {
     /// Finds the groups of all listeners and sites on those VIPs, including the listeners without the key.
     pub fn of(cluster: &ClusterState) -> Needs {
@@ -70,7 +61,7 @@ impl Needs {
             let Some(destinations) = needs.get_mut(&listener.spec.vip) else { continue };
             let written = cluster.as_written(listener);
             let is_behind_proxies = written.protocol.is_proxied();
-            for group in sites.with(written).flat_map(answering_groups) {
+            for group in sites.with(written).flat_map(ListenerSpec::answering_groups) {
                 destinations.insert(Destination { group: group.to_owned(), is_behind_proxies });
             }
         }

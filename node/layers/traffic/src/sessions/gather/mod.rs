@@ -5,13 +5,13 @@
 //! the owner.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_admin::{SessionCount, SessionEntry, SessionList, SessionQuery};
 use holdfast_schema::bucket::ShardId;
-use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_schema::cluster::{ClusterState, DirectorId, ListenerId};
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::SessionRecord;
 
@@ -55,19 +55,9 @@ impl Names<'_> {
         member.map_or_else(|| format!("director {id}"), |m| m.name.clone())
     }
 
-    fn listener(&self, record: &SessionRecord) -> String {
+    fn listeners(&self) -> HashMap<ListenerId, &str> {
         let listeners = self.0.iter().flat_map(|c| &c.listeners);
-        let mut named = listeners.filter(|(_, l)| l.id == record.listener);
-        named.next().map_or_else(|| format!("listener {}", record.listener), |(n, _)| n.clone())
-    }
-
-    fn backend(&self, record: &SessionRecord) -> String {
-        let groups = self.0.iter().flat_map(|c| &c.groups);
-        let mut named = groups.flat_map(|(group, g)| {
-            let matching = g.backends.iter().filter(|(_, b)| b.id == record.backend);
-            matching.map(move |(name, _)| format!("{group}/{name}"))
-        });
-        named.next().unwrap_or_else(|| format!("backend {}", record.backend))
+        listeners.map(|(name, listener)| (listener.id, name.as_str())).collect()
     }
 }
 
@@ -124,10 +114,18 @@ fn merge(names: &Names<'_>, answers: Vec<(DirectorId, HeldSessions)>, limit: usi
         }
     }
     truncated |= sessions.len() > limit;
+    let listeners = names.listeners();
+    let backends = names.0.map(ClusterState::backend_names).unwrap_or_default();
+    let listener =
+        |id| listeners.get(&id).map_or_else(|| format!("listener {id}"), |name| name.to_string());
+    let backend = |id| match backends.get(&id) {
+        Some((group, name)) => format!("{group}/{name}"),
+        None => format!("backend {id}"),
+    };
     let entries = sessions.into_values().take(limit).map(|merged| SessionEntry {
         state: merged.record.flags.state_name().to_owned(),
-        listener: names.listener(&merged.record),
-        backend: names.backend(&merged.record),
+        listener: listener(merged.record.listener),
+        backend: backend(merged.record.backend),
         director: names.director(merged.forwarder),
         replicated: merged.replicated,
         holders: merged.holders.iter().map(|id| names.director(*id)).collect(),
