@@ -4,6 +4,7 @@
  * `made` does only that, and `forwarded` also forwards it, so the difference is the cost of the fast lane.
  */
 #include "fast_lane.h"
+#include "shedding.h" /* defines a map that `Memory::allocate` requires */
 
 char license_text[] SEC("license") = "Dual BSD/GPL";
 
