@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -144,6 +144,8 @@ pub struct Director {
     fast_lane: Arc<FastLane>,
     syns: Arc<Mutex<SynMaps>>,
     requests: Arc<Mutex<RequestMaps>>,
+    /// The filter of the running capture.
+    captured: Mutex<Weak<Filter>>,
     pool: Pool,
     tables: Arc<ArcSwap<ForwardingTables>>,
     sessions: Arc<SessionTable>,
@@ -251,6 +253,7 @@ impl Director {
             fast_lane,
             syns: pool.syns(),
             requests: pool.requests(),
+            captured: Mutex::default(),
             pool,
             tables,
             sessions,
@@ -406,7 +409,7 @@ impl Director {
     pub fn capture(&self, filter: &Filter, snap_length: usize) -> Result<Capture, CaptureError> {
         let slots = self.workers.iter().map(|(shared, _)| shared.tap.clone()).collect();
         let capture = Capture::start(slots, filter, snap_length, &self.sessions, &self.tables())?;
-        self.requests.lock().capture = capture.running_filter();
+        *self.captured.lock() = capture.running_filter();
         self.update_requests();
         Ok(capture)
     }
@@ -449,8 +452,10 @@ impl Director {
     fn update_requests(&self) {
         let mut requests = self.requests.lock();
         let now_ms = monotonic_ns() / 1_000_000;
-        if let Err(error) = requests.update(self.tables(), self.sessions.counters().slots(), now_ms)
-        {
+        let filter = self.captured.lock().upgrade();
+        let is_captured = |id| filter.as_ref().is_some_and(|f| f.may_match_datagrams(id));
+        let slots = self.sessions.counters().slots();
+        if let Err(error) = requests.update(self.tables(), slots, is_captured, now_ms) {
             tracing::warn!(%error, "cannot update the BPF program, so all UDP requests get sessions");
         }
     }

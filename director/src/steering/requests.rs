@@ -2,9 +2,10 @@
 //! are not in it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use aya::Ebpf;
+use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::config::UdpRequests;
 use holdfast_schema::flow::Addr;
 
@@ -13,7 +14,6 @@ use super::plan_maps::PlanMaps;
 use crate::counter_slots::CounterSlots;
 use crate::fast_lane::FastLane;
 use crate::fast_lane::requests::AWAIT_MS;
-use crate::inspect::Filter;
 use crate::tables::{ForwardingTables, RequestService};
 use crate::xdp::XdpError;
 
@@ -27,8 +27,6 @@ pub(crate) struct RequestMaps {
     reserved_ms: u64,
     /// The IDs of the access filters that the program has. Workers apply the others.
     pub(crate) filters: BTreeMap<Addr, u32>,
-    /// The filter of the running capture. Only workers capture packets.
-    pub(crate) capture: Weak<Filter>,
     /// Whether other directors receive packets for this director's LIPs. They could not forward the replies.
     pub(crate) is_bypassed: bool,
 }
@@ -41,16 +39,17 @@ impl RequestMaps {
             source: None,
             reserved_ms: 0,
             filters: BTreeMap::new(),
-            capture: Weak::new(),
             is_bypassed: false,
         })
     }
 
-    /// Updates the plan if its tables or conditions have changed. Call this at least every second.
+    /// Updates the plan if its tables or conditions have changed. Call this at least every second. A listener for which
+    /// `is_captured` is true is left out, because only workers capture packets.
     pub(crate) fn update(
         &mut self,
         tables: Arc<ForwardingTables>,
         counter_slots: &CounterSlots,
+        is_captured: impl Fn(ListenerId) -> bool,
         now_ms: u64,
     ) -> Result<(), XdpError> {
         if self.fast_lane.closed_reason().is_some() {
@@ -61,7 +60,10 @@ impl RequestMaps {
         if source.is_none() && self.reserve_ports(&tables, &services) {
             self.reserved_ms = now_ms;
         }
-        services.retain(|service| self.is_ready(&tables, service, now_ms));
+        services.retain(|service| {
+            self.is_ready(&tables, service, now_ms)
+                && !is_captured(tables.listeners()[service.listener].id)
+        });
         if source.is_some_and(|(_, old)| *old == services) {
             return Ok(());
         }
@@ -104,8 +106,6 @@ impl RequestMaps {
             service.kind != UdpRequests::Any || now_ms >= self.reserved_ms + u64::from(AWAIT_MS);
         let has_filter =
             tables.access().filter_id(&listener.vip) == self.filters.get(&listener.vip).copied();
-        let is_captured =
-            self.capture.upgrade().is_some_and(|f| f.may_match_datagrams(listener.id));
-        has_clean_ports && has_filter && !is_captured && !self.is_bypassed
+        has_clean_ports && has_filter && !self.is_bypassed
     }
 }

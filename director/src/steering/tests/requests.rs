@@ -152,6 +152,7 @@ struct Director {
     cluster: ClusterState,
     tables: Arc<ForwardingTables>,
     vip: IpAddr,
+    capture: Option<Filter>,
     /// The time that the plan sees.
     now_ms: u64,
 }
@@ -183,7 +184,8 @@ impl Director {
         spec.options.ports = NumberSet::new([53..=53, 123..=123, 7_000..=7_000]);
         let tables = Arc::new(fixture::tables(&cluster, 1));
         let program = steering.program_fd(program);
-        let mut director = Director { steering, program, core, cluster, tables, vip, now_ms: 1 };
+        let mut director =
+            Director { steering, program, core, cluster, tables, vip, capture: None, now_ms: 1 };
         director.configure(|_| {});
         Some(director)
     }
@@ -221,7 +223,9 @@ impl Director {
 
     fn update(&self) {
         let slots = self.core.table().counters().slots();
-        self.steering.requests().lock().update(self.tables.clone(), slots, self.now_ms).unwrap();
+        let is_captured = |id| self.capture.as_ref().is_some_and(|f| f.may_match_datagrams(id));
+        let mut requests = self.steering.requests().lock();
+        requests.update(self.tables.clone(), slots, is_captured, self.now_ms).unwrap();
     }
 
     /// A datagram of the client with this number.
@@ -563,8 +567,7 @@ fn requests_get_sessions_while_something_needs_them() {
     for (text, pauses) in
         [("tcp or icmp", false), ("udp and port 5", true), ("not listener http", false)]
     {
-        let filter = Arc::new(Filter::parse(text, &director.tables).unwrap());
-        director.steering.requests().lock().capture = Arc::downgrade(&filter);
+        director.capture = Some(Filter::parse(text, &director.tables).unwrap());
         director.update();
         assert_eq!(director.forward(&request).is_none(), pauses, "{text}");
     }
