@@ -305,7 +305,7 @@ impl Settings for ListenerSpec {
             ),
             "udp-requests" if options.udp_requests.is_some() && options.needs_sessions() => (
                 "cannot be combined with a key that needs sessions",
-                "omit it, or omit `persistence`, the connection limits, `access-log`, `fast-lane` and `udp-replies`",
+                "omit it, or omit `scheduler`, `persistence`, the connection limits, `access-log`, `fast-lane` and `udp-replies`",
             ),
             "persistence" if options.scheduler == Scheduler::QuicLb => (
                 "cannot be combined with scheduler = \"quic-lb\"",
