@@ -84,5 +84,8 @@ pub mod witness;
 pub use error::{Busy, StoreError};
 pub use limits::Limits;
 pub use store::types::{GroupStatus, PeerCalls, PeerStatus, Phase, StoreConfig};
-pub use store::{PeerSource, Peers, RegistrarHandle, Store, authority_expiry_s};
+pub use store::{
+    Founder, ListSource, Peers, RegistrarHandle, Store, authority_expiry_s, is_removed,
+    set_aside_if_removed,
+};
 pub use view::View;

@@ -13,6 +13,7 @@ holdfast_schema::labels! {
         DirectorDown "director_down" "A director or the tie-breaker does not respond, and was not drained.";
         NoMajority "no_majority" "A Raft group has no majority, so its state cannot change.";
         Removed "removed" "A director was removed or replaced, but its daemon still runs.";
+        Members "members" "The members differ from a list of peers, or that list or its secret cannot be read.";
         Lan "lan" "In LAN mode, a director cannot use the LAN or an address on it, or directors have different modes.";
         AddressConflict "address_conflict" "In LAN mode, a host outside the cluster answers for a VIP or LIP.";
         Interface "interface" "A director cannot forward on one of its data interfaces.";

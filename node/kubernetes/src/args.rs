@@ -49,7 +49,7 @@ pub struct Arguments {
     /// Serve /livez, /readyz and /metrics at this address
     #[arg(long, value_name = "IP:PORT")]
     pub status_address: Option<SocketAddr>,
-    /// The Secret that lists the nodes with directors. The controller then configures, drains and removes the directors
+    /// The Secret that lists the nodes with directors. The controller then copies it to the local director, and configures the pools
     #[arg(long, value_name = "NAME", value_parser = object_name, conflicts_with = "token_file")]
     pub member_list: Option<String>,
     #[command(flatten)]

@@ -110,25 +110,27 @@ fn run(args: Arguments) -> anyhow::Result<()> {
             .block_on(container::purge(&folder))
             .with_context(|| format!("cannot purge {}", folder.display()));
     }
-    let peers = peers::are_set().then(peers::current).transpose()?;
-    let (generated, spec) = match (&args.config, &peers) {
-        (Some(path), _) => (None, read_config(path)?),
-        (None, Some(peers)) => peers::node_file(peers).map(|(text, spec)| (Some(text), spec))?,
-        (None, None) => Arguments::command()
+    start_logging(args.log_format);
+    let has_list = peers::are_set();
+    let (generated, mut spec) = match &args.config {
+        Some(path) => (None, read_config(path)?),
+        None if has_list => {
+            let derive = if args.check { peers::node_file } else { peers::lasting_node_file };
+            derive().map(|(text, spec)| (Some(text), spec))?
+        }
+        None => Arguments::command()
             .error(ErrorKind::MissingRequiredArgument, "--config or HOLDFAST_PEERS is required")
             .exit(),
     };
-    let is_listed = peers.as_ref().is_none_or(|peers| peers.addresses.contains(&spec.peer_address));
-    anyhow::ensure!(is_listed, "HOLDFAST_PEERS lacks the `peer-address` {}", spec.peer_address);
-    anyhow::ensure!(
-        peers.is_none() || token.is_none(),
-        "a join token cannot be used with HOLDFAST_PEERS"
-    );
+    if has_list {
+        anyhow::ensure!(token.is_none(), "a join token cannot be used with HOLDFAST_PEERS");
+        peers::follow_address(&mut spec);
+    }
     if args.check {
+        has_list.then(|| peers::check(&spec)).transpose()?;
         println!("{}: no errors", args.config.unwrap_or("HOLDFAST_NODE".into()).display());
         return Ok(());
     }
-    start_logging(args.log_format);
     if let Some(message) = privileges::missing() {
         anyhow::bail!(message);
     }
@@ -155,9 +157,17 @@ fn run(args: Arguments) -> anyhow::Result<()> {
     }
     let memory_dir = container::memory_dir(generated.is_some());
     let _volume = generated.map(|text| container::prepare(&text, &spec)).transpose()?;
+    has_list.then(|| peers::forget_removed_member(&spec)).transpose()?;
+    let data_dir = spec.data_dir.clone();
     let result = runtime.block_on(daemon::run(spec, token, fd_store, memory_dir));
     // A hung blocking task must not prevent the process from exiting.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+    // The service manager must restart the daemon, because the lists of peers decide whether the machine joins again.
+    if has_list && holdfast_state_store::is_removed(&data_dir) {
+        anyhow::bail!(
+            "this director was removed; its machine joins again if the lists of peers name it"
+        );
+    }
     result
 }
 

@@ -5,8 +5,10 @@ pub mod container;
 mod disk_watch;
 mod essential;
 mod forwarder;
+mod founding;
 mod inbox;
 pub mod install;
+mod peer_list;
 pub mod peers;
 mod probes;
 mod shutdown;
@@ -62,8 +64,7 @@ async fn run_tasks(
     let (fail, mut failures) = mpsc::channel::<anyhow::Error>(4);
     let tasks = Arc::new(Tasks { daemon: assemble(spec, fd_store, memory_dir).await?, fail });
     let (api, mut running) = (&tasks.daemon.features.api, Running::default());
-    let source = || peers::current().map_err(|error| format!("{error:#}"));
-    let gather = OptionFuture::from(peers::are_set().then(|| api.node.store.gather(source)));
+    let gather = OptionFuture::from(peers::are_set().then(|| founding::follow_list(&api.node)));
     // From here on every exit goes through the orderly shutdown, even during startup or a join. Without that shutdown,
     // the next start would be treated as a start after a crash.
     let result = tokio::select! {
@@ -75,7 +76,7 @@ async fn run_tasks(
         cause = api.node.store.failed() => Err(anyhow::Error::msg(cause)),
         removal = api.node.store.removed() => Err(removal.into()),
         cause = disk_watch::changed(&api.node) => Err(anyhow::Error::msg(cause)),
-        Some(Err(error)) = gather => Err(error.into()),
+        Some(Err(error)) = gather => Err(error),
         Err(error) = tasks.serve(token, &mut running) => Err(error),
     };
     shutdown::stop(api, running, result.is_ok()).await;
@@ -219,6 +220,7 @@ impl Tasks {
         let health = api.health.clone().run(api.forwarder.clone(), api.proxies.reports.clone());
         self.essential("the health checker").spawn(health);
         self.essential("the planned-change monitor").spawn(planned::run(node()));
+        self.essential("the roster").spawn(admin::roster::run(api.clone()));
         self.essential("the LIP quarantine task")
             .spawn(quarantine::run(node(), api.sessions.clone()));
         self.essential("the task for departed backends")

@@ -1,43 +1,24 @@
 //! Reads the settings of a director that joins by itself, and derives the keys of its node file from the machine.
 
-use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use holdfast_config::{ConfigErrors, NodeSpec, TextError, decode, parse_node};
+use holdfast_config::{ConfigErrors, GENERATED_NODE_FILE, NodeSpec, TextError, decode, parse_node};
 use holdfast_node_api::admin::machines;
 use holdfast_schema::config::limits::LAN_SESSIONS;
-use holdfast_state_store::Peers;
+use holdfast_state_store::life::roster::PeerList;
 use holdfast_state_store::peer::shared_secret::SharedSecret;
+use holdfast_state_store::{Peers, set_aside_if_removed};
 
-const DEFAULT_PORT: u16 = 7_400;
+use super::peer_list::{self, Names};
 
-fn variable(name: &str) -> Option<String> {
+/// The interval between two readings of the list and the secret.
+pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.trim().is_empty())
-}
-
-fn parse_addresses(list: &str) -> anyhow::Result<BTreeSet<SocketAddr>> {
-    let parse = |item: &str| {
-        let address =
-            item.parse().or_else(|_| item.parse::<IpAddr>().map(|ip| (ip, DEFAULT_PORT).into()));
-        address.map_err(|_| {
-            anyhow!("HOLDFAST_PEERS: {item:?} is not an IP address with an optional port")
-        })
-    };
-    let items = list.split(|c: char| c == ',' || c.is_whitespace()).filter(|item| !item.is_empty());
-    let mut addresses = BTreeSet::<SocketAddr>::new();
-    for address in items.map(parse) {
-        let address: SocketAddr = address?;
-        ensure!(
-            (1..u16::MAX).contains(&address.port()),
-            "HOLDFAST_PEERS: the port of {address} must be 1 to 65534"
-        );
-        // A mistyped list of two would otherwise create a cluster of one.
-        ensure!(addresses.insert(address), "HOLDFAST_PEERS lists {address} twice");
-    }
-    let families = BTreeSet::from_iter(addresses.iter().map(SocketAddr::is_ipv4));
-    ensure!(families.len() == 1, "HOLDFAST_PEERS must list addresses of one family");
-    Ok(addresses)
 }
 
 fn read(path: &str) -> anyhow::Result<String> {
@@ -60,34 +41,135 @@ pub fn are_set() -> bool {
     variable("HOLDFAST_PEERS").or(variable("HOLDFAST_PEERS_FILE")).is_some()
 }
 
-/// Reads the current list of peers and the secret.
-pub fn current() -> anyhow::Result<Peers> {
-    let secret = SharedSecret::parse(&setting("HOLDFAST_SECRET")?).map_err(anyhow::Error::msg)?;
-    Ok(Peers { addresses: parse_addresses(&setting("HOLDFAST_PEERS")?)?, secret })
+fn entries() -> anyhow::Result<Vec<peer_list::Entry>> {
+    peer_list::parse(&setting("HOLDFAST_PEERS")?).context("HOLDFAST_PEERS")
 }
 
-/// Generates and parses the node file of this machine. The keys in `HOLDFAST_NODE` take precedence over those in the file
-/// `HOLDFAST_NODE_FILE`, and both over the derived ones.
-pub fn node_file(peers: &Peers) -> anyhow::Result<(String, NodeSpec)> {
-    let mut own = Vec::new();
+fn secret() -> anyhow::Result<SharedSecret> {
+    SharedSecret::parse(&setting("HOLDFAST_SECRET")?).map_err(anyhow::Error::msg)
+}
+
+fn is_authoritative() -> anyhow::Result<bool> {
+    let value = variable("HOLDFAST_PEERS_AUTHORITATIVE").map(|value| value.trim().parse());
+    Ok(value.transpose().context("HOLDFAST_PEERS_AUTHORITATIVE")?.unwrap_or(false))
+}
+
+/// Fails if the list or the secret is unusable. A member still starts then, because it needs neither.
+pub fn check(spec: &NodeSpec) -> anyhow::Result<()> {
+    let Peers { list, secret } = current(spec.peer_address, &mut Names::default());
+    let list = secret.and(list).map_err(anyhow::Error::msg)?;
+    let address = spec.peer_address;
+    ensure!(
+        list.entries.contains_key(&address),
+        "HOLDFAST_PEERS lacks the `peer-address` {address}"
+    );
+    Ok(())
+}
+
+/// Reads the list and the secret of the machine with this peer address. This may wait for a name server.
+pub(super) fn current(me: SocketAddr, names: &mut Names) -> Peers {
+    let mut list = || -> anyhow::Result<PeerList> {
+        let list = names.resolve(&entries()?, me)?;
+        Ok(PeerList { is_authoritative: is_authoritative()?, ..list })
+    };
+    let describe = |error| format!("{error:#}");
+    Peers { list: list().map_err(describe), secret: secret().map_err(describe) }
+}
+
+/// The addresses of this machine, each with its interface.
+fn local_addresses() -> anyhow::Result<Vec<(std::net::IpAddr, String)>> {
+    let mut all = Vec::new();
     for interface in &nix::net::if_::if_nameindex()? {
         let name = interface.name().to_string_lossy().into_owned();
-        let addresses = machines::addresses(&name);
-        let listed = peers.addresses.iter().filter(|peer| addresses.contains(&peer.ip()));
-        own.extend(listed.map(|peer| (*peer, name.clone())));
+        all.extend(machines::addresses(&name).into_iter().map(|ip| (ip, name.clone())));
     }
-    let (address, interface) = match &own[..] {
-        [only] => only,
+    Ok(all)
+}
+
+/// The listed address of this machine, and its interface.
+fn own_entry(names: &mut Names) -> anyhow::Result<(SocketAddr, String)> {
+    let listed = names.candidates(&entries()?);
+    let mut own = Vec::new();
+    for (ip, interface) in local_addresses()? {
+        own.extend(listed.iter().filter(|peer| peer.ip() == ip).map(|p| (*p, interface.clone())));
+    }
+    match &own[..] {
+        [only] => Ok(only.clone()),
         [] => bail!(
             "the list of peers has no address of this machine; either the machine is not listed, or its container lacks the host's network"
         ),
         _ => bail!("the list of peers has {} addresses of this machine; keep one", own.len()),
-    };
+    }
+}
+
+/// The listed address that this machine has instead of `address`, if it has lost that one.
+pub(super) fn new_address(address: SocketAddr, names: &mut Names) -> Option<SocketAddr> {
+    let is_lost = local_addresses().ok()?.iter().all(|(ip, _)| *ip != address.ip());
+    Some(is_lost.then(|| own_entry(names).ok())??.0)
+}
+
+/// Adapts the node file to a change of the machine's address.
+pub fn follow_address(spec: &mut NodeSpec) {
+    let old = spec.peer_address;
+    let Some(new) = new_address(old, &mut Names::default()) else { return };
+    spec.peer_address = new;
+    let others = [&mut spec.admin_address, &mut spec.metrics_address, &mut spec.backends_address];
+    for address in others.into_iter().flatten().filter(|address| address.ip() == old.ip()) {
+        address.set_ip(new.ip());
+    }
+}
+
+/// Lets the machine of a removed member start like a new one, so that the lists decide whether it joins again.
+pub fn forget_removed_member(spec: &NodeSpec) -> anyhow::Result<()> {
+    let named = ["PEERS", "SECRET", "NODE", "CLUSTER", "RESTORE", "PASSPHRASE"];
+    let named = named.map(|name| variable(&format!("HOLDFAST_{name}_FILE")));
+    let mut foreign = Vec::from_iter(named.iter().flatten().map(Path::new));
+    foreign.push(Path::new(GENERATED_NODE_FILE));
+    let was_removed = set_aside_if_removed(&spec.data_dir, &foreign)
+        .with_context(|| format!("cannot empty {}", spec.data_dir.display()))?;
+    if was_removed {
+        tracing::warn!("this machine's director was removed; starting as a new machine");
+    }
+    Ok(())
+}
+
+/// Like [`node_file`], but a machine that has run before keeps its address if the list does not give one. A new machine
+/// waits for a list whose file does not exist yet.
+pub fn lasting_node_file() -> anyhow::Result<(String, NodeSpec)> {
+    let mut has_logged = false;
+    loop {
+        let error = match own_entry(&mut Names::default()) {
+            Ok((address, interface)) => return derive(address, &interface),
+            Err(error) => error,
+        };
+        if let Ok(text) = std::fs::read_to_string(GENERATED_NODE_FILE) {
+            let saved = parse_node(&text, GENERATED_NODE_FILE)?;
+            return derive(saved.peer_address, &saved.interface);
+        }
+        if variable("HOLDFAST_PEERS_FILE").is_none_or(|path| Path::new(&path).exists()) {
+            // The file may have appeared since the attempt.
+            return node_file();
+        }
+        if !std::mem::replace(&mut has_logged, true) {
+            tracing::warn!(error = format!("{error:#}"), "waiting for the list of peers");
+        }
+        std::thread::sleep(READ_INTERVAL);
+    }
+}
+
+/// Generates and parses the node file of this machine. The keys in `HOLDFAST_NODE` take precedence over those in the file
+/// `HOLDFAST_NODE_FILE`, and both over the derived ones.
+pub fn node_file() -> anyhow::Result<(String, NodeSpec)> {
+    let (address, interface) = own_entry(&mut Names::default())?;
+    derive(address, &interface)
+}
+
+fn derive(address: SocketAddr, interface: &str) -> anyhow::Result<(String, NodeSpec)> {
     let host = nix::sys::utsname::uname()?.nodename().to_string_lossy().into_owned();
     let name = host.split('.').next().unwrap_or_default();
     let file = variable("HOLDFAST_NODE_FILE").map(|path| read(&path)).transpose()?;
     let given = variable("HOLDFAST_NODE").unwrap_or_default();
-    Ok(complete((&given, &file.unwrap_or_default()), name, *address, interface)?)
+    Ok(complete((&given, &file.unwrap_or_default()), name, address, interface)?)
 }
 
 fn complete(
@@ -141,22 +223,6 @@ fn complete(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn list_is_read_as_people_type_it() {
-        let clean = parse_addresses("192.0.2.1:7400,192.0.2.2:7400").unwrap();
-        assert_eq!(parse_addresses(" 192.0.2.2, 192.0.2.1,\r\n").unwrap(), clean);
-        for wrong in [
-            ",",
-            "lb1",
-            "192.0.2.1,192.0.2.1",
-            "192.0.2.1:65535",
-            "192.0.2.1/24",
-            "192.0.2.1,2001:db8::1",
-        ] {
-            assert!(parse_addresses(wrong).is_err(), "{wrong}");
-        }
-    }
 
     #[test]
     fn given_keys_replace_the_derived_ones() {

@@ -7,6 +7,7 @@ use holdfast_schema::cluster::{
     ClusterState, DirectorId, FormerMember, LipAssignment, Member, MemberState, Refusal,
     RefusalCode, ReplicaId, tie_breaker_marker,
 };
+use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 
 use super::past;
@@ -18,8 +19,11 @@ pub const MAX_MEMBERS: usize = 256;
 /// The number of removed members that the cluster remembers.
 const MAX_FORMER_MEMBERS: usize = 16;
 
-/// The reason of a removal after which the member's machine may join again by itself.
+/// The reason of a removal that needs no notice, because the member's address has a new owner.
 pub const REPLACED: &str = "its machine has returned with an empty disk";
+
+/// The reason of a removal after which no list of peers admits the member's address.
+pub const STOLEN: &str = "its machine was stolen";
 
 /// A director that joins.
 pub(super) struct NewMember<'a> {
@@ -398,7 +402,10 @@ pub(super) fn remove(
                 former.retain(|earlier| earlier.address != address);
             } else if past::records_former_members(cluster.format) {
                 if former.len() >= MAX_FORMER_MEMBERS {
-                    former.remove(former.iter().position(|f| f.is_informed).unwrap_or(0));
+                    let is_kept = |f: &FormerMember| f.is_stolen == Some(true);
+                    let informed = former.iter().position(|f| f.is_informed && !is_kept(f));
+                    let oldest = former.iter().position(|f| !is_kept(f));
+                    former.remove(informed.or(oldest).unwrap_or(0));
                 }
                 former.push(FormerMember {
                     id,
@@ -406,6 +413,7 @@ pub(super) fn remove(
                     address,
                     key_fingerprint,
                     is_informed: !force && !down,
+                    is_stolen: (cluster.format >= Format::TWELFTH).then(|| reason == Some(STOLEN)),
                 });
             }
             lips::quarantine(cluster, director);

@@ -51,7 +51,7 @@ pub use certificates::{MAX_CERTIFICATE_BYTES, MAX_CERTIFICATES};
 pub use configure::require_revision;
 pub use discovery::provisional;
 pub use lips::shortage as lip_shortage;
-pub use members::{MAX_MEMBERS, REPLACED, check_tie_breaker};
+pub use members::{MAX_MEMBERS, REPLACED, STOLEN, check_tie_breaker};
 pub use tokens::{Admission, MAX_SLOTS, admit};
 pub use validate::{check as check_spec, objection};
 

@@ -4,13 +4,31 @@
 //! the lowest address creates the cluster if all others give the same *epoch* in two successive rounds. An epoch changes
 //! with each start and each attempt to join. All peers were therefore empty at one moment between the rounds, which a
 //! single round could not show while a cluster passes from one disk to another.
+//!
+//! A member *invites* each listed machine that is no member. That machine then asks the member too, and creates no
+//! cluster, so a list can be replaced by one that has no machine in common with it.
 
-use crate::control::past;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use holdfast_schema::cluster::{ClusterState, DirectorId};
 use serde::{Deserialize, Serialize};
+
+use super::roster::{Lists, Wish};
+use crate::control::{MAX_MEMBERS, past};
+
+/// A request to a peer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum Request {
+    /// The sender wants to join.
+    Ask(Ask),
+    /// The sender is a member, and its list names the recipient. The reply is the reason why the recipient has not joined.
+    Invite {
+        /// The sender's peer address.
+        member: SocketAddr,
+    },
+}
 
 /// The request of a machine with an empty disk.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -19,6 +37,9 @@ pub struct Ask {
     pub name: String,
     /// Its peer address.
     pub address: SocketAddr,
+    /// The machines that its list wants, unless that list has unresolved names.
+    #[serde(default)]
+    pub wanted: Option<BTreeSet<SocketAddr>>,
 }
 
 /// A peer's reply.
@@ -53,6 +74,10 @@ pub enum Step {
 pub struct Gathering {
     me: SocketAddr,
     peers: BTreeSet<SocketAddr>,
+    /// The members outside the list that have invited this machine.
+    hosts: Vec<SocketAddr>,
+    /// The reason why this machine takes no part in creating a cluster.
+    objection: Option<String>,
     epoch: u64,
     /// Whether this process is creating or joining a cluster.
     is_attempting: bool,
@@ -63,7 +88,21 @@ pub struct Gathering {
 impl Gathering {
     /// `peers` includes `me`. `epoch` is a random number.
     pub fn new(me: SocketAddr, peers: BTreeSet<SocketAddr>, epoch: u64) -> Gathering {
-        Gathering { me, peers, epoch, is_attempting: false, epochs: None }
+        let (hosts, objection, epochs) = Default::default();
+        Gathering { me, peers, hosts, objection, epoch, is_attempting: false, epochs }
+    }
+
+    /// Keeps this machine and its peers from creating a cluster, or permits that again.
+    pub fn object(&mut self, reason: Option<String>) {
+        self.objection = reason;
+    }
+
+    /// Notes a member's invitation.
+    pub fn invite(&mut self, member: SocketAddr) {
+        let is_known = self.peers.contains(&member) || self.hosts.contains(&member);
+        if !is_known && self.hosts.len() < MAX_MEMBERS {
+            self.hosts.push(member);
+        }
     }
 
     /// Replaces the list. The rounds with another list prove nothing about this one.
@@ -76,13 +115,18 @@ impl Gathering {
 
     /// The peers to ask in a round. The round ends early with a token, because a second token would replace it.
     pub fn others(&self) -> Vec<SocketAddr> {
-        self.peers.iter().copied().filter(|peer| *peer != self.me).collect()
+        let hosts = self.hosts.iter().filter(|host| !self.peers.contains(host));
+        self.peers.iter().chain(hosts).copied().filter(|peer| *peer != self.me).collect()
     }
 
     /// The reply to another machine's request.
     pub fn reply(&self) -> Reply {
         if self.is_attempting {
             Reply::Wait("it is joining".to_owned())
+        } else if let Some(objection) = &self.objection {
+            Reply::Wait(objection.clone())
+        } else if let Some(host) = self.hosts.first() {
+            Reply::Wait(format!("{host} has invited it to a cluster"))
         } else {
             Reply::Empty { epoch: self.epoch, peers: self.peers.clone() }
         }
@@ -98,6 +142,10 @@ impl Gathering {
                 Reply::Empty { .. } => reasons.push(format!("{peer} has another list of peers")),
                 Reply::Wait(reason) => reasons.push(format!("{peer}: {reason}")),
             }
+        }
+        if let Reply::Wait(objection) = self.reply() {
+            reasons.push(objection);
+            return Step::Wait(reasons.join("; "));
         }
         match self.peers.first() {
             _ if !self.peers.contains(&self.me) => {
@@ -134,6 +182,8 @@ pub enum Welcome {
     Invite,
     /// Remove the machine's former member, and then issue a token.
     Replace(DirectorId),
+    /// Remove a lost member that the lists omit, so that the machine can inherit its name and its LIPs.
+    Succeed(DirectorId),
     /// Take over from the machine's former member, which had the only vote of the pair.
     TakeOver,
     /// Reply with this reason.
@@ -152,16 +202,45 @@ pub enum Knowledge {
 }
 
 /// Decides on a request that a member has received at the Unix time `now_s`.
-pub fn welcome(cluster: &ClusterState, knowledge: Knowledge, ask: &Ask, now_s: u64) -> Welcome {
-    let Ask { name, address } = ask;
+pub fn welcome(
+    cluster: &ClusterState,
+    knowledge: Knowledge,
+    lists: &Lists,
+    ask: &Ask,
+    now_s: u64,
+) -> Welcome {
+    let Ask { name, address, wanted } = ask;
     let is_invited = cluster.tokens.get(name).is_some_and(|slot| slot.expires_at_s > now_s);
-    let was_removed = cluster.extensions.former.iter().any(|former| former.address == *address);
+    let former = cluster.extensions.former.iter().rfind(|former| former.address == *address);
+    // A removal in an older format may have been a theft if the cluster has replaced its secrets.
+    let has_lost_secrets = cluster.extensions.secret.is_some();
+    let is_stolen = former.is_some_and(|former| former.is_stolen.unwrap_or(has_lost_secrets));
+    let predecessor = cluster.members.values().find(|member| {
+        member.down
+            && wanted.as_ref().is_some_and(|wanted| !wanted.contains(&member.address))
+            && lists.omit_with_newcomer(cluster, member.address)
+    });
+    let namesake = cluster.member_named(name).filter(|member| member.address != *address);
     let refusal = match cluster.control_members().find(|member| member.address == *address) {
         _ if !past::records_former_members(cluster.format) => {
             "the cluster records no removals yet; see `holdfast status` there".to_owned()
         }
-        _ if cluster.member_named(name).is_some_and(|member| member.address != *address) => {
-            format!("another member has the name {name}")
+        None if is_stolen && !is_invited => {
+            format!(
+                "the machine at this address was stolen; `holdfast node add {name}` admits a new one"
+            )
+        }
+        _ if lists.wish(cluster, *address) == Some(Wish::Leave) => {
+            "the lists of most directors omit this machine".to_owned()
+        }
+        None if let Some(member) = predecessor.filter(|_| knowledge == Knowledge::Confirmed) => {
+            return Welcome::Succeed(member.id);
+        }
+        _ if let Some(member) = namesake => {
+            format!(
+                "the member at {} has the name {name}; rename this machine, or omit that one from the lists",
+                member.address
+            )
         }
         Some(_) if knowledge == Knowledge::Recent && cluster.is_bare_pair() => {
             return Welcome::TakeOver;
@@ -172,11 +251,6 @@ pub fn welcome(cluster: &ClusterState, knowledge: Knowledge, ask: &Ask, now_s: u
         // A request can be late, so it does not prove that the member at its address has lost its disk.
         Some(member) if member.down => return Welcome::Replace(member.id),
         Some(member) => format!("its former member {} is not declared down yet", member.name),
-        None if was_removed && !is_invited => {
-            format!(
-                "an operator has removed this machine; `holdfast node add {name}` admits it again"
-            )
-        }
         None => return Welcome::Invite,
     };
     Welcome::Refuse(refusal)
@@ -280,6 +354,17 @@ mod tests {
         assert_eq!(first.step(empty(2)), Step::Found);
         let mut unlisted = Gathering::new(address(0), BTreeSet::new(), 1);
         assert!((0..3).all(|_| matches!(unlisted.step(Vec::new()), Step::Wait(_))));
+    }
+
+    #[test]
+    fn invited_machine_joins_instead_of_creating_a_cluster() {
+        let mut new = Gathering::new(address(4), [address(4)].into(), 1);
+        new.step(Vec::new());
+        new.invite(address(1));
+        assert_eq!(new.others(), [address(1)]);
+        assert!(matches!(new.reply(), Reply::Wait(_)), "its peers must create none either");
+        assert!(matches!(new.step(vec![Reply::Wait("silent".into())]), Step::Wait(_)));
+        assert_eq!(new.step(vec![Reply::Token("t".into())]), Step::Join("t".into()));
     }
 
     #[test]

@@ -7,6 +7,7 @@ mod audit;
 pub mod gather;
 mod merge;
 mod protocol;
+pub mod roster;
 mod start;
 mod stop;
 mod take_over;

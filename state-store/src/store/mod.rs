@@ -61,11 +61,12 @@ use crate::raft::Input;
 use crate::sealing::{self, Sealing};
 use crate::storage::Database;
 use crate::transport::Connector;
-pub use gather::{PeerSource, Peers};
+pub use gather::{Founder, ListSource, Peers};
 use machines::SinkSlot;
 use member::{Dependencies, Member};
 use published::Published;
 pub use renewal::authority_expiry_s;
+pub use stale::{is_removed, set_aside_if_removed};
 use types::{Phase, StoreConfig};
 pub use witness::RegistrarHandle;
 
@@ -96,8 +97,7 @@ struct Shared {
     connected: parking_lot::Mutex<BTreeMap<DirectorId, (u64, Vec<Prefix>)>>,
     /// See [`Store::set_convergence_ms`].
     convergence_ms: AtomicU64,
-    /// See [`Store::gathering_reason`].
-    gathering_reason: parking_lot::Mutex<Option<String>>,
+    listing: parking_lot::Mutex<gather::Listing>,
     /// Set if the data directory cannot be written.
     offline: Option<offline::Offline>,
 }

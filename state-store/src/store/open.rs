@@ -81,7 +81,7 @@ impl Store {
             validation_lock: tokio::sync::Mutex::new(()),
             recovery_lease: Default::default(),
             convergence_ms: Default::default(),
-            gathering_reason: Default::default(),
+            listing: Default::default(),
             connected: Default::default(),
             offline,
         });

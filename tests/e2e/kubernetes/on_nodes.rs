@@ -222,26 +222,31 @@ pub fn killed_director_returns_without_api_server(bed: &Testbed) -> Result<()> {
 
 pub fn directors_follow_cordons_and_exclusions(bed: &Testbed) -> Result<()> {
     with_connections(bed, "maintenance", |_| {
-        for (is_cordoned, directors) in [(true, "n1- n2 n3"), (false, "n1 n2 n3")] {
-            bed.api()
-                .patch("/api/v1/nodes/n1", json!({ "spec": { "unschedulable": is_cordoned } }))?;
-            wait_for_directors(bed, directors)?;
-        }
-        // The second move admits a machine that was removed before.
-        for (node, directors) in [(3, "n1 n2 n4"), (4, "n1 n2 n3")] {
-            let exclude = |value: Value| {
-                let labels =
-                    json!({ "node.kubernetes.io/exclude-from-external-load-balancers": value });
-                bed.api().patch(
-                    &format!("/api/v1/nodes/n{node}"),
-                    json!({ "metadata": { "labels": labels } }),
-                )
-            };
-            exclude("true".into())?;
-            wait_for_directors(bed, directors)?;
-            eventually("the node is clean", DEADLINE, || check_clean(bed, node))?;
-            exclude(Value::Null)?;
-        }
+        let cordon = |node: u32, is_cordoned: bool| {
+            let patch = json!({ "spec": { "unschedulable": is_cordoned } });
+            bed.api().patch(&format!("/api/v1/nodes/n{node}"), patch)
+        };
+        // A cordoned node keeps its place only because no other node is free.
+        cordon(4, true)?;
+        cordon(1, true)?;
+        wait_for_directors(bed, "n1- n2 n3")?;
+        cordon(1, false)?;
+        wait_for_directors(bed, "n1 n2 n3")?;
+        cordon(4, false)?;
+        cordon(3, true)?;
+        wait_for_directors(bed, "n1 n2 n4")?;
+        eventually("the node is clean", DEADLINE, || check_clean(bed, 3))?;
+        cordon(3, false)?;
+        // This move admits a machine that was removed before.
+        let exclude = |value: Value| {
+            let labels =
+                json!({ "node.kubernetes.io/exclude-from-external-load-balancers": value });
+            bed.api().patch("/api/v1/nodes/n4", json!({ "metadata": { "labels": labels } }))
+        };
+        exclude("true".into())?;
+        wait_for_directors(bed, "n1 n2 n3")?;
+        eventually("the node is clean", DEADLINE, || check_clean(bed, 4))?;
+        exclude(Value::Null)?;
         Ok(None)
     })
 }

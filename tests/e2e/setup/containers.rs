@@ -148,12 +148,13 @@ fn containers_form_one_cluster_that_outlives_their_volumes() -> Result<()> {
     check(&connections, &second).context("after a kill")?;
     lb2.ok("! grep 'fetching them again' /run/log")?;
 
+    let late = first.holdfast("node remove lb3 --force destroyed").unwrap_err();
+    assert_contains(&format!("{late:#}"), "the lists of peers name it");
     first.holdfast("node drain lb3")?;
     first.holdfast("node remove lb3")?;
+    third.wait_for_log("this director was removed; its machine joins again")?;
     drop(third);
-    let third = start_empty(&lb3)?;
-    third.wait_for_log("an operator has removed this machine")?;
-    first.holdfast("node add lb3")?;
+    let third = Container::start(&lb3)?;
     check(&connections, &third).context("after the return of a removed machine")?;
     first.stop()?;
     connections.iter().try_for_each(|stream| net::echo(stream, b'!'))?;
@@ -166,6 +167,57 @@ fn containers_form_one_cluster_that_outlives_their_volumes() -> Result<()> {
     drop(second);
     lb2.ok("holdfastd --purge /var/volume; rmdir /run/holdfast-memory")?;
     Ok(())
+}
+
+/// The list is a file in the volume, and has host names. The cluster moves to machines whose list names no old one.
+#[test]
+fn members_follow_a_list_that_is_replaced_whole() -> Result<()> {
+    let (site, folder) = (Site::new("containerlist", Sysctls::Debian)?, temp_dir()?);
+    let image = unpack_image(folder.path())?;
+    let hosts = String::from_iter((1..=4).map(|n| format!("192.0.2.1{n} lb{n}.example\n")));
+    std::fs::write(image.join("etc/hosts"), hosts)?;
+    let cluster_file = r#"kind = "cluster"
+        lip-pool = ["192.0.2.104/29"]
+        listener = [{ name = "echo", vip = "192.0.2.100", port = 7, group = "echo" }]
+        group = [{ name = "echo", single-active = true, backend = [{ name = "a", address = "192.0.2.21:7" }] }]"#;
+    std::fs::write(image.join("etc/cluster.toml"), cluster_file)?;
+    let variables =
+        r#"HOLDFAST_PEERS_FILE=/var/lib/holdfast/peers","HOLDFAST_CLUSTER_FILE=/etc/cluster.toml"#;
+    let host = |number, list| -> Result<Machine> {
+        let machine = host(&site, &image, number, "x")?;
+        machine.ok(&format!("sed -i 's|HOLDFAST_PEERS=x|{variables}|' /run/config.json"))?;
+        machine.write("/var/volume/peers", list).map(|_| machine)
+    };
+    let (old_list, new_list) = ("lb1.example\nlb2.example\n", "lb3.example\nlb4.example\n");
+    let old = [host(1, old_list)?, host(2, old_list)?];
+    let (new, other) = ([host(3, new_list)?, host(4, new_list)?], site.on_lan("other", 21)?);
+    Echo::start(&other.netns, "192.0.2.21:7".parse()?)?;
+    let (first, _second) = (Container::start(&old[0])?, Container::start(&old[1])?);
+    let open = || net::connect_echo(&other.netns, VIP.parse()?, TIMEOUT);
+    check(&[], &first)?;
+    eventually("the founder has applied the file", DEADLINE, || open().map(drop))?;
+    let connections = (0..20).map(|_| open()).collect::<Result<Vec<_>>>()?;
+
+    old[0].write("/var/volume/peers", new_list)?;
+    wait_for_text(&["lb1 omits lb2", "192.0.2.13:7400 is in the list"], DEADLINE, || {
+        first.holdfast("status")
+    })?;
+    ensure!(first.holdfast("status --check").is_err(), "listed machines are missing");
+    old[1].write("/var/volume/peers", new_list)?;
+    let (third, _fourth) = (Container::start(&new[0])?, Container::start(&new[1])?);
+    eventually("only the new machines are members", 2 * DEADLINE, || {
+        connections.iter().try_for_each(|stream| net::echo(stream, b'!'))?;
+        let members = third.holdfast("node list")?;
+        ensure!(!members.contains("lb1") && !members.contains("lb2"), "{members}");
+        Ok(())
+    })?;
+    check(&connections, &third)?;
+
+    third.stop()?;
+    new[0].ok("rm /var/volume/peers")?;
+    let third = Container::start(&new[0])?;
+    check(&connections, &third).context("after a start without the list")?;
+    wait_for_text(&["lb3 cannot admit machines"], DEADLINE, || third.holdfast("status"))
 }
 
 #[test]

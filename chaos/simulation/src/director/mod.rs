@@ -12,7 +12,7 @@ pub mod stateless;
 pub mod store;
 pub mod young;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 
 use batches::WriteBatches;
@@ -20,6 +20,7 @@ use clock::Clock;
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::format::Format;
 use holdfast_schema::session::{Incarnation, SessionRecord};
+use holdfast_state_store::life::roster::PeerList;
 use process::Process;
 use store::{Disks, DriverKind};
 
@@ -55,6 +56,12 @@ pub struct Director {
     /// Whether the guard has withdrawn the routes of the frozen process. The guard is the process that withdraws a
     /// director's routes when its daemon crashes or hangs.
     pub routes_withdrawn: bool,
+    /// The machine's list of peers.
+    pub list: Option<PeerList>,
+    /// The directors whose lists have ever omitted this one.
+    pub omitted_by: BTreeSet<u32>,
+    /// Whether the director has learned of its removal, and never starts again.
+    pub is_removed: bool,
     /// Whether the machine is dead.
     pub dead: bool,
     /// The newest data format that the director's software release can read.

@@ -8,6 +8,7 @@ use holdfast_state_store::life::Event;
 use holdfast_state_store::life::gather::{
     self, Ask, Gathering, Knowledge, Reply, Welcome, welcome,
 };
+use holdfast_state_store::life::roster::Lists;
 
 use super::World;
 use super::episodes::{CONVERGE_US, Step};
@@ -32,7 +33,8 @@ impl World {
             self.crash(id);
         }
 
-        let ask = Ask { name: format!("d{}", self.machines.len() + 1), address: lost.address };
+        let name = format!("d{}", self.machines.len() + 1);
+        let ask = Ask { name, address: lost.address, wanted: None };
         let peers = BTreeSet::from_iter(cluster.members.values().map(|member| member.address));
         let (mut gathering, mut outcome) =
             (Gathering::new(ask.address, peers, self.rng.draw()), None);
@@ -86,9 +88,9 @@ impl World {
             false if has_restarted => Knowledge::Doubtful,
             false => Knowledge::Recent,
         };
-        match welcome(store.cluster(), knowledge, ask, 0) {
+        match welcome(store.cluster(), knowledge, &Lists::default(), ask, 0) {
             Welcome::Invite => return Reply::Token(id.to_string()),
-            Welcome::Replace(director) => self
+            Welcome::Replace(director) | Welcome::Succeed(director) => self
                 .submit(|_| ControlCommand::Remove { director, force: Some(REPLACED.to_owned()) }),
             Welcome::TakeOver => self.tell(id, Event::TakeOver),
             // The operator runs `take-over`, as the manual describes.

@@ -128,7 +128,8 @@ fn connected(plan: &Plan) -> Vec<Prefix> {
     }
 }
 
-fn address(n: u32) -> SocketAddr {
+/// The peer address of the machine with this number.
+pub fn address(n: u32) -> SocketAddr {
     (Ipv4Addr::new(10, 0, n as u8, 1), 7000).into()
 }
 

@@ -89,6 +89,8 @@ pub enum Fault {
     TakeOver(u32),
     /// An operator removes a token through this director. The second number selects the token.
     Revoke(u32, u32),
+    /// From now on, this director's list of peers names these directors.
+    List(u32, Vec<u32>),
     /// An operator sets `session-copies`.
     SetCopies(SessionCopies),
     /// Fails one of the directors involved in the next replica move, shortly after that move begins. The director

@@ -83,6 +83,7 @@ impl Calm {
                 | Fault::Revoke(..)
                 | Fault::Loss(_)
                 | Fault::Drain(_)
+                | Fault::List(..)
                 | Fault::WallClock(..)
                 | Fault::Forge(_)
                 | Fault::SetCopies(_)

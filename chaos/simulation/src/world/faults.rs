@@ -108,6 +108,7 @@ impl World {
             }
             Fault::TakeOver(id) => self.take_over(id),
             Fault::Revoke(id, token) => self.revoke(id, token),
+            Fault::List(id, listed) => self.set_list(id, &listed),
             Fault::SetCopies(copies) => self.set_copies(copies),
             Fault::FailInMove(failure) => {
                 self.shards.pending_failures.push((failure, planned.until_us))

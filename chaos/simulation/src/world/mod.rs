@@ -11,6 +11,7 @@ mod faults;
 mod holders;
 mod hosts;
 mod lan;
+mod lists;
 mod lookup;
 pub mod losses;
 mod oracle;
@@ -218,6 +219,9 @@ impl World {
             cut_since: None,
             contact_since: 0,
             contact_periods: Vec::new(),
+            list: None,
+            omitted_by: BTreeSet::new(),
+            is_removed: false,
             dead: false,
             max_format: if id <= plan.founding { plan.format } else { Format::NEWEST },
             routes_withdrawn: false,
@@ -323,6 +327,9 @@ impl World {
 
     /// Starts a director's process.
     fn start(&mut self, id: u32) {
+        if self.director(id).is_removed {
+            return;
+        }
         let round_trip_us = self.plan.peer_us.0 + self.plan.peer_us.1;
         let (now_us, workers, without) =
             (self.queue.now_us(), self.plan.workers, self.plan.without);
@@ -449,6 +456,7 @@ impl World {
         let Some(process) = &mut director.process else { return };
         let mut effects = Effects::default();
         process.unhealthy = unhealthy;
+        process.list.clone_from(&director.list);
         process.turn(local_us, &mut effects);
         let max_us = if is_idle { 5 * TURN_US } else { TURN_US };
         let next_us = process.next_in_us(local_us, max_us);
@@ -490,6 +498,9 @@ impl World {
             return;
         }
         let (local_us, max_format) = (director.clock.local_us(now_us), director.max_format);
+        if self.refuse_removed(from, to) {
+            return;
+        }
         let connection = u64::from(self.director(from).boot_count) + self.peers.breaks(from, to);
         let Some(process) = &mut self.director(to).process else { return };
         if matches!(message, Message::Store(_)) {

@@ -66,6 +66,7 @@ impl World {
                 Milestone::Ended(End::Restart(restart)) => {
                     restart.discards_log && restart.saved.is_none()
                 }
+                Milestone::Ended(End::Removed(_)) => return self.end_removed(id),
                 Milestone::Ended(_) => true,
             };
             if assumes_revert && !self.has_reverted_disk() {

@@ -109,10 +109,18 @@ impl World {
             }
         }
         self.healed = true;
+        let until_us = self.queue.now_us() + 3 * CONVERGE_US;
+        if self.unwanted_director().is_some()
+            && !self.run_until(until_us, |world| world.unwanted_director().is_none())
+        {
+            let description = format!("director {:?} is not removed", self.unwanted_director());
+            return self.violate(Rule::Removal, description, None);
+        }
         let until_us = self.queue.now_us() + CONVERGE_US;
         let all_serve = |world: &mut World| {
             world.undrain();
-            world.directors.iter().all(|d| d.process.as_ref().is_some_and(|p| p.is_serving()))
+            let mut members = world.directors.iter().filter(|d| !d.is_removed);
+            members.all(|d| d.process.as_ref().is_some_and(|p| p.is_serving()))
         };
         // A director whose links have flapped stays isolated on purpose.
         let served = self.run_until(until_us, all_serve)

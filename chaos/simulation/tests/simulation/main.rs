@@ -4,6 +4,7 @@ mod basics;
 mod command;
 mod controls;
 mod links;
+mod lists;
 mod placement;
 mod protection;
 mod regressions;

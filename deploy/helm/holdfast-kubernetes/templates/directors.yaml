@@ -67,7 +67,9 @@ spec:
           env:
             - name: NODE_NAME
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            - {name: HOLDFAST_PEERS_FILE, value: /etc/holdfast/members/peers}
+            # The container `controller` writes this file.
+            - {name: HOLDFAST_PEERS_FILE, value: /run/holdfast-peers}
+            - {name: HOLDFAST_PEERS_AUTHORITATIVE, value: "true"}
             - {name: HOLDFAST_SECRET_FILE, value: /etc/holdfast/members/secret}
             - {name: HOLDFAST_NODE_FILE, value: "/etc/holdfast/members/node_$(NODE_NAME)"}
             - {name: HOLDFAST_NODE, value: {{ join "\n" $lines | replace "$" "$$" | quote }}}

@@ -1,13 +1,13 @@
 //! Connects the core to the API server and the directors, and alternates between standing by and leading.
 
 mod api_server;
+mod companion;
 mod directors;
 mod leader;
 mod lease;
 mod member_list;
 mod selector;
 mod status;
-mod upkeep;
 mod watch;
 
 use std::cell::Cell;
@@ -23,11 +23,11 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::api_server::{ApiServer, Error};
+use self::companion::Companion;
 use self::directors::{Directors, Listing};
 use self::lease::Lease;
 use self::selector::Selector;
 use self::status::{Part, Role, Status};
-use self::upkeep::Upkeep;
 use crate::args::Arguments;
 use crate::core::reconcile::Reconciler;
 use crate::core::scope::Scope;
@@ -67,10 +67,11 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         let (listing_requests, requests) = mpsc::channel(1);
         let mut tasks = JoinSet::new();
         tasks.spawn(directors.run(publisher, requests, status.clone()));
-        if let Some((name, owner)) = arguments.member_list.clone().zip(arguments.owner.clone()) {
-            tasks.spawn(
-                Upkeep::new(api.clone(), Client::new(arguments.socket.clone()), name, owner).run(),
-            );
+        if let Some((member_list, owner)) =
+            arguments.member_list.clone().zip(arguments.owner.clone())
+        {
+            let client = Client::new(arguments.socket.clone());
+            tasks.spawn(Companion { api: api.clone(), client, member_list, owner }.run());
         }
         let mut controller = Controller { api, status: status.clone(), listings, listing_requests };
         tokio::select! {

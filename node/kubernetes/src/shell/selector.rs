@@ -1,6 +1,7 @@
 //! Runs the selector, which maintains the member list and the nodes' labels, and the commands that end an installation.
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Instant;
 
@@ -18,6 +19,7 @@ use super::status::{Part, Role, Status};
 use super::watch::Watch;
 use crate::args::{Arguments, Command};
 use crate::core::members::MemberList;
+use crate::core::members::presence::Absences;
 use crate::core::members::ranges::Pools;
 use crate::core::members::selection::{Candidate, Candidates, DIRECTOR, FORMER_DIRECTOR, Label};
 use crate::core::objects::{Kind, Node, Object};
@@ -97,6 +99,7 @@ impl Selector<'_> {
         self.status.set_role(Role::Leader(None));
         let parse = |object| self.candidate(object, installation);
         let (mut nodes, mut next) = (None::<Candidates>, Instant::now());
+        let (mut absences, started) = (Absences::default(), Instant::now());
         loop {
             tokio::select! {
                 Some(update) = updates.recv() => match (update, &mut nodes) {
@@ -107,8 +110,12 @@ impl Selector<'_> {
                 },
                 // The directors' controller changes the list too, so it is read at intervals.
                 () = sleep_until(next.into()), if nodes.is_some() => {
-                    let change = |list: &mut MemberList| list.set_pools(pools);
-                    let problem = match self.apply(nodes.as_ref().unwrap_or(&Candidates::new()), (installation, count), change).await {
+                    let Some(nodes) = &nodes else { continue };
+                    let change = |list: &mut MemberList| {
+                        list.set_pools(pools);
+                        absences.overdue(list, nodes, started.elapsed())
+                    };
+                    let problem = match self.apply(nodes, (installation, count), change).await {
                         Ok((list, _)) => list.obstacle(pools),
                         Err(Error { status: Some(409), .. }) => self.status.problem(Part::Members),
                         Err(error) => Some(error.message),
@@ -131,16 +138,17 @@ impl Selector<'_> {
         Stored::read(&self.api, name.ok_or(Error::other("--member-list is missing"))?).await
     }
 
-    /// Updates the list, and then the labels, because a director's pod needs its entry. Also returns whether a label has changed.
+    /// Updates the list, and then the labels, because a director's pod needs its entry. `change` returns the nodes
+    /// that lack their director. Also returns whether a label has changed.
     async fn apply(
         &self,
         nodes: &Candidates,
         (installation, count): (&str, usize),
-        change: impl FnOnce(&mut MemberList),
+        change: impl FnOnce(&mut MemberList) -> BTreeSet<String>,
     ) -> Result<(MemberList, bool), Error> {
         let mut stored = self.read().await?;
-        change(&mut stored.list);
-        stored.list.select(nodes, count, || format!("{:016x}", random()));
+        let overdue = change(&mut stored.list);
+        stored.list.select(nodes, &overdue, count, || format!("{:016x}", random()));
         stored.write(&self.api).await?;
         let has_changed = self.relabel(&stored.list, nodes, installation).await?;
         stored.list.deleted_nodes.retain(|node| !nodes.contains_key(node));
@@ -180,14 +188,17 @@ impl Selector<'_> {
         let all = Watch::list_all(&self.api, Kind::Node).await?.0;
         let mut nodes: Candidates =
             all.into_iter().filter_map(|node| self.candidate(node, installation)).collect();
-        let has_changed =
-            match self.apply(&nodes, (installation, 0), |list| list.is_closed = true).await {
-                // Without the Secret, no selector labels the nodes again.
-                Err(Error { status: Some(404), .. }) => {
-                    self.relabel(&MemberList::default(), &nodes, installation).await?
-                }
-                result => result?.1,
-            };
+        let close = |list: &mut MemberList| {
+            list.is_closed = true;
+            BTreeSet::new()
+        };
+        let has_changed = match self.apply(&nodes, (installation, 0), close).await {
+            // Without the Secret, no selector labels the nodes again.
+            Err(Error { status: Some(404), .. }) => {
+                self.relabel(&MemberList::default(), &nodes, installation).await?
+            }
+            result => result?.1,
+        };
         if has_changed {
             return Err(Error::other("the directors are stopping"));
         }

@@ -9,6 +9,7 @@ use holdfast_config::NodeSpec;
 use holdfast_node_os::clock::mono_ms;
 use holdfast_node_os::netlink::network::Network;
 use holdfast_schema::cluster::{ClusterState, DirectorId};
+use holdfast_state_store::life::roster::Lists;
 use holdfast_state_store::{Store, StoreError};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -133,6 +134,15 @@ impl Node {
             }
         };
         tokio::time::timeout(limit, holds).await.is_ok() || condition()
+    }
+
+    /// This director's list of peers, and those that the other directors have recently reported.
+    pub fn lists(&self) -> Lists {
+        let cluster = self.cluster();
+        let members = cluster.iter().flat_map(|cluster| cluster.members.keys());
+        let others = members.filter(|id| Some(**id) != self.me());
+        let reported = others.filter_map(|id| self.summaries.get(*id)?.peer_list.clone());
+        Lists(reported.chain(self.store.peer_list()).collect())
     }
 
     /// Begins a step of the shutdown.

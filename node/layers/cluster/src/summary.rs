@@ -12,6 +12,7 @@ use holdfast_schema::cluster::{ClusterState, DirectorId, Member};
 use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_schema::protection::Protection;
+use holdfast_state_store::life::roster::PeerList;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -113,6 +114,9 @@ pub struct Summary {
     /// The flooded listeners for which the director handles SYNs without creating sessions.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub defending_listeners: BTreeSet<holdfast_schema::cluster::ListenerId>,
+    /// The director's list of peers, if it has a readable one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub peer_list: Option<PeerList>,
     /// Release 0.6.0 does not send this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diagnosis: Option<Diagnosis>,
@@ -222,6 +226,8 @@ pub struct Summaries {
     pub lost_on_lan: ArcSwap<Vec<DirectorId>>,
     /// This director's latest diagnosis.
     pub diagnosis: ArcSwap<Diagnosis>,
+    /// The faults that tasks contribute to the diagnosis, by the name of the task.
+    pub reported: Mutex<BTreeMap<&'static str, Vec<Finding>>>,
     received: Mutex<BTreeMap<DirectorId, (Arc<Summary>, u64)>>,
 }
 

@@ -89,6 +89,7 @@ impl SummaryBuilder {
             holds_format: self.format_hold.is_held(),
             certificate_ends_s: node.store.certificate_expiry_s(),
             lacks_storage_key: !keys::missing(node).is_empty(),
+            peer_list: node.store.peer_list(),
             diagnosis: Some(Diagnosis {
                 version: env!("CARGO_PKG_VERSION").to_owned(),
                 unix_ms: unix_ms(),

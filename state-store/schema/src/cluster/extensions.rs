@@ -78,6 +78,9 @@ pub struct FormerMember {
     /// Whether it was running and drained, and so needs no notice of its removal.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_informed: bool,
+    /// Whether its machine was stolen. Formats before 12 do not record that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_stolen: Option<bool>,
 }
 
 /// The keys that all directors share, after the original ones were stolen.

@@ -304,36 +304,3 @@ fn director_of_the_other_address_family_cannot_join() {
     cluster.issue(2);
     assert!(cluster.expect_refused(RefusalCode::Precondition, command).contains("cannot reach"));
 }
-
-#[test]
-fn empty_machine_replaces_only_a_lost_member_and_stays_out_after_a_removal() {
-    use crate::life::gather::{Ask, Knowledge, Welcome, welcome};
-    let (mut cluster, ask) = (Cluster::of(3), Ask { name: "d3".to_owned(), address: address(3) });
-    let decide =
-        |cluster: &Cluster| welcome(&cluster.record.cluster, Knowledge::Confirmed, &ask, 0);
-    let remove = |id, reason: &str| ControlCommand::Remove {
-        director: DirectorId(id),
-        force: Some(reason.to_owned()),
-    };
-    assert!(matches!(decide(&cluster), Welcome::Refuse(_)), "the member is running");
-    cluster.set_down(3);
-    assert_eq!(decide(&cluster), Welcome::Replace(DirectorId(3)));
-    cluster.expect_done(remove(3, "it is retired"));
-    assert!(matches!(decide(&cluster), Welcome::Refuse(_)));
-    cluster.issue(3);
-    assert_eq!(decide(&cluster), Welcome::Invite);
-    let id = cluster.join(3).unwrap() as u32;
-    cluster.expect_done(remove(id, crate::control::REPLACED));
-    assert_eq!(decide(&cluster), Welcome::Invite);
-    let for_d1 = |name: &str, knowledge| {
-        welcome(
-            &cluster.record.cluster,
-            knowledge,
-            &Ask { name: name.to_owned(), address: address(1) },
-            0,
-        )
-    };
-    assert_eq!(for_d1("d1", Knowledge::Recent), Welcome::TakeOver);
-    assert!(matches!(for_d1("d1", Knowledge::Doubtful), Welcome::Refuse(_)));
-    assert!(matches!(for_d1("d2", Knowledge::Recent), Welcome::Refuse(_)), "the name is taken");
-}

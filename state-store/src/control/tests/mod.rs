@@ -9,6 +9,7 @@ mod extensions;
 mod format;
 mod history;
 mod lan;
+mod lists;
 mod members;
 mod merge;
 mod proxies;

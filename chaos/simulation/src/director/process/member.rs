@@ -7,8 +7,9 @@ use holdfast_node_cluster::summary::{SUMMARY_LIFETIME_MS, Summary};
 use holdfast_node_routing::announce::machine::Stage;
 use holdfast_node_routing::announce::view;
 use holdfast_node_traffic::lan::view::View;
-use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId};
+use holdfast_schema::cluster::{ClusterState, ControlCommand, DirectorId, MemberState};
 use holdfast_state_store::control::format::readable_by_all;
+use holdfast_state_store::life::roster::{Change, Lists, OMITTED};
 
 use super::{Effects, Process};
 use crate::director::announcer;
@@ -43,6 +44,7 @@ impl Process {
                 cookie_clock,
                 lacks_claims: self.cookies.ledger.lacks_claims(),
                 defending_listeners,
+                peer_list: self.list.clone(),
                 ..summary
             });
             out.messages.extend(others().map(|to| (to, Message::Summary(summary.clone()))));
@@ -60,12 +62,37 @@ impl Process {
                     self.store.submit_command(now_us, ControlCommand::EndPlanned { id });
                 }
             }
+            self.follow_lists(now_us);
         }
         if now_us >= self.due.format_us {
             self.due.format_us = now_us + FORMAT_CHECK_INTERVAL_US;
             self.raise_format(now_us);
         }
         self.store.declare_liveness(now_us);
+    }
+
+    /// Drains and removes the directors that most lists of peers omit.
+    fn follow_lists(&mut self, now_us: u64) {
+        let now_ms = now_us / 1_000;
+        let reported = self.summaries.iter().filter(|(id, (at_ms, _))| {
+            self.cluster.members.contains_key(id) && now_ms < at_ms + SUMMARY_LIFETIME_MS
+        });
+        let reported = reported.filter_map(|(_, (_, summary))| summary.peer_list.clone());
+        let lists = Lists(reported.chain(self.list.clone()).collect());
+        for (change, director) in self.roster.step(&self.cluster, &lists, now_ms) {
+            let set = |state| ControlCommand::SetState { director, state, force: None };
+            let command = match change {
+                Change::Undrain => set(MemberState::Active),
+                Change::Drain => set(MemberState::Draining),
+                Change::Remove => ControlCommand::Remove { director, force: None },
+                Change::RemoveLost => {
+                    ControlCommand::Remove { director, force: Some(OMITTED.to_owned()) }
+                }
+            };
+            if self.store.leads_control() {
+                self.store.submit_command(now_us, command);
+            }
+        }
     }
 
     /// Raises the cluster's format (the version of stored and exchanged data) once all members have been able to read

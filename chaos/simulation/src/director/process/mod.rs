@@ -33,6 +33,7 @@ use holdfast_schema::prefix::Prefix;
 use holdfast_schema::protection::{Protection, SecondCopy};
 use holdfast_schema::session::{Incarnation, SessionChange, SessionSink};
 use holdfast_state_store::control::format::FormatSwitch;
+use holdfast_state_store::life::roster::{PeerList, Roster};
 use holdfast_state_store::witness::Surroundings;
 use ports::Ports;
 use preparation::Preparation;
@@ -207,6 +208,9 @@ pub struct Process {
     pub announcer: Announcer,
     preparation: Preparation,
     planned: Watch,
+    /// The machine's list of peers.
+    pub list: Option<PeerList>,
+    roster: Roster,
     max_format: Format,
     format_upgrade: FormatSwitch,
     yields_traffic: bool,
@@ -333,6 +337,8 @@ impl Process {
             announcer: Announcer::new(now_ms),
             preparation: Preparation::default(),
             planned: Watch::default(),
+            list: None,
+            roster: Roster::default(),
             max_format: params.max_format,
             yields_traffic: params.yields_traffic,
             format_upgrade: FormatSwitch::with_delay(FORMAT_DELAY_MS),

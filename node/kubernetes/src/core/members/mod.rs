@@ -1,11 +1,12 @@
-//! Decides which nodes run directors, and how the Holdfast cluster follows that choice.
+//! Decides which nodes run directors.
 //!
 //! The *member list* is stored in a Secret. The *selector* fills it from the Nodes ([`selection`]), and labels the nodes
-//! for the directors' DaemonSet. The controller beside the directors' leader applies it to the cluster ([`upkeep`]).
+//! for the directors' DaemonSet. The controller beside each director reports on it ([`presence`]), and copies the list to
+//! it. The directors then drain, remove and admit each other.
 
+pub mod presence;
 pub mod ranges;
 pub mod selection;
-pub mod upkeep;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -31,6 +32,8 @@ pub struct MemberList {
     pub pools: Pools,
     /// Whether the listed nodes have formed their cluster.
     pub has_cluster: bool,
+    /// Whether that cluster has no leader.
+    pub lacks_majority: bool,
     /// Whether the chart is being uninstalled.
     pub is_closed: bool,
     /// The reason why the cluster does not have these pools, or cannot change.
@@ -47,6 +50,12 @@ pub struct Entry {
     /// The random name of the data directory. A node that is selected again therefore ignores the data of its former member.
     pub folder: String,
     pub state: State,
+    /// Whether the node's director has reported that it is a member.
+    #[serde(default)]
+    pub is_member: bool,
+    /// A mark that the node has not cleared yet; see [`presence`].
+    #[serde(default)]
+    pub missed: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
@@ -54,7 +63,8 @@ pub struct Entry {
 pub enum State {
     Serving,
     Cordoned,
-    /// The director is to be removed, which then deletes the entry.
+    /// The director is to be removed, which then deletes the entry. The directors' recovery is safe only because this
+    /// state is final.
     Leaving,
 }
 
@@ -80,7 +90,17 @@ impl MemberList {
         }
     }
 
-    /// The files that the directors read, by name: the list of peers, and each node's own keys.
+    /// The directors' list of peers.
+    pub fn peers(&self) -> String {
+        let line = |entry: &Entry| match entry.state {
+            State::Serving => format!("{}\n", entry.address),
+            State::Cordoned => format!("{}=drained\n", entry.address),
+            State::Leaving => format!("{}=leaving\n", entry.address),
+        };
+        self.nodes.values().map(line).collect()
+    }
+
+    /// The files that the directors read, by name: each node's own keys, and the list for directors of release 0.6.0.
     pub fn files(&self) -> BTreeMap<String, String> {
         let peers = self.nodes.values().map(|entry| format!("{}\n", entry.address));
         let mut files = BTreeMap::from([("peers".to_owned(), peers.collect())]);

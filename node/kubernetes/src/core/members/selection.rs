@@ -1,7 +1,7 @@
 //! Selects the nodes that run directors.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::{Entry, MemberList, PENDING, State};
@@ -87,10 +87,12 @@ impl MemberList {
         self.staying().filter(|(_, entry)| entry.zone == *zone).count()
     }
 
-    /// Updates the entries, so that `count` nodes in as many zones as possible run directors. `new_folder` returns a random name.
+    /// Updates the entries, so that `count` nodes in as many zones as possible run directors. `overdue` has the nodes that
+    /// lack their director, and `new_folder` returns a random name.
     pub fn select(
         &mut self,
         nodes: &Candidates,
+        overdue: &BTreeSet<String>,
         count: usize,
         mut new_folder: impl FnMut() -> String,
     ) {
@@ -103,6 +105,8 @@ impl MemberList {
                     zone: None,
                     folder: node.folder.clone()?,
                     state: State::Serving,
+                    is_member: false,
+                    missed: None,
                 };
                 Some((name.clone(), entry))
             }));
@@ -133,6 +137,9 @@ impl MemberList {
                 return;
             }
         }
+        for name in overdue {
+            self.give_up(name, nodes);
+        }
         // The pool has one LIP more than `count`.
         while self.nodes.len() <= count
             && let Some((name, node, address)) = self.best_addition(nodes)
@@ -144,9 +151,8 @@ impl MemberList {
                     .all(|(name, entry)| entry.state == State::Serving && nodes[name].is_ready);
             let is_crowded =
                 |entry: &Entry| self.count_in(&entry.zone) >= self.count_in(&node.zone) + 2;
-            if self.staying().count() >= count
-                && !(is_steady && self.nodes.values().any(is_crowded))
-            {
+            let serving = self.nodes.values().filter(|entry| entry.state == State::Serving);
+            if serving.count() >= count && !(is_steady && self.nodes.values().any(is_crowded)) {
                 break;
             }
             let entry = Entry {
@@ -155,6 +161,8 @@ impl MemberList {
                 zone: node.zone.clone(),
                 folder: new_folder(),
                 state: State::Serving,
+                is_member: false,
+                missed: Some(0),
             };
             self.nodes.insert(name.clone(), entry);
         }
@@ -170,6 +178,25 @@ impl MemberList {
             let worst =
                 self.staying().max_by_key(rank).map(|(name, _)| name.clone()).unwrap_or_default();
             self.nodes.entry(worst).and_modify(|entry| entry.state = State::Leaving);
+        }
+    }
+
+    /// Takes the place of a node without a director, if another node can have it or the other directors wait for it.
+    fn give_up(&mut self, name: &str, nodes: &Candidates) {
+        let Some(was_member) = self.nodes.get(name).map(|entry| entry.is_member) else { return };
+        // The list must keep a running member, because only that member can continue the cluster.
+        let continues = |(other, entry): (&String, &Entry)| {
+            let may_stay = entry.state != State::Leaving || !was_member;
+            let runs = nodes[other].is_ready && entry.missed.is_none();
+            runs && may_stay && entry.is_member == self.has_cluster
+        };
+        if !self.nodes.iter().any(continues) {
+            return;
+        }
+        if !self.has_cluster {
+            self.nodes.remove(name);
+        } else if self.lacks_majority || self.best_addition(nodes).is_some() {
+            self.nodes.entry(name.to_owned()).and_modify(|entry| entry.state = State::Leaving);
         }
     }
 

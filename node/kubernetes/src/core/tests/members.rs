@@ -1,12 +1,13 @@
-//! Tests the selection of the directors' nodes, and the upkeep of their cluster.
+//! Tests the selection of the directors' nodes.
 
-use holdfast_schema::cluster::MemberState::{self, Active, Drained};
+use std::time::Duration;
+
 use holdfast_schema::prefix::parse_range;
 use serde_json::json;
 
+use crate::core::members::presence::{Absences, Report};
 use crate::core::members::ranges::Pools;
 use crate::core::members::selection::{Candidate, Candidates, DIRECTOR, Label};
-use crate::core::members::upkeep::{Member, Step};
 use crate::core::members::{MemberList, State};
 use crate::core::options::{AddressType, Options};
 
@@ -16,6 +17,8 @@ struct Cluster {
     nodes: Candidates,
     list: MemberList,
     folders: u32,
+    absences: Absences,
+    now: Duration,
 }
 
 impl Cluster {
@@ -24,8 +27,26 @@ impl Cluster {
         let mut cluster = Cluster::default();
         names.split(' ').for_each(|name| cluster.add(name));
         cluster.select(count);
-        cluster.list.has_cluster = true;
+        for name in Vec::from_iter(cluster.list.nodes.keys().cloned()) {
+            cluster.report(&name, Some("another"), &name);
+        }
         cluster
+    }
+
+    /// Records a director's report of its members. One that is down has a `-` before its name.
+    fn report(&mut self, name: &str, leader: Option<&str>, members: &str) {
+        let member = |word: &str| (word.trim_matches('-').to_owned(), !word.starts_with('-'));
+        let members = members.split_whitespace().map(member).collect();
+        self.folders += 1;
+        let report = Report { name: name.into(), leader: leader.map(Into::into), members };
+        self.list.record(&report, self.folders.into());
+    }
+
+    /// Selects now, and again after some seconds.
+    fn select_after(&mut self, seconds: u64, count: usize) -> String {
+        self.select(count);
+        self.now += Duration::from_secs(seconds);
+        self.select(count)
     }
 
     fn add(&mut self, name: &str) {
@@ -43,7 +64,8 @@ impl Cluster {
 
     /// Returns the entries. A cordoned node has a `?`, and a leaving one a `!`.
     fn select(&mut self, count: usize) -> String {
-        self.list.select(&self.nodes, count, || {
+        let overdue = self.absences.overdue(&self.list, &self.nodes, self.now);
+        self.list.select(&self.nodes, &overdue, count, || {
             self.folders += 1;
             self.folders.to_string()
         });
@@ -63,10 +85,6 @@ impl Cluster {
         )
         .join(" ")
     }
-}
-
-fn members<const N: usize>(all: [(&str, MemberState, bool); N]) -> [Member; N] {
-    all.map(|(name, state, is_up)| Member { name: name.into(), state, is_up })
 }
 
 #[test]
@@ -128,8 +146,7 @@ fn directors_spread_over_zones_and_stay() {
     assert!(cluster.list.files()["node_c1"].contains("failure-domain = \"c\""));
     cluster.add("a0");
     cluster.node("b1").is_ready = false;
-    cluster.node("a2").is_cordoned = true;
-    assert_eq!(cluster.select(5), "a1 a2? b1 b2 c1");
+    assert_eq!(cluster.select(5), "a1 a2 b1 b2 c1");
     assert_eq!(cluster.select(3), "a1 a2! b1! b2 c1");
 }
 
@@ -186,21 +203,10 @@ fn excluded_node_leaves_through_its_cluster() {
     let mut cluster = Cluster::of("a1 a2", 1);
     cluster.node("a1").is_excluded = true;
     assert_eq!(cluster.select(1), "a1! a2");
-    assert_eq!(
-        cluster.list.files()["peers"].lines().count(),
-        2,
-        "a2 must not create a second cluster"
-    );
-    assert_eq!(
-        cluster.list.steps(&members([("a1", Active, true)])),
-        [Step::Drain("a1".into()), Step::Invite("a2".into())]
-    );
-    assert_eq!(
-        cluster.list.steps(&members([("a1", Drained, true), ("a2", Active, true)])),
-        [Step::Remove("a1".into())]
-    );
-    assert_eq!(cluster.list.steps(&members([("a2", Active, true)])), [Step::Forget("a1".into())]);
-    cluster.list.has_cluster = false;
+    assert_eq!(cluster.list.peers(), "192.0.97.1=leaving\n192.0.97.2\n", "a2 must ask a1");
+    cluster.report("a2", Some("a2"), "a1 a2");
+    assert_eq!(cluster.select(1), "a1! a2");
+    cluster.report("a2", Some("a2"), "a2");
     assert_eq!(cluster.select(1), "a2");
     assert_eq!(cluster.node("a1").label, Label::FormerDirector);
 }
@@ -208,10 +214,10 @@ fn excluded_node_leaves_through_its_cluster() {
 #[test]
 fn lost_list_is_restored_from_nodes() {
     let mut cluster = Cluster::of("a2 a3", 2);
-    let before = std::mem::take(&mut cluster.list).nodes;
+    let before = std::mem::take(&mut cluster.list).files();
     cluster.add("a1");
     cluster.select(2);
-    assert_eq!(cluster.list.nodes, before);
+    assert_eq!(cluster.list.files(), before);
 }
 
 #[test]
@@ -228,7 +234,6 @@ fn new_range_is_a_problem_until_applied() {
 fn new_cluster_waits_for_unknown_directors() {
     let mut cluster = Cluster::of("a1 a2", 1);
     (cluster.list, cluster.node("a1").folder) = (MemberList::default(), None);
-    assert_eq!(cluster.list.steps(&members([("a1", Active, true)])), []);
     assert_eq!([cluster.select(1), cluster.select(1)], ["", ""]);
     cluster.node("a1").label = Label::None;
     assert_eq!(cluster.select(1), "a1");
@@ -239,30 +244,61 @@ fn new_cluster_waits_for_unknown_directors() {
 }
 
 #[test]
-fn cordoned_director_serves_only_as_last_one() {
+fn cordoned_node_keeps_its_place_until_another_is_free() {
     let mut cluster = Cluster::of("a1 a2", 2);
     cluster.node("a1").is_cordoned = true;
-    cluster.select(2);
-    let steps = |state, is_other_up| {
-        cluster.list.steps(&members([("a1", state, true), ("a2", Active, is_other_up)]))
-    };
-    assert_eq!(
-        [steps(Active, true), steps(Drained, false)],
-        [[Step::Drain("a1".into())], [Step::Undrain("a1".into())]]
-    );
-    assert_eq!([steps(Drained, true), steps(Active, false)], [[], []]);
+    assert_eq!(cluster.select(2), "a1? a2");
+    assert_eq!(cluster.list.peers(), "192.0.97.1=drained\n192.0.97.2\n");
+    cluster.add("a3");
+    assert_eq!(cluster.select(2), "a1! a2 a3");
+    cluster.node("a1").is_cordoned = false;
+    assert_eq!(cluster.select(2), "a1! a2 a3");
 }
 
 #[test]
-fn only_deleted_nodes_are_given_up() {
+fn node_without_director_loses_its_place_to_a_free_one() {
     let mut cluster = Cluster::of("a1 a2 a3", 3);
-    let two_down = members([("a1", Active, true), ("a2", Active, false), ("a3", Active, false)]);
-    assert_eq!(cluster.list.steps(&two_down), []);
-    cluster.nodes.remove("a2");
+    cluster.report("a1", Some("a1"), "a1 a2 -a3");
+    assert_eq!(cluster.select_after(600, 3), "a1 a2 a3");
+    cluster.add("a4");
+    assert_eq!(cluster.select(3), "a1 a2 a3! a4");
+}
+
+#[test]
+fn director_that_clears_its_marks_keeps_its_place() {
+    let mut cluster = Cluster::of("a1 a2 a3", 2);
+    for _ in 0..10 {
+        cluster.report("a2", None, "-a1 a2");
+        cluster.report("a1", None, "a1 -a2");
+        assert_eq!(cluster.select_after(50, 2), "a1 a2");
+    }
+}
+
+#[test]
+fn unready_nodes_are_given_up_for_a_majority_but_never_all() {
+    let mut cluster = Cluster::of("a1 a2 a3", 3);
+    for name in ["a1", "a2", "a3"] {
+        cluster.node(name).is_ready = false;
+    }
+    cluster.report("a1", None, "a1 -a2 -a3");
+    cluster.add("a4");
+    assert_eq!(cluster.select_after(600, 3), "a1 a2 a3");
+    cluster.nodes.remove("a4");
+    cluster.node("a1").is_ready = true;
+    assert_eq!(cluster.select(3), "a1 a2! a3!");
+    cluster.node("a1").is_ready = false;
+    cluster.node("a2").is_ready = true;
+    cluster.report("a2", None, "-a1 a2 -a3");
+    assert_eq!(cluster.select_after(600, 3), "a1 a2! a3!", "a1 may have continued alone");
+}
+
+#[test]
+fn bad_node_does_not_prevent_the_founding() {
+    let mut cluster = Cluster::default();
+    ["a1", "a2", "a3"].into_iter().for_each(|name| cluster.add(name));
     cluster.select(3);
-    assert_eq!(cluster.list.steps(&two_down), [Step::RemoveLost("a2".into())]);
-    assert_eq!(cluster.list.deleted(&two_down), None);
-    cluster.nodes.remove("a3");
-    cluster.select(3);
-    assert_eq!(cluster.list.deleted(&two_down).unwrap(), ["a2", "a3"]);
+    assert_eq!(cluster.select_after(600, 3), "a1 a2 a3", "all may still be pulling the image");
+    cluster.report("a2", None, "");
+    cluster.report("a3", None, "");
+    assert_eq!(cluster.select(3), "a2 a3");
 }

@@ -23,6 +23,8 @@ const LOOKUP_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(2);
 /// The other end of an admin connection.
 #[derive(Clone, Debug)]
 pub enum Origin {
+    /// This daemon, which follows the lists of peers.
+    Roster,
     /// A process on this machine.
     Socket {
         /// The process's user, as the kernel reports it.
@@ -46,6 +48,7 @@ impl Connected<IncomingStream<'_, UnixListener>> for Origin {
 impl std::fmt::Display for Origin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
+            Origin::Roster => f.write_str("the lists of peers"),
             Origin::Socket { uid: Some(uid) } => write!(f, "uid:{uid}"),
             Origin::Socket { uid: None } => f.write_str("socket"),
             Origin::Tls { address, .. } => address.fmt(f),
@@ -93,6 +96,7 @@ impl Caller {
         let uid = match (&self.identity.token, &self.origin) {
             (Some(token), _) => return format!("token {token}"),
             (None, Origin::Socket { uid: Some(uid) }) => *uid,
+            (None, Origin::Roster) => return self.origin.to_string(),
             (None, _) => return "unknown".to_owned(),
         };
         let lookup = tokio::task::spawn_blocking(move || User::from_uid(Uid::from_raw(uid)));

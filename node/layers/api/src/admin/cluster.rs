@@ -21,6 +21,7 @@ use holdfast_schema::cluster::{ControlCommand, Member, MemberState, name_list};
 use holdfast_schema::config::list_existing;
 use holdfast_schema::format::Format;
 use holdfast_schema::join_token::ANY_NAME;
+use holdfast_state_store::life::roster::Wish;
 use holdfast_state_store::permissions::Role;
 use holdfast_state_store::pki::backends::{self, Credentials};
 
@@ -536,15 +537,28 @@ pub async fn remove(
     let force = body(request)?.force;
     let member = member(&api, &name)?;
     quorum::require(&api.node).await?;
+    let is_lost = api.node.store.peers().iter().any(|peer| peer.id == member.id && !peer.up);
+    let wish = api.node.cluster().and_then(|c| api.node.lists().wish(&c, member.address));
+    let is_listed = matches!(wish, Some(Wish::Serve | Wish::Drain));
+    // The command may be late, and meant for an earlier machine with this name.
+    if is_listed && !is_lost && matches!(member.state, MemberState::Active | MemberState::Joining) {
+        return Err(ApiError::new(
+            ErrorCode::Precondition,
+            format!("director {name} is running, and the lists of peers name it"),
+            format!("delete {} from the lists, or use --stolen", member.address.ip()),
+        ));
+    }
     if force.is_none() {
         require_moved(&member, leaving_replicas(&api, &member))?;
         holdfast_node_http::site_certificates::keys::check_removal(&api.node, member.id).await?;
     }
-    let is_lost = api.node.store.peers().iter().any(|peer| peer.id == member.id && !peer.up);
     let revision =
         into_revision(api.node.store.remove(member.id, force.clone(), COMMAND_TIMEOUT).await?)?;
     audit::publish(&api, &caller, format!("director {name} is removed"), force.as_deref()).await;
     let mut message = format!("director {name} is no longer a member");
+    if is_listed {
+        message += "; its machine joins again while the lists of peers name it";
+    }
     // A lost machine's proxy would otherwise receive the private keys again when the machine returns.
     if let Some(reason) = force.filter(|_| is_lost) {
         let is_silent = |proxy: &str| api.proxies.reports.get(proxy).processes().is_empty();

@@ -34,6 +34,7 @@ mod persistence;
 mod proxies;
 mod quorum;
 mod recovery;
+pub mod roster;
 pub mod server;
 mod service_problems;
 mod services;

@@ -22,7 +22,7 @@ use holdfast_schema::cluster::{ClusterState, DirectorId, MemberState, PROXY_GROU
 use holdfast_state_store::Phase;
 
 use super::settled::Members;
-use super::{findings, quorum, services, verdicts};
+use super::{findings, quorum, roster, services, verdicts};
 use crate::features::Api;
 
 /// `GET /v1/status`
@@ -256,6 +256,9 @@ fn cluster_status(
     }
     for step in holdfast_node_http::proxies::status::unsettled(&proxies, cluster.revision) {
         unsettled.step(step);
+    }
+    for difference in roster::differences(&api.node, cluster) {
+        unsettled.step(difference.message);
     }
     if let Some(lan) = &api.lan {
         lan::report::unsettled(lan, &mut unsettled);

@@ -48,7 +48,7 @@ async fn revoke(api: Api, caller: Caller, name: String) -> Result<StolenMachine,
     let mut removed_proxies = Vec::new();
     match cluster::member(&api, &name) {
         Ok(member) => {
-            let reason = "its machine was stolen";
+            let reason = holdfast_state_store::control::STOLEN;
             removed_proxies = proxies::remove_with(&api, &member, reason, |_| true).await?;
             into_revision(
                 node.store.remove(member.id, Some(reason.to_owned()), COMMAND_TIMEOUT).await?,

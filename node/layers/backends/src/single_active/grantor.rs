@@ -21,12 +21,18 @@ struct Grants {
 
 pub(super) struct Grantor {
     directors: BTreeMap<DirectorId, Grants>,
-    started_ms: u64,
+    /// The time at which the grants of this director's previous run have expired.
+    ready_ms: u64,
 }
 
 impl Grantor {
     pub fn new(now_ms: u64) -> Grantor {
-        Grantor { directors: BTreeMap::new(), started_ms: now_ms }
+        Grantor { directors: BTreeMap::new(), ready_ms: now_ms + GRANT_MS }
+    }
+
+    /// Notes that this director has had no previous run, and so has forgotten no grants.
+    pub fn note_first_run(&mut self) {
+        self.ready_ms = 0;
     }
 
     /// Handles a director's request for leases on active backends. Releases the leases that the director no longer
@@ -54,12 +60,8 @@ impl Grantor {
         grants.groups.retain(|group, (backend, _)| claims.backends.get(group) == Some(backend));
         // After a start, wait until the grants of this director's previous run have expired. Unlimited leases need no
         // wait: they require a grant from every director, including any director that holds a conflicting lease.
-        let may_grant = view.members.contains(&from)
-            && if claims.unlimited {
-                view.is_unanimous()
-            } else {
-                now_ms >= self.started_ms + GRANT_MS
-            };
+        let may_grant = (view.members.contains(&from) || view.newcomer == Some(from))
+            && if claims.unlimited { view.is_unanimous() } else { now_ms >= self.ready_ms };
         let until_ms = if claims.unlimited { u64::MAX } else { now_ms + GRANT_MS };
         let mut granted = BTreeSet::new();
         for (group, backend) in claims.backends.iter().filter(|_| may_grant) {

@@ -42,6 +42,8 @@ pub struct Claims {
 #[derive(Clone, Default)]
 struct View {
     members: BTreeSet<DirectorId>,
+    /// A joining director that may hold leases, but whose grants do not count yet.
+    newcomer: Option<DirectorId>,
     selected: BTreeMap<GroupId, BackendId>,
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_director::tables::Leases;
-use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, GroupId, Member};
+use holdfast_schema::cluster::{BackendId, ClusterState, DirectorId, GroupId, Member, MemberState};
 
 use super::grantor::Grantor;
 use super::lessee::Lessee;
@@ -51,6 +51,9 @@ impl Participant {
             && known.cluster.extensions.tie_breaker.is_some()
         {
             self.grantor = Grantor::new(now_ms);
+        }
+        if known.incarnation == 1 && known.cluster.extensions.tie_breaker.is_none() {
+            self.grantor.note_first_run();
         }
         self.view = next_view(known, &self.view);
         self.lessee.step(&self.view, now_ms);
@@ -116,5 +119,13 @@ fn next_view(known: &Knowledge<'_>, old: &View) -> View {
     if members.len() <= 2 {
         members.retain(|id| cluster.members.contains_key(id));
     }
-    View { members, selected: selected.collect() }
+    // The newest director may need a while to respond, and must not raise the majority before then. Leaving out one
+    // director is safe, because that is the view of a director that has not applied the join yet.
+    let is_joining = |id: &DirectorId| {
+        cluster.members.get(id).is_some_and(|member| member.state == MemberState::Joining)
+    };
+    let newest = members.last().copied().filter(|id| members.len() > 3 && *id != known.me);
+    let newcomer = newest.filter(is_joining);
+    members.retain(|id| Some(*id) != newcomer);
+    View { members, newcomer, selected: selected.collect() }
 }

@@ -191,6 +191,45 @@ fn split_pair_keeps_backend_until_removal() {
     assert_eq!(world.run(500), [2, 0]);
 }
 
+/// Directors 1 and 2 of three run, and a fourth joins. Returns whether director 1 has held its lease throughout.
+fn keeps_lease_during_join(responds_ms: u64) -> bool {
+    use holdfast_node_fixture::{member, with_proxies};
+    use holdfast_schema::cluster::{Member, MemberState};
+
+    let mut cluster = with_proxies();
+    cluster.members = (1..=3).map(|n| (DirectorId(n), member(n, n == 3))).collect();
+    let group = cluster.groups.get_mut("web").unwrap();
+    group.spec.single_active = true;
+    let active = BTreeMap::from([(group.id, group.backends.values().next().unwrap().id)]);
+    let mut running = BTreeMap::from([1, 2].map(|n| (DirectorId(n), Participant::new(0))));
+    let (join_ms, newcomer) = (10_000, DirectorId(4));
+    (1..300).map(|step| step * STEP_MS).all(|now_ms| {
+        let has_started = now_ms >= join_ms + responds_ms;
+        if now_ms >= join_ms {
+            let state = if has_started { MemberState::Active } else { MemberState::Joining };
+            cluster.members.insert(newcomer, Member { state, ..member(4, false) });
+        }
+        if has_started {
+            running.entry(newcomer).or_insert(Participant::new(now_ms));
+        }
+        for me in Vec::from_iter(running.keys().copied()) {
+            let known = Knowledge { cluster: &cluster, me, incarnation: 1, active: Some(&active) };
+            for (to, claims) in running.get_mut(&me).unwrap().step(&known, now_ms) {
+                let Some(grantor) = running.get_mut(&to) else { continue };
+                let granted = grantor.respond(me, &claims, now_ms);
+                running.get_mut(&me).unwrap().record(to, (&claims, now_ms), &granted);
+            }
+        }
+        let leases = running[&DirectorId(1)].leases().1;
+        now_ms < join_ms || leases.values().any(|lease| lease.is_valid(now_ms))
+    })
+}
+
+#[test]
+fn join_beside_a_lost_director_interrupts_no_lease() {
+    assert!(keeps_lease_during_join(0) && keeps_lease_during_join(10_000));
+}
+
 #[test]
 fn random_faults_never_activate_two_backends() {
     for seed in 0..100 {

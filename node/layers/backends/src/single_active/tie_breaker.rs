@@ -26,7 +26,8 @@ impl TieBreakerGrants {
         now_ms: u64,
     ) -> BTreeSet<GroupId> {
         let members = cluster.control_members().map(|member| member.id).collect();
-        let view = View { members, selected: cluster.extensions.choices.active.clone() };
+        let selected = cluster.extensions.choices.active.clone();
+        let view = View { members, newcomer: None, selected };
         self.0.lock().respond(&view, from, &claims, now_ms)
     }
 }

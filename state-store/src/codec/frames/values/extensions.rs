@@ -34,6 +34,7 @@ impl Samples {
                 address: socket(27),
                 key_fingerprint: [28; 32],
                 is_informed: false,
+                is_stolen: (self.0 >= 12).then_some(true),
             })),
             secret: (self.0 >= 11).then(secret),
             former_lip_owners: (self.0 >= 12)

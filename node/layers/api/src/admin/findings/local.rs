@@ -66,6 +66,7 @@ impl Watch {
         let (node, name) = (&api.node, &api.node.spec.id);
         self.timers.begin_round(mono_ms());
         self.check_machine(api);
+        self.list.add(node.summaries.reported.lock().values().flatten().cloned());
         if let Some(cluster) = node.cluster()
             && let Some(me) = node.me().and_then(|me| cluster.members.get(&me))
         {

@@ -4,7 +4,7 @@
 //! detect are found by its [`local`] task, and reach the other directors in its summary.
 
 mod backends;
-mod history;
+pub(super) mod history;
 pub mod local;
 
 use holdfast_admin::{ClusterStatus, Finding, FindingKind};

@@ -93,7 +93,7 @@ fn authenticate(
     let token = match (token, origin) {
         (Some(token), _) => token,
         (None, Origin::Socket { .. }) => return Ok(Identity::local()),
-        (None, Origin::Tls { .. }) => {
+        (None, Origin::Tls { .. } | Origin::Roster) => {
             return Err(unauthenticated("the request has no header `Authorization: Bearer TOKEN`"));
         }
     };

@@ -1,0 +1,80 @@
+//! Establishes which listed nodes run a director.
+//!
+//! The controller beside a director marks the entries of the directors that it misses, and clears the mark of its own
+//! entry. A mark therefore lasts only if its node lacks a director or the API server, and a healthy cluster writes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::selection::Candidates;
+use super::{MemberList, State};
+use crate::core::scope::shorten;
+
+/// How long a ready node may lack its director. This outlasts the replacement of a pod.
+const RESTART_TIME: Duration = Duration::from_secs(60);
+
+/// The same time before a cluster exists, when the other directors wait and nothing can be lost.
+const START_TIME: Duration = Duration::from_secs(20);
+
+/// How long a node may be unready. Kubernetes has already waited for 40 s or more.
+const UNREADY_TIME: Duration = Duration::from_secs(10);
+
+/// What the local director reports.
+pub struct Report {
+    pub name: String,
+    pub leader: Option<String>,
+    /// Whether each member is up. A director without a cluster has no members.
+    pub members: BTreeMap<String, bool>,
+}
+
+impl MemberList {
+    /// Records a director's report. `mark` is a random number.
+    pub fn record(&mut self, report: &Report, mark: u64) {
+        let leads = report.leader.as_ref() == Some(&report.name);
+        let is_member = !report.members.is_empty();
+        let judges = leads || is_member && report.leader.is_none();
+        self.has_cluster |= is_member;
+        if judges {
+            self.lacks_majority = !leads;
+        }
+        self.nodes.retain(|node, entry| {
+            let name = shorten(node);
+            let is_up = report.members.get(&name);
+            if name == report.name {
+                (entry.missed, entry.is_member) = (None, is_member);
+            } else if judges && is_up != Some(&true) {
+                entry.missed.get_or_insert(mark);
+            }
+            !(leads && entry.state == State::Leaving && is_up.is_none())
+        });
+    }
+}
+
+/// For each node that is missed or unready, its mark and the time at which that was first seen.
+#[derive(Default)]
+pub struct Absences(BTreeMap<String, (Option<u64>, Duration)>);
+
+impl Absences {
+    /// The listed nodes that have been without a director for too long.
+    pub fn overdue(
+        &mut self,
+        list: &MemberList,
+        nodes: &Candidates,
+        now: Duration,
+    ) -> BTreeSet<String> {
+        let (earlier, mut overdue) = (std::mem::take(&mut self.0), BTreeSet::new());
+        for (name, entry) in &list.nodes {
+            let is_ready = nodes.get(name).is_some_and(|node| node.is_ready);
+            let (mark, limit) = match entry.missed {
+                _ if !is_ready => (None, UNREADY_TIME),
+                Some(mark) if list.has_cluster => (Some(mark), RESTART_TIME),
+                Some(mark) => (Some(mark), START_TIME),
+                None => continue,
+            };
+            let since = earlier.get(name).filter(|(old, _)| *old == mark).map_or(now, |old| old.1);
+            self.0.insert(name.clone(), (mark, since));
+            overdue.extend((now >= since + limit).then(|| name.clone()));
+        }
+        overdue
+    }
+}
