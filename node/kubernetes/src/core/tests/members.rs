@@ -295,7 +295,9 @@ fn unready_nodes_are_given_up_for_a_majority_but_never_all() {
 #[test]
 fn bad_node_does_not_prevent_the_founding() {
     let mut cluster = Cluster::default();
-    ["a1", "a2", "a3"].into_iter().for_each(|name| cluster.add(name));
+    for name in ["a1", "a2", "a3"] {
+        cluster.add(name);
+    }
     cluster.select(3);
     assert_eq!(cluster.select_after(600, 3), "a1 a2 a3", "all may still be pulling the image");
     cluster.report("a2", None, "");
