@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 
 pub use holdfast_client::parse_token;
 use holdfast_config::DEFAULT_ADMIN_SOCKET;
-use holdfast_schema::access_token::AccessToken;
+use holdfast_schema::access_token::{AccessToken, MAX_ADDRESSES, check_address};
 use holdfast_schema::config::{check_name, list_existing};
 
 use crate::client::Client;
 use crate::failure::Failure;
-use crate::private_file;
+use crate::{private_file, values};
 
 /// The file that names the selected context. No context can have this name.
 const SELECTED: &str = ".selected";
@@ -38,16 +38,34 @@ pub fn select(socket: Option<PathBuf>, context: Option<String>) -> Result<Client
     if let Some(text) = std::env::var_os("HOLDFAST_TOKEN").filter(|_| context.is_none()) {
         let origin = "$HOLDFAST_TOKEN";
         let token = parse_token(&text.to_string_lossy()).map_err(|f| f.with_context(origin))?;
-        return Client::remote(origin.to_owned(), &token);
+        return remote(origin.to_owned(), token);
     }
     let named =
         context.or_else(|| Some(variable("HOLDFAST_CONTEXT")?.to_string_lossy().into_owned()));
     let selected =
         || Contexts::open().ok().filter(|_| variable("HOLDFAST_SOCKET").is_none())?.selected();
     match named.or_else(selected) {
-        Some(name) => Client::remote(format!("context {name}"), &Contexts::open()?.read(&name)?),
+        Some(name) => remote(format!("context {name}"), Contexts::open()?.read(&name)?),
         None => Ok(local(None)),
     }
+}
+
+/// The client of a token's directors. The addresses in `$HOLDFAST_ADDRESS` replace those in the token.
+fn remote(origin: String, mut token: AccessToken) -> Result<Client, Failure> {
+    let list = variable("HOLDFAST_ADDRESS").unwrap_or_default();
+    let list = list.to_string_lossy();
+    let addresses = Vec::from_iter(values::list_items(&list).map(str::to_owned));
+    let fault = |cause: String| Failure::usage(format!("$HOLDFAST_ADDRESS: {cause}"), "");
+    if addresses.len() > MAX_ADDRESSES {
+        return Err(fault(format!("give at most {MAX_ADDRESSES} addresses")));
+    }
+    for address in &addresses {
+        check_address(address).map_err(fault)?;
+    }
+    if !addresses.is_empty() {
+        token.addresses = addresses;
+    }
+    Client::remote(origin, &token)
 }
 
 /// The user's folder of contexts.

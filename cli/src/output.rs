@@ -25,6 +25,17 @@ impl Output {
         }
     }
 
+    /// Prints the result of a command that can change something. In JSON, the field `changed` says whether it did.
+    pub fn change(
+        self,
+        changed: bool,
+        mut json: Value,
+        text: impl FnOnce() -> String,
+    ) -> Result<(), Failure> {
+        json["changed"] = changed.into();
+        self.result(&json, text)
+    }
+
     /// Prints `text`, followed by exactly one newline.
     pub fn text(self, text: &str) -> Result<(), Failure> {
         let mut out = io::stdout().lock();

@@ -111,3 +111,9 @@ pub fn expiry(text: &str) -> Result<u64, String> {
         Err(e) => Err(e.to_string()),
     }
 }
+
+/// Splits a list at commas and white space. Ignores a byte order mark, because the list may come from a file.
+pub fn list_items(text: &str) -> impl Iterator<Item = &str> {
+    let is_separator = |c: char| c == ',' || c == '\u{feff}' || c.is_whitespace();
+    text.split(is_separator).filter(|item| !item.is_empty())
+}

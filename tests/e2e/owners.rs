@@ -73,6 +73,12 @@ fn service_outlives_configuration_changes_and_drains() -> Result<()> {
     wait_for_rounds([&exchange], 2)?;
     cluster.holdfast(&format!("config rollback {revision} --yes"))?;
 
+    let backends = d1.request("GET /v1/owners/shop/backends", Some(token), Value::Null)?;
+    ensure!(backends["backends"][0]["group"] == "shop:web:servers", "{backends}");
+    ensure!(backends["backends"][1].is_null(), "the lab's own backends are listed: {backends}");
+    let foreign = d1.request("GET /v1/owners/bank/backends", Some(token), Value::Null)?;
+    ensure!(foreign["code"] == "not-allowed", "{foreign}");
+
     put(SERVICE, second)?;
     cluster.kill(&cluster.leader()?)?;
     eventually("the service is deleted", TIMEOUT, || cluster.holdfast("service remove shop/web"))?;

@@ -19,7 +19,7 @@ const ROUTES: [(Role, &str); 3] = [
         Role::Viewer,
         "OpenApi Identity Status AllStatuses Traffic Metrics Machines Discovery Config History Revision Listener \
          Group Backend CountSessions Certificates NodeDrain Proxies Proxy RecoveryPlan Owners Owner Events CompareConfig \
-         Listeners Groups Backends Sites Site",
+         Listeners Groups Backends Sites Site OwnerBackends",
     ),
     (Role::Deployer, "AdjustBackends CheckBackend"),
     (
@@ -278,7 +278,7 @@ fn every_route_has_its_role(
             if (route, role) != (Route::RotateCa, Role::Admin) {
                 let status = status(Some(token))?;
                 let is_own = role == Role::Owner
-                    && is_listed("Identity Owners Owner PutService RemoveService");
+                    && is_listed("Identity Owners Owner OwnerBackends PutService RemoveService");
                 let is_expected =
                     (status == 403) == (role < lowest && !is_own) && status != 401 && status < 500;
                 ensure!(is_expected, "{route:?} responds with {status} to the role {role}");

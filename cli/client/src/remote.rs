@@ -75,7 +75,7 @@ impl Directors {
             return Err(Failure::usage(
                 format!("token {} contains no address of a director", token.name),
                 "set `admin-address` in the directors' node files and create a new token, or give the addresses with \
-                 `holdfast context add NAME --address HOST:PORT`",
+                 $HOLDFAST_ADDRESS or `holdfast context add NAME --address HOST:PORT`",
             ));
         }
         let authority = token.authority;
@@ -150,7 +150,8 @@ impl Directors {
         causes.sort();
         Err(Failure::unreachable(
             format!("no director of {} can be reached: {}", self.name, causes.join("; ")),
-            "check the directors' `admin-address` and the firewalls between; after a new CA, create a new token",
+            "check the directors' `admin-address` and the firewalls between; if the directors were replaced, give `holdfast` \
+             their addresses with HOLDFAST_ADDRESS=HOST:PORT,...; after a new CA, create a new token",
         ))
     }
 

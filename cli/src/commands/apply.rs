@@ -10,8 +10,8 @@ use holdfast_config::CheckedCluster;
 use holdfast_schema::config::{ClusterSpec, format_millis};
 use serde_json::json;
 
-use super::Context;
 use super::editing::{Note, show_forecast};
+use super::{Context, team};
 use crate::diff::{self, Change};
 use crate::failure::Failure;
 use crate::operations::coverage;
@@ -40,8 +40,25 @@ pub struct ApplyArgs {
     /// Roll the change back unless `holdfast config confirm` is run within this time (5s to 1d)
     #[arg(long, value_name = "DURATION", value_parser = values::confirm_within)]
     pub confirm_within: Option<u32>,
+    /// With an owner's token, the service that the file describes [default: main]
+    #[arg(long, value_name = "NAME", value_parser = values::name)]
+    pub service: Option<String>,
     #[command(flatten)]
     pub note: Note,
+}
+
+impl ApplyArgs {
+    /// Whether the user must confirm a change.
+    pub fn asks(&self) -> bool {
+        !self.yes && std::io::stdin().is_terminal() && self.file.path() != Path::new("-")
+    }
+}
+
+/// The contents of a file.
+pub struct Source {
+    pub text: String,
+    /// The file's name in error messages.
+    pub name: String,
 }
 
 /// The path of a cluster file, given as a positional argument or with `--file`.
@@ -58,15 +75,19 @@ pub struct ClusterFile {
 
 impl ClusterFile {
     /// The path, in whichever form it was given.
-    pub fn path(self) -> PathBuf {
-        self.path.or(self.file).unwrap_or_default()
+    pub fn path(&self) -> PathBuf {
+        self.path.clone().or(self.file.clone()).unwrap_or_default()
     }
 }
 
 pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let Context { output, client } = context;
     let path = args.file.path();
-    let mut checked = check(&path)?;
+    let source = read(&path)?;
+    if let Some(service) = team::service(context, args.service.clone()).await? {
+        return team::apply(context, &service, &source, args).await;
+    }
+    let mut checked = check(&source)?;
     let document = edit::current(client).await?.value;
     let kept = drift::keep_drains(&document, &mut checked.spec);
     let changes = diff::printable(&document.spec, &checked.spec);
@@ -89,8 +110,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let stale = !args.overwrite
         && checked.revision.is_some_and(|file_revision| file_revision != document.revision);
     let skip_write = changes.is_empty() || args.dry_run || stale;
-    let needs_confirmation =
-        !skip_write && !args.yes && std::io::stdin().is_terminal() && path != Path::new("-");
+    let needs_confirmation = !skip_write && args.asks();
     if !output.is_json() {
         for warning in checked.warnings.iter().take(MAX_NOTES) {
             output.note(&format!("note: {warning}"));
@@ -108,7 +128,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let no_change_message = || format!("nothing to change (revision {})", document.revision);
     if changes.is_empty() {
         super::history::require_confirmed(context).await?;
-        return output.result(&report, no_change_message);
+        return output.change(false, report, no_change_message);
     }
     if stale {
         return Err(outdated(&checked, &document, &changes));
@@ -128,7 +148,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     );
     if args.dry_run {
         report["judged"] = true.into();
-        return output.result(&report, || {
+        return output.change(false, report, || {
             let revision = document.revision;
             format!("the cluster would accept this; nothing was changed (revision {revision})")
         });
@@ -150,7 +170,7 @@ pub async fn run(context: &Context, args: ApplyArgs) -> Result<(), Failure> {
     let revision = response.value.revision;
     report["revision"] = revision.into();
     report["done"] = response.json;
-    output.result(&report, || match args.confirm_within.map(format_millis) {
+    output.change(true, report, || match args.confirm_within.map(format_millis) {
         None => format!("applied (revision {revision})"),
         Some(within) => format!(
             "applied (revision {revision}); it is rolled back unless you run `holdfast config confirm` within {within}"
@@ -186,8 +206,16 @@ async fn is_lan(context: &Context) -> bool {
 
 /// Implements `holdfast config diff`, which compares a file with the current configuration without applying the file.
 /// Returns whether they differ.
-pub async fn compare(context: &Context, path: &Path) -> Result<bool, Failure> {
-    let mut spec = check(path)?.spec;
+pub async fn compare(
+    context: &Context,
+    path: &Path,
+    service: Option<String>,
+) -> Result<bool, Failure> {
+    let source = read(path)?;
+    if let Some(service) = team::service(context, service).await? {
+        return team::compare(context, &service, &source).await;
+    }
+    let mut spec = check(&source)?.spec;
     let document = edit::current(&context.client).await?.value;
     drift::keep_drains(&document, &mut spec);
     let changes = drift::changes(&context.client, &document.spec, spec).await?;
@@ -202,9 +230,8 @@ pub async fn compare(context: &Context, path: &Path) -> Result<bool, Failure> {
     Ok(!changes.is_empty())
 }
 
-fn check(path: &Path) -> Result<CheckedCluster, Failure> {
-    let (text, name) = read(path)?;
-    diff::check_printable(&text, &name).map_err(|e| Failure::config(&e))
+fn check(source: &Source) -> Result<CheckedCluster, Failure> {
+    diff::check_printable(&source.text, &source.name).map_err(|e| Failure::config(&e))
 }
 
 fn show(context: &Context, changes: &[Change]) -> Result<(), Failure> {
@@ -240,10 +267,10 @@ fn outdated(checked: &CheckedCluster, document: &ConfigDocument, changes: &[Chan
     )
 }
 
-/// Returns the file's text and the name to use for it in error messages.
-fn read(path: &Path) -> Result<(String, String), Failure> {
+fn read(path: &Path) -> Result<Source, Failure> {
     if path != Path::new("-") {
-        return crate::files::read(path).map(|text| (text, path.display().to_string()));
+        return crate::files::read(path)
+            .map(|text| Source { text, name: path.display().to_string() });
     }
     let mut bytes = Vec::new();
     let limit = crate::files::MAX_FILE_BYTES;
@@ -252,7 +279,7 @@ fn read(path: &Path) -> Result<(String, String), Failure> {
         .read_to_end(&mut bytes)
         .map_err(|e| Failure::error(format!("standard input: {e}"), ""))?;
     let text = crate::files::text(bytes, "standard input")?;
-    Ok((text, "standard input".to_owned()))
+    Ok(Source { text, name: "standard input".to_owned() })
 }
 
 /// Asks the user at the terminal whether to apply the changes that were shown.

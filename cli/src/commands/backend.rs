@@ -3,15 +3,16 @@
 use std::net::SocketAddr;
 
 use clap::{Args, Subcommand};
-use holdfast_admin::{BackendAdjustment, Status};
+use holdfast_admin::{BackendAdjustment, BackendList, Status};
 use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, Setting, parse_endpoint};
 use serde_json::{Value, json};
 
 use super::discovery::SourceId;
 use super::editing::{Editor, Note};
-use super::listener::already_exists;
 use super::progress::Progress;
-use super::{Context, backend_drain, discovery, group, node, status, unknown_name};
+use super::repeatable::must_add;
+use super::{Context, backend_drain, discovery, group, node, status, team, unknown_name};
+use crate::client::Response;
 use crate::failure::Failure;
 use crate::flags::{self, Flags, Unset};
 use crate::operations::edit::{BackendId, Committed, Item};
@@ -133,13 +134,17 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             editor(note.options())
                 .edit(Item::Group(&id.group), &format!("discovery source {id} added"), |spec| {
                     let group = group::find(spec, &id.group)?;
-                    if group.discovery.iter().any(|source| source.name == id.name) {
-                        return Err(already_exists(
-                            &format!("discovery source \"{id}\""),
-                            "choose another name".to_owned(),
-                        ));
+                    let mut extended = group.clone();
+                    extended.discovery.retain(|source| source.name != id.name);
+                    servers::add(&mut extended, &row, None)
+                        .map_err(|cause| Failure::usage(cause, ""))?;
+                    match extended.discovery.last() {
+                        Some(source) if group.discovery.iter().any(|old| old.name == id.name) => {
+                            discovery::add(group, source)?;
+                        }
+                        _ => *group = extended,
                     }
-                    servers::add(group, &row, None).map_err(|cause| Failure::usage(cause, ""))
+                    Ok(())
                 })
                 .await
         }
@@ -151,14 +156,7 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
             editor(note.options())
                 .edit(item(&id, &health), &message, |spec| {
                     let group = group::find(spec, &id.group)?;
-                    if group.backends.iter().any(|b| b.name == id.name) {
-                        let hint = format!(
-                            "change it with `holdfast backend set {} {}`",
-                            id.group, id.name
-                        );
-                        return Err(already_exists(&format!("backend \"{id}\""), hint));
-                    }
-                    group.backends.push(backend.clone());
+                    add(group, &id, &backend)?;
                     check_overrides(group, &id, &health)
                 })
                 .await
@@ -224,7 +222,8 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
         BackendCommand::Remove { id, note } => {
             let message = format!("backend {id} removed");
             editor(note.options())
-                .edit(Item::Backend { id: &id, needs_group: false }, &message, |spec| {
+                .remove(Item::Backend { id: &id, needs_group: false }, &message, |spec| {
+                    require_no_source(group::find(spec, &id.group)?, &id)?;
                     find(spec, &id)?;
                     group::find(spec, &id.group)?.backends.retain(|b| b.name != id.name);
                     Ok(())
@@ -232,6 +231,31 @@ pub async fn run(context: &Context, command: BackendCommand) -> Result<(), Failu
                 .await
         }
     }
+}
+
+/// Adds a backend, unless the group has it.
+fn add(group: &mut GroupSpec, id: &BackendId, backend: &BackendSpec) -> Result<(), Failure> {
+    // A drain is not a setting.
+    let mut wanted =
+        GroupSpec { backends: vec![backend.clone()].into(), ..GroupSpec::new(&id.group) };
+    group.keep_drains(&mut wanted, &Default::default());
+    let existing = group.backends.iter().find(|old| old.name == id.name);
+    let command = format!("backend set {} {}", id.group, id.name);
+    if must_add(existing, &wanted.backends[0], &format!("backend \"{id}\""), &command)? {
+        group.backends.push(backend.clone());
+    }
+    Ok(())
+}
+
+/// Fails if `id` names only a discovery source. `backend add` creates a source for a host name, so a removal must not
+/// report that name as absent.
+fn require_no_source(group: &GroupSpec, id: &BackendId) -> Result<(), Failure> {
+    let is_source = group.discovery.iter().any(|source| source.name == id.name);
+    if !is_source || group.backends.iter().any(|backend| backend.name == id.name) {
+        return Ok(());
+    }
+    let hint = format!("run `holdfast discovery remove {} {}`", id.group, id.name);
+    Err(Failure::error(format!("\"{id}\" is a discovery source"), hint))
 }
 
 /// The item to fetch for a change of a backend. It includes the group if the command overrides the health check,
@@ -328,16 +352,22 @@ fn undrain(spec: &mut ClusterSpec, id: &BackendId) -> Result<(), Failure> {
     Ok(())
 }
 
+async fn of_cluster(context: &Context) -> Result<Response<BackendList>, Failure> {
+    let Response { mut json, value } = context.client.get::<Status>("/v1/status").await?;
+    let cluster = value.cluster.ok_or_else(|| node::no_cluster(&value.director))?;
+    Ok(Response { json: json["cluster"].take(), value: BackendList { backends: cluster.backends } })
+}
+
 async fn list(context: &Context, group: Option<&str>) -> Result<(), Failure> {
-    let response = context.client.get::<Status>("/v1/status").await?;
-    let Some(cluster) = response.value.cluster else {
-        return Err(node::no_cluster(&response.value.director));
+    let Response { json, value } = match team::owner(context).await? {
+        Some(owner) => context.client.get(&format!("/v1/owners/{owner}/backends")).await?,
+        None => of_cluster(context).await?,
     };
     let is_selected = |name: &str| group.is_none_or(|group| group == name);
-    let raw = response.json["cluster"]["backends"].as_array().cloned().unwrap_or_default();
+    let raw = json["backends"].as_array().cloned().unwrap_or_default();
     let in_selected_group = |b: &Value| b["group"].as_str().is_some_and(is_selected);
     let json = json!({ "backends": raw.into_iter().filter(in_selected_group).collect::<Vec<_>>() });
-    context.output.result(&json, || {
-        status::backends(cluster.backends.iter().filter(|b| is_selected(&b.group)))
-    })
+    context
+        .output
+        .result(&json, || status::backends(value.backends.iter().filter(|b| is_selected(&b.group))))
 }

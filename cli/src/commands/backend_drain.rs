@@ -17,7 +17,7 @@ use super::editing::Note;
 use super::progress::{Progress, get_with_retry, signals};
 use super::{Context, backend, node};
 use crate::failure::Failure;
-use crate::operations::edit::BackendId;
+use crate::operations::edit::{BackendId, Committed};
 
 /// The interval between polls. Each poll makes every director scan its session table.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -67,9 +67,11 @@ pub async fn run(
     // interrupted, and the command must report that.
     let (mut interrupt, mut terminate) = signals()?;
     let (mut revision, mut step) = (None, None);
+    let mut changed = false;
     let draining = async {
-        let committed = backend::start_drain(context, id, deadline_ms, note);
-        let revision = *revision.insert(committed.await?.revision());
+        let committed = backend::start_drain(context, id, deadline_ms, note).await?;
+        changed = matches!(committed, Committed::Changed(_));
+        let revision = *revision.insert(committed.revision());
         watch(context, id, revision, &mut step).await
     };
     let outcome = tokio::select! {
@@ -99,7 +101,7 @@ pub async fn run(
     };
     let message = format!("backend {id} is drained");
     let json = json!({ "revision": revision, "message": message, "down": down });
-    context.output.result(&json, || {
+    context.output.change(changed, json, || {
         let seconds = started.elapsed().as_secs_f64();
         let mut text = format!("{message} ({seconds:.1} s); it has no open sessions");
         if !down.is_empty() {

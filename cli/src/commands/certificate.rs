@@ -10,13 +10,14 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args, Subcommand};
 use holdfast_admin::{
     Blob, CertificateAddRequest, CertificateChanged, CertificateList, CertificateReplaceRequest,
-    CertificateSource, MAX_CERTIFICATE_FILE_BYTES, Secret, StoredCertificate,
+    CertificateSource, ErrorCode, MAX_CERTIFICATE_FILE_BYTES, Secret, StoredCertificate,
 };
 use holdfast_schema::cluster::{AccountBinding, DnsSettings};
 use hyper::Method;
+use serde::Serialize;
 
-use super::Context;
 use super::editing::Force;
+use super::{Context, repeatable};
 use crate::failure::Failure;
 use crate::operations::certificate_files::{
     DEFAULT_DIRECTORY, Unreadable, revocation_list_to_pem, to_pem,
@@ -34,7 +35,13 @@ pub enum CertificateCommand {
     /// List the certificates and CAs, with their expiry and their problems; private keys are never shown
     List,
     /// Store a certificate and its key, store a CA, or obtain a certificate with ACME
-    Add(CertificateArgs),
+    Add {
+        #[command(flatten)]
+        args: CertificateArgs,
+        /// If another certificate has this name, replace it
+        #[arg(long)]
+        replace: bool,
+    },
     /// Replace a certificate; the old one stays in use until the new one is issued and accepted. Needs --force if the
     /// new certificate lacks a name that is in use
     Replace {
@@ -175,27 +182,45 @@ impl SourceArgs {
 
 pub async fn run(context: &Context, command: CertificateCommand) -> Result<(), Failure> {
     let client = &context.client;
-    let response = match command {
+    match command {
         CertificateCommand::List => {
             let response = client.get::<CertificateList>("/v1/certificates").await?;
-            return context.output.result(&response.json, || table(&response.value.certificates));
+            context.output.result(&response.json, || table(&response.value.certificates))
         }
-        CertificateCommand::Add(args) => {
+        CertificateCommand::Add { args, replace } => {
             let request =
                 CertificateAddRequest { name: args.name.clone(), source: args.read().await? };
-            client.send::<CertificateChanged>(Method::POST, "/v1/certificates", &request).await?
+            match send(context, Method::POST, "/v1/certificates", &request).await {
+                Err(failure) if replace && failure.code() == ErrorCode::Precondition.name() => {
+                    let path = format!("/v1/certificates/{}", request.name);
+                    let request = CertificateReplaceRequest { source: request.source, force: None };
+                    send(context, Method::PUT, &path, &request).await
+                }
+                result => result,
+            }
         }
         CertificateCommand::Replace { args, force } => {
             let path = format!("/v1/certificates/{}", args.name);
             let request =
                 CertificateReplaceRequest { source: args.read().await?, force: force.force };
-            client.send(Method::PUT, &path, &request).await?
+            send(context, Method::PUT, &path, &request).await
         }
         CertificateCommand::Remove { name } => {
-            client.send(Method::DELETE, &format!("/v1/certificates/{name}"), &()).await?
+            let path = format!("/v1/certificates/{name}");
+            repeatable::remove(context.output, send(context, Method::DELETE, &path, &())).await
         }
-    };
-    context.output.result(&response.json, || response.value.message)
+    }
+}
+
+/// Requests a change, and prints its result.
+async fn send(
+    context: &Context,
+    method: Method,
+    path: &str,
+    request: &impl Serialize,
+) -> Result<(), Failure> {
+    let response = context.client.send::<CertificateChanged>(method, path, request).await?;
+    context.output.change(!response.value.unchanged, response.json, || response.value.message)
 }
 
 /// Reads the files that the options name.

@@ -9,7 +9,7 @@ use holdfast_config::DEFAULT_ADMIN_SOCKET;
 use holdfast_schema::access_token::{AccessToken, MAX_ADDRESSES};
 use serde_json::json;
 
-use super::{Context, token};
+use super::{Context, repeatable, token};
 use crate::client::Client;
 use crate::contexts::{Contexts, parse_token};
 use crate::failure::Failure;
@@ -59,23 +59,33 @@ pub enum ContextCommand {
 }
 
 pub async fn run(context: &Context, command: ContextCommand) -> Result<(), Failure> {
-    let message = match command {
-        ContextCommand::List => return list(context),
-        ContextCommand::Show { ca: false } => return show(context).await,
-        ContextCommand::Show { ca: true } => return show_authority(context).await,
-        ContextCommand::Add { name, addresses } => add(&name, addresses).await?,
+    match command {
+        ContextCommand::List => list(context),
+        ContextCommand::Show { ca: false } => show(context).await,
+        ContextCommand::Show { ca: true } => show_authority(context).await,
+        ContextCommand::Add { name, addresses } => add(context, &name, addresses).await,
         ContextCommand::Use { name, .. } => {
-            Contexts::open()?.select(name.as_deref())?;
+            let contexts = Contexts::open()?;
+            let changed = contexts.selected() != name;
+            contexts.select(name.as_deref())?;
             let target =
                 name.map_or("the admin socket".to_owned(), |name| format!("context {name}"));
-            format!("commands now use {target}")
+            report(context, changed, format!("commands now use {target}"))
         }
         ContextCommand::Remove { name } => {
-            Contexts::open()?.remove(&name)?;
-            format!("removed context {name}; `holdfast token remove` revokes a token")
+            let removal = async {
+                Contexts::open()?.remove(&name)?;
+                let message =
+                    format!("removed context {name}; `holdfast token remove` revokes a token");
+                report(context, true, message)
+            };
+            repeatable::remove(context.output, removal).await
         }
-    };
-    context.output.result(&json!({ "message": message }), || message.clone())
+    }
+}
+
+fn report(context: &Context, changed: bool, message: String) -> Result<(), Failure> {
+    context.output.change(changed, json!({ "message": message }), || message)
 }
 
 async fn read_token() -> Result<AccessToken, Failure> {
@@ -88,7 +98,7 @@ async fn read_token() -> Result<AccessToken, Failure> {
     parse_token(&crate::files::text(bytes, "standard input")?)
 }
 
-async fn add(name: &str, addresses: Vec<String>) -> Result<String, Failure> {
+async fn add(context: &Context, name: &str, addresses: Vec<String>) -> Result<(), Failure> {
     if addresses.len() > MAX_ADDRESSES {
         return Err(Failure::usage(
             format!("a context holds at most {MAX_ADDRESSES} addresses"),
@@ -103,6 +113,7 @@ async fn add(name: &str, addresses: Vec<String>) -> Result<String, Failure> {
     let identity: Identity = client.get_parsed("/v1/identity").await?;
     let is_first = contexts.names().is_empty() && !Path::new(DEFAULT_ADMIN_SOCKET).exists();
     let verb = if contexts.names().iter().any(|old| old == name) { "replaced" } else { "saved" };
+    let changed = !contexts.read(name).is_ok_and(|old| old == token);
     contexts.write(name, &token)?;
     if is_first {
         contexts.select(Some(name))?;
@@ -112,7 +123,11 @@ async fn add(name: &str, addresses: Vec<String>) -> Result<String, Failure> {
     } else {
         format!("use it with `--context {name}`, or select it with `holdfast context use {name}`")
     };
-    Ok(format!("{verb} context {name}, with the role {}; {usage}", identity.role))
+    report(
+        context,
+        changed,
+        format!("{verb} context {name}, with the role {}; {usage}", identity.role),
+    )
 }
 
 fn list(context: &Context) -> Result<(), Failure> {

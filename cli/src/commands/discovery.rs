@@ -3,11 +3,11 @@
 
 use clap::{Args, Subcommand};
 use holdfast_admin::{SourceList, SourceStatus};
-use holdfast_schema::config::{ClusterSpec, DiscoverySpec, Settings};
+use holdfast_schema::config::{ClusterSpec, DiscoverySpec, GroupSpec, Settings};
 use serde_json::{Value, json};
 
 use super::editing::{Editor, Note};
-use super::listener::already_exists;
+use super::repeatable::must_add;
 use super::{Context, group, unknown_name};
 use crate::failure::Failure;
 use crate::flags::{self, Flags, Unset};
@@ -78,16 +78,7 @@ pub async fn run(context: &Context, command: DiscoveryCommand) -> Result<(), Fai
             flags.apply(&mut source)?;
             editor(note.options())
                 .edit(Item::Group(&id.group), &format!("discovery source {id} added"), |spec| {
-                    let group = group::find(spec, &id.group)?;
-                    if group.discovery.iter().any(|source| source.name == id.name) {
-                        let hint = format!(
-                            "change it with `holdfast discovery set {} {}`",
-                            id.group, id.name
-                        );
-                        return Err(already_exists(&format!("discovery source \"{id}\""), hint));
-                    }
-                    group.discovery.push(source.clone());
-                    Ok(())
+                    add(group::find(spec, &id.group)?, &source)
                 })
                 .await
         }
@@ -110,7 +101,7 @@ pub async fn run(context: &Context, command: DiscoveryCommand) -> Result<(), Fai
         DiscoveryCommand::Remove { id, note } => {
             let message = format!("discovery source {id} removed");
             editor(note.options())
-                .edit(Item::Group(&id.group), &message, |spec| {
+                .remove(Item::Group(&id.group), &message, |spec| {
                     find(spec, &id)?;
                     group::find(spec, &id.group)?.discovery.retain(|source| source.name != id.name);
                     Ok(())
@@ -118,6 +109,20 @@ pub async fn run(context: &Context, command: DiscoveryCommand) -> Result<(), Fai
                 .await
         }
     }
+}
+
+/// Adds a source, unless the group has it.
+pub(super) fn add(group: &mut GroupSpec, source: &DiscoverySpec) -> Result<(), Failure> {
+    // A drain is not a setting.
+    let mut wanted = GroupSpec { discovery: vec![source.clone()], ..GroupSpec::new(&group.name) };
+    group.keep_drains(&mut wanted, &Default::default());
+    let existing = group.discovery.iter().find(|old| old.name == source.name);
+    let item = format!("discovery source \"{}/{}\"", group.name, source.name);
+    let command = format!("discovery set {} {}", group.name, source.name);
+    if must_add(existing, &wanted.discovery[0], &item, &command)? {
+        group.discovery.push(source.clone());
+    }
+    Ok(())
 }
 
 pub(super) fn find<'s>(

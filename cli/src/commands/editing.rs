@@ -4,7 +4,7 @@ use clap::Args;
 use holdfast_admin::{BackendAdjustment, ChangeResponse, Forecast};
 use serde_json::json;
 
-use super::Context;
+use super::{Context, repeatable};
 use crate::client::Response;
 use crate::describe::forecast;
 use crate::failure::Failure;
@@ -57,6 +57,16 @@ impl<'c> Editor<'c> {
         committed.print(self.1, message)
     }
 
+    /// Like [`Editor::edit`], but succeeds if the item to remove does not exist.
+    pub async fn remove(
+        self,
+        item: Item<'_>,
+        message: &str,
+        change: impl Change,
+    ) -> Result<(), Failure> {
+        repeatable::remove(self.1, self.edit(item, message, change)).await
+    }
+
     pub async fn edit_whole(mut self, change: impl Change) -> Result<Committed, Failure> {
         self.0.edit_whole(&change).await.inspect(|_| self.1.notes(&self.0.notes))
     }
@@ -78,10 +88,10 @@ impl Committed {
             Committed::Unchanged(revision) => {
                 let done = ChangeResponse { revision, message: "nothing to change".into() };
                 let json = serde_json::to_value(&done).unwrap_or_default();
-                output.result(&json, || done.message.clone())
+                output.change(false, json, || done.message.clone())
             }
             Committed::Changed(Response { value, json, .. }) => {
-                output.result(&json, || format!("{message} (revision {})", value.revision))
+                output.change(true, json, || format!("{message} (revision {})", value.revision))
             }
         }
     }

@@ -7,7 +7,7 @@ use holdfast_schema::config::{ClusterSpec, GroupSpec, Settings};
 use serde_json::json;
 
 use super::editing::{Editor, Note};
-use super::listener::already_exists;
+use super::repeatable::must_add;
 use super::{Context, unknown_name};
 use crate::diff::health as health_text;
 use crate::failure::Failure;
@@ -66,11 +66,17 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
             set(&mut group, &flags, &health)?;
             editor(note.options())
                 .edit(Item::Group(&name), &format!("group {name} added"), |spec| {
-                    if spec.groups.iter().any(|g| g.name == name) {
-                        let hint = format!("change it with `holdfast group set {name}`");
-                        return Err(already_exists(&format!("group \"{name}\""), hint));
+                    // Other commands add the backends and the sources, so they do not count as settings.
+                    let existing =
+                        spec.groups.iter().find(|g| g.name == name).map(|old| GroupSpec {
+                            backends: Default::default(),
+                            discovery: Default::default(),
+                            ..old.clone()
+                        });
+                    let item = format!("group \"{name}\"");
+                    if must_add(existing.as_ref(), &group, &item, &format!("group set {name}"))? {
+                        spec.groups.push(group.clone());
                     }
-                    spec.groups.push(group.clone());
                     Ok(())
                 })
                 .await
@@ -89,7 +95,7 @@ pub async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure
         GroupCommand::Remove { name, note } => {
             let message = format!("group {name} removed");
             editor(note.options())
-                .edit(Item::Group(&name), &message, |spec| {
+                .remove(Item::Group(&name), &message, |spec| {
                     find(spec, &name)?;
                     edit::require_unused(spec, &name)?;
                     spec.groups.retain(|g| g.name != name);

@@ -13,7 +13,7 @@ use hyper::Method;
 use serde_json::json;
 
 use super::editing::{Note, show_forecast};
-use super::{Context, apply};
+use super::{Context, apply, team};
 use crate::client::Response;
 use crate::describe::history::{message_text, notes_text, time_text, user_text};
 use crate::describe::progress::pending_text;
@@ -23,6 +23,7 @@ use crate::operations::coverage;
 use crate::operations::drift;
 use crate::operations::edit;
 use crate::table::Table;
+use crate::values;
 
 #[derive(Args, Debug)]
 pub struct DiffArgs {
@@ -38,6 +39,9 @@ pub struct DiffArgs {
     /// Exit with 8 if there is a difference
     #[arg(long)]
     exit_code: bool,
+    /// With an owner's token, the service that the file describes [default: main]
+    #[arg(long, value_name = "NAME", value_parser = values::name)]
+    service: Option<String>,
     #[arg(long = "keep-drains", hide = true)]
     _keep_drains: bool,
 }
@@ -81,7 +85,7 @@ async fn print_difference(context: &Context, args: DiffArgs) -> Result<bool, Fai
     let from = match (number, args.to) {
         // An existing file whose name is a number is still read as a file.
         (Some(from), to) if to.is_some() || !path.is_file() => from,
-        (_, None) => return apply::compare(context, &path).await,
+        (_, None) => return apply::compare(context, &path, args.service).await,
         (_, Some(_)) => {
             return Err(Failure::usage(
                 "a file can be compared only with the current revision",
@@ -108,6 +112,9 @@ async fn print_difference(context: &Context, args: DiffArgs) -> Result<bool, Fai
 
 /// Implements `holdfast config history`.
 pub async fn list(context: &Context, limit: Option<u16>) -> Result<(), Failure> {
+    if let Some(owner) = team::owner(context).await? {
+        return team::history(context, &owner).await;
+    }
     let Response { mut json, mut value } =
         context.client.get::<RevisionList>("/v1/config/history").await?;
     let limit = limit.map_or(usize::MAX, usize::from);
@@ -187,7 +194,7 @@ pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Fail
         "changes": changes,
     });
     if changes.is_empty() {
-        return output.result(&report, || {
+        return output.change(false, report, || {
             format!("nothing to change: the configuration equals revision {to}")
         });
     }
@@ -222,7 +229,7 @@ pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Fail
     })?;
     if args.dry_run {
         show_forecast(*output, response.value.forecast.as_ref(), &mut report);
-        return output.result(&report, || {
+        return output.change(false, report, || {
             format!(
                 "the cluster would accept this; nothing was changed (revision {})",
                 current.revision
@@ -230,7 +237,7 @@ pub async fn roll_back(context: &Context, args: RollbackArgs) -> Result<(), Fail
         });
     }
     report["revision"] = response.value.revision.into();
-    output.result(&report, || response.value.message)
+    output.change(true, report, || response.value.message)
 }
 
 /// Implements `holdfast config confirm`.
@@ -238,5 +245,5 @@ pub async fn confirm(context: &Context, revision: Option<u64>) -> Result<(), Fai
     let request = ConfirmRequest { revision, sudo_user: edit::sudo_user() };
     let Response { json, value } =
         context.client.send::<ChangeResponse>(Method::POST, "/v1/config/confirm", &request).await?;
-    context.output.result(&json, || value.message)
+    context.output.change(true, json, || value.message)
 }

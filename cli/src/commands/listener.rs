@@ -9,6 +9,7 @@ use holdfast_schema::flow::Protocol;
 use serde_json::json;
 
 use super::editing::{Editor, Note};
+use super::repeatable::must_add;
 use super::{Context, unknown_name};
 use crate::failure::Failure;
 use crate::flags::{self, ChangedListener, Flags, Unset};
@@ -62,11 +63,11 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
             flags.apply(&mut listener)?;
             editor(note.options())
                 .edit(Item::Listener(&name), &format!("listener {name} added"), |spec| {
-                    if spec.listeners.iter().any(|l| l.name == name) {
-                        let hint = format!("change it with `holdfast listener set {name}`");
-                        return Err(already_exists(&format!("listener \"{name}\""), hint));
+                    let existing = spec.listeners.iter().find(|l| l.name == name);
+                    let item = format!("listener \"{name}\"");
+                    if must_add(existing, &listener, &item, &format!("listener set {name}"))? {
+                        spec.listeners.push(listener.clone());
                     }
-                    spec.listeners.push(listener.clone());
                     Ok(())
                 })
                 .await
@@ -100,7 +101,7 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
         ListenerCommand::Remove { name, note } => {
             let message = format!("listener {name} removed");
             editor(note.options())
-                .edit(Item::Listener(&name), &message, |spec| {
+                .remove(Item::Listener(&name), &message, |spec| {
                     find(spec, &name)?;
                     spec.listeners.retain(|l| l.name != name);
                     Ok(())
@@ -141,11 +142,6 @@ pub fn require_rules_kept(old: &[RuleSpec], new: &[RuleSpec], item: &str) -> Res
         format!("--rule replaces all rules, so {item} would lose rule {lost}"),
         "nothing was changed; also pass the rules to keep, use `holdfast apply`, or repeat with --force REASON",
     ))
-}
-
-/// The error for a name that is already in use.
-pub fn already_exists(item: &str, hint: impl Into<String>) -> Failure {
-    Failure::error(format!("{item} already exists"), hint)
 }
 
 fn find<'s>(spec: &'s mut ClusterSpec, name: &str) -> Result<&'s mut ListenerSpec, Failure> {

@@ -23,10 +23,12 @@ pub mod persistence;
 mod progress;
 pub mod proxy;
 mod recovery;
+mod repeatable;
 pub mod session;
 pub mod site;
 pub mod status;
 pub mod support_bundle;
+mod team;
 pub mod token;
 pub mod top;
 

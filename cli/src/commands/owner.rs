@@ -3,15 +3,14 @@
 use std::collections::BTreeSet;
 
 use clap::Subcommand;
-use holdfast_admin::{ForceRequest, OwnerDocument, OwnerList};
+use holdfast_admin::{OwnerDocument, OwnerList};
 use holdfast_schema::cluster::ServiceName;
 use holdfast_schema::config::{ClusterSpec, OwnerSpec};
-use hyper::Method;
 use serde_json::json;
 
 use super::editing::Note;
-use super::listener::already_exists;
-use super::{Context, node, unknown_name};
+use super::repeatable::{self, must_add};
+use super::{Context, unknown_name};
 use crate::failure::Failure;
 use crate::flags::{ChangedOwner, Flags, NewOwner, Unset};
 use crate::operations::edit::Options;
@@ -85,11 +84,10 @@ pub async fn run(context: &Context, command: OwnerCommand) -> Result<(), Failure
             let mut owner = OwnerSpec { name: name.clone(), ..Default::default() };
             flags.apply(&mut owner)?;
             let add = |spec: &mut ClusterSpec| {
-                if spec.owner(&name).is_some() {
-                    let hint = format!("change it with `holdfast owner set {name}`");
-                    return Err(already_exists(&format!("owner \"{name}\""), hint));
+                let item = format!("owner \"{name}\"");
+                if must_add(spec.owner(&name), &owner, &item, &format!("owner set {name}"))? {
+                    spec.owners.push(owner.clone());
                 }
-                spec.owners.push(owner.clone());
                 Ok(())
             };
             commit(context, note.options(), format!("owner {name} added"), &add).await
@@ -106,7 +104,8 @@ pub async fn run(context: &Context, command: OwnerCommand) -> Result<(), Failure
         OwnerCommand::Remove { name, note } => {
             let remove =
                 |spec: &mut ClusterSpec| position(spec, &name).map(|at| _ = spec.owners.remove(at));
-            commit(context, note.options(), format!("owner {name} removed"), &remove).await
+            let removal = commit(context, note.options(), format!("owner {name} removed"), &remove);
+            repeatable::remove(context.output, removal).await
         }
     }
 }
@@ -123,8 +122,7 @@ pub async fn run_service(context: &Context, command: ServiceCommand) -> Result<(
             output.result(&json!({ "owners": [one.json] }), || services(&[one.value]))
         }
         ServiceCommand::Remove { service: ServiceName { owner, name } } => {
-            let path = format!("/v1/owners/{owner}/services/{name}");
-            node::send_and_print(context, Method::DELETE, &path, &ForceRequest::default()).await
+            repeatable::delete(context, &format!("/v1/owners/{owner}/services/{name}"), None).await
         }
     }
 }

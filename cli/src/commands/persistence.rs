@@ -93,7 +93,7 @@ pub async fn run(
                     "note: {names} did not answer; if still running, they may restore the entries"
                 ));
             }
-            output.result(&response.json, || format!("entries removed: {cleared}"))
+            output.change(*cleared > 0, response.json, || format!("entries removed: {cleared}"))
         }
     }
 }

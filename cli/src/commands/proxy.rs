@@ -4,16 +4,16 @@ use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use holdfast_admin::{
-    DrainRequest, ForceRequest, NodeAddRequest, NodeAdded, ProxyCondition, ProxyList, ProxyStatus,
+    ChangeResponse, DrainRequest, ForceRequest, NodeAddRequest, NodeAdded, ProxyCondition,
+    ProxyList, ProxyStatus,
 };
 use holdfast_schema::config::format_millis;
 use hyper::Method;
 
-use super::Context;
 use super::drain::Wait;
 use super::editing::Force;
-use super::node::send_and_print;
 use super::progress::{Patience, Progress, get_with_retry, signals};
+use super::{Context, repeatable};
 use crate::client::Response;
 use crate::failure::Failure;
 use crate::table::Table;
@@ -87,15 +87,25 @@ pub async fn run(context: &Context, command: ProxyCommand) -> Result<(), Failure
             drain(context, &name, &request, Wait { timeout_ms: timeout, no_wait }).await
         }
         ProxyCommand::Undrain { name } => {
+            let changed = was_drained(context, &name).await?;
             let path = format!("/v1/proxies/{name}/undrain");
-            send_and_print(context, Method::POST, &path, &ForceRequest::default()).await
+            let response: Response<ChangeResponse> =
+                context.client.send(Method::POST, &path, &ForceRequest::default()).await?;
+            context.output.change(changed, response.json, || response.value.message)
         }
         ProxyCommand::Remove { name, force } => {
-            let (path, request) =
-                (format!("/v1/proxies/{name}"), ForceRequest { force: force.force });
-            send_and_print(context, Method::DELETE, &path, &request).await
+            repeatable::delete(context, &format!("/v1/proxies/{name}"), force.force).await
         }
     }
+}
+
+/// Whether a proxy's drain has begun. Only the JSON output needs the answer, so other formats send no request.
+async fn was_drained(context: &Context, name: &str) -> Result<bool, Failure> {
+    if !context.output.is_json() {
+        return Ok(false);
+    }
+    let proxy: ProxyStatus = context.client.get_parsed(&format!("/v1/proxies/{name}")).await?;
+    Ok(matches!(proxy.state, ProxyCondition::Draining | ProxyCondition::Drained))
 }
 
 fn list_text(proxies: &[ProxyStatus]) -> String {
@@ -138,7 +148,7 @@ pub fn table(proxies: &[ProxyStatus]) -> String {
 async fn add(context: &Context, name: String, expires_in_s: u64) -> Result<(), Failure> {
     let request = NodeAddRequest { name, expires_in_s, tie_breaker: false };
     let response = context.client.send::<NodeAdded>(Method::POST, "/v1/proxies", &request).await?;
-    context.output.result(&response.json, || {
+    context.output.change(true, response.json, || {
         let NodeAdded { name, command, expires_in_s, .. } = response.value;
         let millis = u32::try_from(expires_in_s.saturating_mul(1_000)).unwrap_or(u32::MAX);
         format!(
@@ -157,6 +167,7 @@ async fn drain(
     Wait { timeout_ms, no_wait }: Wait,
 ) -> Result<(), Failure> {
     let started = Instant::now();
+    let changed = request.deadline_ms.is_some() || !was_drained(context, name).await?;
     // Install the signal handlers first. The drain continues if this command is interrupted, which it must report.
     let (mut interrupt, mut terminate) = signals()?;
     let patience = Patience::new(timeout_ms);
@@ -186,7 +197,7 @@ async fn drain(
             return Err(Failure::interrupted(message, hint));
         }
     };
-    context.output.result(&response.json, || match response.value.state {
+    context.output.change(changed, response.json, || match response.value.state {
         ProxyCondition::Drained => format!(
             "proxy {name} is drained ({:.1} s) and may be stopped; it closed {} streams or transfers",
             started.elapsed().as_secs_f64(),

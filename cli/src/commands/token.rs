@@ -1,16 +1,20 @@
 //! Implements `holdfast token`, which manages the tokens for remote administration.
 
+use std::path::PathBuf;
+
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use holdfast_admin::{ForceRequest, Identity, Role, TokenAdded, TokenList, TokenRequest};
+use holdfast_admin::{ErrorCode, Identity, Role, Secret, TokenAdded, TokenList, TokenRequest};
 use holdfast_schema::access_token::check_address;
 use holdfast_schema::config::parse_millis;
 use hyper::Method;
+use serde_json::json;
 
-use super::{Context, node};
+use super::{Context, repeatable};
+use crate::contexts::parse_token;
 use crate::failure::Failure;
 use crate::table::Table;
-use crate::values;
+use crate::{files, values};
 
 const DAY_S: u64 = 86_400;
 
@@ -41,6 +45,10 @@ pub enum TokenCommand {
         /// The address at which clients reach a director, if it is not its `admin-address`; repeat it for each director
         #[arg(long = "address", value_name = "HOST:PORT", value_parser = address)]
         addresses: Vec<String>,
+        /// Take the secret from this file, which holds an earlier token of this name or at least 32 random characters;
+        /// the same file gives the same token after a restore
+        #[arg(long, value_name = "FILE")]
+        secret_file: Option<PathBuf>,
     },
     /// Revoke a token
     Remove {
@@ -92,31 +100,57 @@ pub async fn run(context: &Context, command: TokenCommand) -> Result<(), Failure
                 tokens => table(tokens),
             })
         }
-        TokenCommand::Add { name, role, groups, owner, expires, addresses } => {
+        TokenCommand::Add { name, role, groups, owner, expires, addresses, secret_file } => {
             let groups = groups.into_iter().collect();
+            let secret = secret_file.as_deref().map(files::read).transpose()?.map(Secret);
             add(
                 context,
-                TokenRequest { name, role, groups, owner, expires_in_s: expires.0, addresses },
+                TokenRequest {
+                    name,
+                    role,
+                    groups,
+                    owner,
+                    expires_in_s: expires.0,
+                    addresses,
+                    secret,
+                },
             )
             .await
         }
         TokenCommand::Remove { name } => {
-            let path = format!("/v1/tokens/{name}");
-            node::send_and_print(context, Method::DELETE, &path, &ForceRequest::default()).await
+            repeatable::delete(context, &format!("/v1/tokens/{name}"), None).await
         }
     }
 }
 
 async fn add(context: &Context, request: TokenRequest) -> Result<(), Failure> {
-    let added = context.client.send::<TokenAdded>(Method::POST, "/v1/tokens", &request).await?;
-    let (output, TokenAdded { name, token, addresses, missing }) = (context.output, added.value);
-    output.result(&added.json, || token)?;
+    let output = context.output;
+    let added = match context.client.send::<TokenAdded>(Method::POST, "/v1/tokens", &request).await
+    {
+        Err(refusal)
+            if refusal.code() == ErrorCode::Precondition.name() && request.secret.is_none() =>
+        {
+            return accept_existing(context, &request, refusal).await;
+        }
+        response => response?,
+    };
+    let TokenAdded { name, token, addresses, missing, unchanged } = added.value;
+    let earlier = request.secret.as_ref().and_then(|secret| parse_token(&secret.0).ok());
+    let authority = parse_token(&token)?.authority;
+    output.change(!unchanged, added.json, || token)?;
+    if earlier.is_some_and(|earlier| earlier.authority != authority) {
+        output.note(
+            "warning: the file's token names another CA, so replace it with the printed token",
+        );
+    }
     if output.is_json() {
         return Ok(());
     }
-    output.note(&format!(
-        "Token {name} is shown only once. Save it with `holdfast context add NAME`, or put it into $HOLDFAST_TOKEN."
-    ));
+    if request.secret.is_none() {
+        output.note(&format!(
+            "Token {name} is shown only once. Save it with `holdfast context add NAME`, or put it into $HOLDFAST_TOKEN."
+        ));
+    }
     if addresses.is_empty() {
         output.note(
             "warning: no director has `admin-address` in its node file, so the token works only for logins to a \
@@ -128,6 +162,31 @@ async fn add(context: &Context, request: TokenRequest) -> Result<(), Failure> {
             "note: the token lacks these directors, which have no `admin-address` or did not respond: {missing}"
         ));
     }
+    Ok(())
+}
+
+/// Succeeds if the existing token has the requested rights. Standard output receives no text, because a program would
+/// take it for the token.
+async fn accept_existing(
+    context: &Context,
+    request: &TokenRequest,
+    refusal: Failure,
+) -> Result<(), Failure> {
+    let list: TokenList = context.client.get_parsed("/v1/tokens").await?;
+    if !list.tokens.iter().any(|token| request.is_met_by(token)) {
+        return Err(refusal);
+    }
+    let name = &request.name;
+    let message =
+        format!("nothing to change: token {name} already exists, and cannot be shown again");
+    if context.output.is_json() {
+        return context.output.change(
+            false,
+            json!({ "name": name, "message": message }),
+            String::new,
+        );
+    }
+    context.output.note(&message);
     Ok(())
 }
 

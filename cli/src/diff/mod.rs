@@ -13,7 +13,7 @@ use holdfast_schema::config::{
     BackendSpec, CheckType, ClusterSpec, DiscoverySpec, GroupSpec, HealthSpec, Keys, ListenerSpec,
     OwnerSpec, RuleSpec, Settings, SiteSpec, endpoint_text, format_millis,
 };
-pub use secrets::{check_printable, printable};
+pub use secrets::{check_printable, printable, read_service_printable};
 use serde::Serialize;
 use values::{key_change, list_change, shown};
 

@@ -16,7 +16,17 @@ pub fn printable(old: &ClusterSpec, new: &ClusterSpec) -> Vec<Change> {
 
 /// Checks a cluster file. Unless the output is a terminal, errors and warnings quote no line that may hold a secret.
 pub fn check_printable(text: &str, name: &str) -> Result<CheckedCluster, ConfigErrors> {
-    let mut result = check_cluster(text, name);
+    with_printable_lines(check_cluster(text, name))
+}
+
+/// Like [`check_printable`], for the file of an owner's service.
+pub fn read_service_printable(text: &str, name: &str) -> Result<CheckedCluster, ConfigErrors> {
+    with_printable_lines(holdfast_config::read_service(text, name))
+}
+
+fn with_printable_lines(
+    mut result: Result<CheckedCluster, ConfigErrors>,
+) -> Result<CheckedCluster, ConfigErrors> {
     if !(std::io::stdout().is_terminal() && std::io::stderr().is_terminal()) {
         match &mut result {
             Ok(checked) => omit_sensitive_lines(&mut checked.warnings),

@@ -91,6 +91,22 @@ impl Site {
             || !self.protocol.is_proxied() && spec.listeners.iter().any(|l| l.name == *name)
     }
 
+    /// Whether the configuration has this site with the same settings and servers. Drains do not count.
+    pub fn is_in(&self, spec: &ClusterSpec) -> bool {
+        let mut alone = ClusterSpec::default();
+        if self.add_to(&mut alone).is_err() {
+            return false;
+        }
+        spec.keep_drains(&mut alone, &Default::default());
+        let name = &self.group.name;
+        // The listeners of an HTTP site may be shared, and have another site's name.
+        let has_listener = self.protocol.is_proxied()
+            || alone.listeners.iter().all(|l| spec.listeners.contains(l));
+        has_listener
+            && alone.site(name) == spec.site(name)
+            && alone.groups.iter().all(|group| spec.groups.contains(group))
+    }
+
     /// Adds the site, or returns the reason why its address cannot be used.
     pub fn add_to(&self, spec: &mut ClusterSpec) -> Result<(), String> {
         let name = &self.group.name;

@@ -175,14 +175,14 @@ fn missing_and_duplicate_names_are_reported() {
     let fake = with_config(example(), 0);
     for (args, message) in [
         (
-            &["listener", "remove", "wbe"][..],
+            &["listener", "set", "wbe", "--port", "1"][..],
             "there is no listener \"wbe\"\n hint: did you mean \"web\"?",
         ),
         (
             &["listener", "set", "x", "--port", "1"],
             "there is no listener \"x\"\n hint: there is only web",
         ),
-        (&["group", "remove", "api"], "there is no group \"api\""),
+        (&["group", "set", "api", "--health", "none"], "there is no group \"api\""),
         (&["backend", "drain", "web", "web-7"], "there is no backend \"web/web-7\""),
         (&["backend", "add", "api", "a", "10.0.0.1:80"], "there is no group \"api\""),
         (&["group", "add", "web"], "group \"web\" already exists"),
@@ -192,7 +192,7 @@ fn missing_and_duplicate_names_are_reported() {
         ),
         (
             &["listener", "add", "web", "--vip", "203.0.113.1", "--port", "1", "--group", "web"],
-            "listener \"web\" already exists\n hint: change it with `holdfast listener set web`",
+            "listener \"web\" already exists with other settings\n hint: change it with `holdfast listener set web`",
         ),
     ] {
         let err = fake.run(args).failed(1);

@@ -54,6 +54,10 @@ fn flags_and_variables_take_precedence_over_the_selected_context() {
     expect(none, "context use prod", 0, "commands now use context prod");
     expect(none, "context list", 0, "prod*");
     expect(none, "status", 3, &format!("no director of context prod can be reached: {address}: "));
+    expect(none, "status", 3, "HOLDFAST_ADDRESS=");
+    let other = address.replace("127.0.0.1", "localhost");
+    expect(("HOLDFAST_ADDRESS", &other), "status", 3, &format!("can be reached: {other}: "));
+    expect(("HOLDFAST_ADDRESS", "lb1"), "status", 2, "$HOLDFAST_ADDRESS: an address must have");
     expect(("HOLDFAST_SOCKET", &socket), "status", 3, "there is no socket");
     expect(("HOLDFAST_CONTEXT", "test"), "status", 3, "of context test");
     expect(("HOLDFAST_TOKEN", &token), "status", 3, "of $HOLDFAST_TOKEN");
@@ -68,5 +72,6 @@ fn flags_and_variables_take_precedence_over_the_selected_context() {
     expect(none, "--context open status", 4, "chmod 600");
     expect(none, "--context test setup", 2, "omit --context");
     expect(none, "context remove prod", 0, "removed context prod");
+    expect(none, "context remove prod", 0, "nothing to change");
     assert!(!folder.join(".selected").exists());
 }

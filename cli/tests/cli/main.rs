@@ -19,6 +19,7 @@ mod placement;
 mod protection;
 mod proxy;
 mod recovery;
+mod repeatable;
 mod show;
 mod support_bundle;
 mod syn_floods;

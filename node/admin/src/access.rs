@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use holdfast_schema::cluster::{Grant, Role};
 use serde::{Deserialize, Serialize};
 
-use super::Route;
+use super::{Route, Secret};
 
 /// A client's rights.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -80,6 +80,30 @@ pub struct TokenRequest {
     /// The directors' addresses as `HOST:PORT`, if clients cannot use each director's `admin-address`.
     #[serde(default)]
     pub addresses: Vec<String>,
+    /// An earlier token of this name, or at least 32 random characters from which the token is derived. With it, the
+    /// request can be repeated, and gives the same token after a restore. Without it, the cluster chooses the secret.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<Secret>,
+}
+
+/// The tolerated difference between the clock that set a token's expiry and the clock that reads it.
+const CLOCK_TOLERANCE_S: u64 = 60;
+
+impl TokenRequest {
+    /// Whether an existing token is valid, has the requested rights, and does not outlast the requested lifetime.
+    pub fn is_met_by(&self, token: &Identity) -> bool {
+        let has_lifetime = match (self.expires_in_s, token.expires_in_s) {
+            (Some(wanted), Some(left)) => {
+                left > 0 && left <= wanted.saturating_add(CLOCK_TOLERANCE_S)
+            }
+            (wanted, left) => wanted == left,
+        };
+        has_lifetime
+            && token.token.as_ref() == Some(&self.name)
+            && token.role == self.role
+            && token.groups == self.groups
+            && token.owner == self.owner
+    }
 }
 
 /// A new token.
@@ -94,6 +118,9 @@ pub struct TokenAdded {
     pub addresses: Vec<String>,
     /// The directors whose address the token lacks, because they have no `admin-address` or did not respond.
     pub missing: Vec<String>,
+    /// Whether the cluster already had a token with this name, secret and rights. Its expiry stays the same.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unchanged: bool,
 }
 
 /// The cluster's tokens.

@@ -93,6 +93,9 @@ pub struct CertificateChanged {
     pub name: String,
     /// A description of the change.
     pub message: String,
+    /// Whether the certificate to add was already stored with the same content.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub unchanged: bool,
 }
 
 /// All stored certificates.

@@ -7,6 +7,8 @@ use holdfast_schema::config::ClusterSpec;
 use holdfast_schema::prefix::Prefix;
 use serde::{Deserialize, Serialize};
 
+use super::BackendStatus;
+
 /// Request to create or replace a service. A request that changes nothing is not replicated.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -89,6 +91,14 @@ pub struct OwnerDocument {
     pub draining_vips: Vec<IpAddr>,
     /// The services, ordered by name. Deleted services are not listed, even while they drain.
     pub services: Vec<ServiceDocument>,
+}
+
+/// The backends of an owner's services.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct BackendList {
+    /// The backends, ordered by group and name.
+    pub backends: Vec<BackendStatus>,
 }
 
 /// All owners.

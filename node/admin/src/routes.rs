@@ -98,8 +98,14 @@ macro_rules! routes {
 
 impl Route {
     /// The routes that the role `owner` may use. A token of that role may act only on the owner that it names.
-    pub const OF_OWNERS: [Route; 5] =
-        [Route::Identity, Route::Owners, Route::Owner, Route::PutService, Route::RemoveService];
+    pub const OF_OWNERS: [Route; 6] = [
+        Route::Identity,
+        Route::Owners,
+        Route::Owner,
+        Route::OwnerBackends,
+        Route::PutService,
+        Route::RemoveService,
+    ];
 }
 
 // Each route states its role, because the HTTP method does not show how sensitive it is. A backup or a join token gives
@@ -189,6 +195,8 @@ routes! {
     Owners: GET "/v1/owners", Viewer, ReadOnly, -> 200 OwnerList;
     /// Returns an owner with its services. The owner's own token may also use this route.
     Owner: GET "/v1/owners/{owner}", Viewer, ReadOnly, -> 200 OwnerDocument;
+    /// Lists the backends of an owner's services, with their health. The owner's own token may also use this route.
+    OwnerBackends: GET "/v1/owners/{owner}/backends", Viewer, ReadOnly, -> 200 BackendList;
     /// Creates or replaces a service, and allocates its VIPs. The owner's own token may also use this route.
     PutService: PUT "/v1/owners/{owner}/services/{name}", Editor, Honoured, body(ServiceRequest) -> 200 ServiceDocument;
     /// Deletes a service, whose connections then drain. The owner's own token may also use this route.

@@ -46,6 +46,24 @@ pub fn check_cluster(text: &str, file: &str) -> Result<CheckedCluster, ConfigErr
     })
 }
 
+/// Reads a cluster file that describes one service of an owner. The rules between its items depend on the cluster's LIP
+/// pool and on the VIPs that the cluster allocates, so they are left to the director.
+pub fn read_service(text: &str, file: &str) -> Result<CheckedCluster, ConfigErrors> {
+    read_file(text, file, FileKind::Cluster, |top| {
+        let mut reader = Reader::default();
+        reader.cluster(top);
+        for key in ["revision", "lip-pool", "lips-per-director", "session-copies", "site", "owner"]
+        {
+            if top.has(key) {
+                let message = format!("an owner's file cannot have `{key}`");
+                let hint = "keep only [[listener]] and [[group]]";
+                top.report.invalid(&top.span_of(key), message, hint.to_owned());
+            }
+        }
+        Some(CheckedCluster { spec: reader.spec, revision: None, warnings: Vec::new() })
+    })
+}
+
 /// Reads one rule from an inline TOML table, whose braces are optional. The error gives the cause and the remedy.
 pub fn parse_rule(text: &str) -> Result<RuleSpec, String> {
     read_inline(text, &keys::RULE, read_rule)

@@ -17,7 +17,7 @@ pub mod reference;
 mod text;
 mod values;
 
-pub use cluster_file::{CheckedCluster, check_cluster, parse_cluster, parse_rule};
+pub use cluster_file::{CheckedCluster, check_cluster, parse_cluster, parse_rule, read_service};
 pub use error::{ConfigError, ConfigErrors};
 pub use flag::parse_flag;
 pub use node::{ANNOUNCE, AnnounceSpec, DEFAULT_ADMIN_SOCKET, GENERATED_NODE_FILE, NODE, NodeSpec};

@@ -65,7 +65,8 @@ fn add(
     (pool, directors): (&[Prefix], usize),
     spec: &mut ClusterSpec,
 ) -> Result<(), Failure> {
-    if site.has_taken_name(spec) {
+    let exists = site.is_in(spec);
+    if !exists && site.has_taken_name(spec) {
         let message = format!("a site, group or listener is already named {}", site.group.name);
         return Err(Failure::precondition(
             message,
@@ -89,6 +90,9 @@ fn add(
                 "omit --lip-pool",
             ));
         }
+    }
+    if exists {
+        return Ok(());
     }
     site.add_to(spec).map_err(|cause| {
         let hint = if cause.ends_with("to share it") { "pass --hosts" } else { "" };

@@ -12,7 +12,7 @@ use hyper::Method;
 
 use super::certificate::{self, SourceArgs};
 use super::editing::{Editor, Note};
-use super::{Context, unknown_name};
+use super::{Context, repeatable, unknown_name};
 use crate::failure::Failure;
 use crate::operations::edit::{self, Change, Committed, Options};
 use crate::operations::site;
@@ -46,7 +46,9 @@ pub async fn run(context: &Context, command: SiteCommand) -> Result<(), Failure>
         SiteCommand::List => list::run(context).await,
         SiteCommand::Add(args) => add::run(context, args).await,
         SiteCommand::Set(args) => set::run(context, args).await,
-        SiteCommand::Remove { name, note } => remove(context, &name, note.options()).await,
+        SiteCommand::Remove { name, note } => {
+            repeatable::remove(context.output, remove(context, &name, note.options())).await
+        }
     }
 }
 
@@ -77,8 +79,8 @@ async fn commit(
     change: impl Change,
 ) -> Result<Committed, Failure> {
     let client = &context.client;
-    let is_new = source.is_given();
-    if is_new {
+    let mut is_new = false;
+    if source.is_given() {
         // Check the rest first, because an ACME order begins as soon as the certificate is stored.
         let current = edit::current(client).await?.value;
         let mut trial = current.spec.clone();
@@ -89,7 +91,8 @@ async fn commit(
         }
         let source = certificate::source(source, None).await?;
         let request = CertificateAddRequest { name: name.to_owned(), source };
-        client.send::<CertificateChanged>(Method::POST, "/v1/certificates", &request).await?;
+        let added = client.send::<CertificateChanged>(Method::POST, "/v1/certificates", &request);
+        is_new = !added.await?.value.unchanged;
     }
     let committed = Editor::new(context, options).edit_whole(change).await;
     if committed.is_err() && is_new {

@@ -21,6 +21,7 @@ use holdfast_schema::config::check_name;
 
 use super::caller::Caller;
 use super::cluster::body;
+use super::config::latest;
 use super::error::ApiError;
 use super::quorum;
 use crate::features::Api;
@@ -47,11 +48,47 @@ pub async fn add(
 ) -> Changed {
     let CertificateAddRequest { name, source } = body(request)?;
     let (content, summary) = prepare(&api.node, &name, source).await?;
+    let cluster = latest(&api).await?;
+    let stored = cluster.certificates.items.get(&name);
+    if stored.is_some_and(|stored| is_same(&api.node, &stored.content, &content)) {
+        let message = format!("nothing to change: certificate {name} is already stored");
+        return Ok(Json(CertificateChanged { name, message, unchanged: true }));
+    }
     commit(&api.node, CertificateChange::Add { name: name.clone(), content }).await?;
-    Ok(Json(CertificateChanged {
-        message: format!("certificate {name} was added: {summary}"),
-        name,
-    }))
+    let message = format!("certificate {name} was added: {summary}");
+    Ok(Json(CertificateChanged { name, message, unchanged: false }))
+}
+
+/// Whether a request has the content of a stored certificate. Equal chains imply equal private keys.
+fn is_same(node: &Node, stored: &CertificateContent, new: &CertificateContent) -> bool {
+    use CertificateContent::{Acme, Authority, Uploaded};
+    match (stored, new) {
+        (Uploaded(stored), Uploaded(new)) => stored.chain == new.chain,
+        (Authority(stored), Authority(new)) => stored == new,
+        (Acme(stored), Acme(new)) => has_same_settings(node, &stored.settings, &new.settings),
+        _ => false,
+    }
+}
+
+/// Compares ACME settings. A secret is sealed differently each time, so secrets are compared in the clear.
+fn has_same_settings(node: &Node, stored: &AcmeSettings, new: &AcmeSettings) -> bool {
+    let keyring = node.store.keyring();
+    let adopt_if_equal = |purpose: &str, stored: &Sealed, new: &mut Sealed| {
+        let clear = keyring.unseal(purpose, stored).ok();
+        if clear.is_some() && clear == keyring.unseal(purpose, new).ok() {
+            new.clone_from(stored);
+        }
+    };
+    let mut new = new.clone();
+    if let (Some(stored), Some(new)) = (&stored.binding, &mut new.binding) {
+        adopt_if_equal(EAB_KEY, &stored.key, &mut new.key);
+    }
+    if let Some(stored) = stored.dns.as_ref().and_then(|dns| dns.key.as_ref())
+        && let Some(new) = new.dns.as_mut().and_then(|dns| dns.key.as_mut())
+    {
+        adopt_if_equal(acme::dns::TSIG_KEY, stored, new);
+    }
+    *stored == new
 }
 
 /// `PUT /v1/certificates/NAME`
@@ -72,21 +109,22 @@ pub async fn replace(
         ));
     }
     if caller.dry_run {
-        return Ok(Json(CertificateChanged { name, message: summary }));
+        return Ok(Json(CertificateChanged { name, message: summary, unchanged: false }));
     }
     commit(&api.node, CertificateChange::Replace { name: name.clone(), content }).await?;
     if let Some(losses) = losses {
         tracing::warn!(certificate = name, reason = ?force, losses, "a replacement was forced");
     }
     let message = format!("certificate {name} was replaced: {summary}");
-    Ok(Json(CertificateChanged { name, message }))
+    Ok(Json(CertificateChanged { name, message, unchanged: false }))
 }
 
 /// `DELETE /v1/certificates/NAME`
 pub async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Changed {
     require_changeable(&api.node, &name).await?;
     commit(&api.node, CertificateChange::Remove { name: name.clone() }).await?;
-    Ok(Json(CertificateChanged { message: format!("certificate {name} was removed"), name }))
+    let message = format!("certificate {name} was removed");
+    Ok(Json(CertificateChanged { name, message, unchanged: false }))
 }
 
 /// Fails if the name is invalid, or if the cluster cannot store certificates now.

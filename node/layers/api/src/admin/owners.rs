@@ -7,8 +7,8 @@ use axum::body::Bytes;
 use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::extract::{Path, State};
 use holdfast_admin::{
-    ChangeResponse, ErrorCode, Finding, FindingKind, OwnerDocument, OwnerList, ServiceChange,
-    ServiceDocument, ServiceRemoval, ServiceRequest,
+    BackendList, ChangeResponse, ErrorCode, Finding, FindingKind, OwnerDocument, OwnerList,
+    ServiceChange, ServiceDocument, ServiceRemoval, ServiceRequest,
 };
 use holdfast_schema::cluster::{
     ClusterState, ControlCommand, Service, ServiceCommand, ServiceName,
@@ -24,7 +24,7 @@ use super::cluster::body;
 use super::config::{latest, tunnel_mtu_problems};
 use super::error::ApiError;
 use super::omitted_keys::{read_bytes, unmap_prefixes};
-use super::{changed_items, key_support, quorum, service_problems, way_back};
+use super::{changed_items, key_support, quorum, service_problems, status, way_back};
 use crate::features::Api;
 
 /// `status` warns this long before an owner's last token expires.
@@ -94,6 +94,20 @@ pub async fn read(
         .iter_mut()
         .for_each(|service| service.problem = problems.remove(&service.name));
     Ok(Json(document))
+}
+
+/// `GET /v1/owners/OWNER/backends`
+pub async fn backends(
+    State(api): State<Api>,
+    Path(owner): Path<String>,
+) -> Result<Json<BackendList>, ApiError> {
+    let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
+    if !cluster.owner_names().contains(owner.as_str()) {
+        return Err(unknown(&owner));
+    }
+    let mut backends = status::build_status(&api).cluster.ok_or(StoreError::NotMember)?.backends;
+    backends.retain(|backend| ServiceName::of(&backend.group).is_some_and(|of| of.owner == owner));
+    Ok(Json(BackendList { backends }))
 }
 
 /// `PUT /v1/owners/OWNER/services/NAME`

@@ -64,6 +64,7 @@ fn handler(route: Route) -> MethodRouter<Api> {
         Route::RemoveBackend => on(method, items::remove_backend),
         Route::Owners => on(method, owners::list),
         Route::Owner => on(method, owners::read),
+        Route::OwnerBackends => on(method, owners::backends),
         Route::PutService => on(method, owners::put_service),
         Route::RemoveService => on(method, owners::remove_service),
         Route::CountSessions => on(method, sessions::count),

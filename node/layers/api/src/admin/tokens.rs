@@ -9,16 +9,19 @@ use holdfast_admin::{
     ChangeResponse, ErrorCode, Identity, Role, TokenAdded, TokenList, TokenRequest,
 };
 use holdfast_node_os::clock::unix_ms;
-use holdfast_schema::access_token::{AccessToken, MAX_ADDRESSES, check_address};
+use holdfast_schema::access_token::{AccessToken, AccessTokenError, MAX_ADDRESSES, check_address};
 use holdfast_schema::cluster::{
     AccessCommand, ClusterState, ControlCommand, Grant, MAX_TOKEN_GROUPS,
 };
 use holdfast_schema::config::{check_name, list_existing};
 use holdfast_state_store::StoreError;
+use holdfast_state_store::peer::shared_secret::SharedSecret;
 use holdfast_state_store::pki::admin::authority_fingerprint;
+use holdfast_state_store::pki::sha256;
 
 use super::caller::Caller;
 use super::cluster::{COMMAND_TIMEOUT, body};
+use super::config::latest;
 use super::error::{ApiError, into_revision};
 use super::{machines, owners, quorum};
 use crate::features::Api;
@@ -50,18 +53,54 @@ pub async fn add(
 ) -> Result<Json<TokenAdded>, ApiError> {
     let (request, cluster) = (body(request)?, api.node.cluster().ok_or(StoreError::NotMember)?);
     validate(&request, &cluster)?;
-    let TokenRequest { name, role, groups, owner, expires_in_s, addresses } = request;
+    let TokenRequest { name, role, groups, owner, expires_in_s, addresses, secret } =
+        request.clone();
+    let secret = match secret {
+        Some(given) => secret_of(&name, &given.0).map_err(bad_request)?,
+        None => rand::random(),
+    };
     let (addresses, missing) =
         if addresses.is_empty() { admin_addresses(&api).await } else { (addresses, Vec::new()) };
     let authority = authority_fingerprint(&cluster.ca_certificate)
         .map_err(|e| ApiError::new(ErrorCode::Internal, e.to_string(), ""))?;
-    let token = AccessToken { name: name.clone(), secret: rand::random(), authority, addresses };
+    let token = AccessToken { name: name.clone(), secret, authority, addresses };
+    let mut added = TokenAdded {
+        name: name.clone(),
+        token: token.encode(),
+        addresses: token.addresses.clone(),
+        missing,
+        unchanged: false,
+    };
+    // A director without a leader could report a revoked token as valid.
+    quorum::require(&api.node).await?;
+    added.unchanged = latest(&api).await?.access.get(&name).is_some_and(|grant| {
+        grant.secret_hash == token.secret_hash()
+            && request.is_met_by(&Identity::of_token(&name, grant, unix_ms() / 1_000))
+    });
+    if added.unchanged {
+        return Ok(Json(added));
+    }
     let expires_at_s = expires_in_s.map(|seconds| unix_ms().div_ceil(1_000) + seconds);
     let grant = Grant { secret_hash: token.secret_hash(), role, groups, expires_at_s, owner };
     let (by, groups) = (caller.identity.token.as_deref(), &grant.groups);
     tracing::info!(target: "audit", token = by, from = %caller.origin, name, %role, ?groups, owner = grant.owner, expires_in_s, "adding a token");
-    submit(&api, AccessCommand::Add { name: name.clone(), grant }).await?;
-    Ok(Json(TokenAdded { name, token: token.encode(), addresses: token.addresses, missing }))
+    submit(&api, AccessCommand::Add { name, grant }).await?;
+    Ok(Json(added))
+}
+
+/// The secret of token `name`. `given` is an earlier token of that name, or random text.
+fn secret_of(name: &str, given: &str) -> Result<[u8; 32], String> {
+    let given = given.trim_start_matches('\u{feff}').trim();
+    match given.parse::<AccessToken>() {
+        Ok(token) if token.name == name => Ok(token.secret),
+        Ok(token) => Err(format!("the secret is token {}, and not token {name}", token.name)),
+        Err(AccessTokenError::Prefix) => {
+            SharedSecret::parse(given)?;
+            // The name separates the tokens that are derived from the same text.
+            Ok(sha256(format!("holdfast token {name} {given}").as_bytes()))
+        }
+        Err(damaged) => Err(damaged.to_string()),
+    }
 }
 
 /// `DELETE /v1/tokens/NAME`
@@ -112,7 +151,7 @@ fn bad_request(message: String) -> ApiError {
 }
 
 fn validate(request: &TokenRequest, cluster: &ClusterState) -> Result<(), ApiError> {
-    let TokenRequest { name, role, groups, owner, expires_in_s, addresses } = request;
+    let TokenRequest { name, role, groups, owner, expires_in_s, addresses, .. } = request;
     check_name(name).map_err(|cause| bad_request(format!("the token's name {cause}")))?;
     addresses.iter().try_for_each(|address| check_address(address)).map_err(bad_request)?;
     let problem = match (role, groups.len()) {
@@ -146,6 +185,29 @@ fn validate(request: &TokenRequest, cluster: &ClusterState) -> Result<(), ApiErr
         Some(group) => {
             let message = format!("there is no group \"{}\"", group.escape_debug());
             Err(ApiError::new(ErrorCode::NotFound, message, list_existing(&existing)))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TEXT: &str = "3f1c9a7e5b2d48c6a0e9f7b1d3c5e8a2";
+
+    #[test]
+    fn same_text_or_earlier_token_gives_the_same_secret() {
+        let secret = secret_of("ci", TEXT).unwrap();
+        assert_eq!(secret_of("ci", &format!("\u{feff}{TEXT}\r\n")), Ok(secret));
+        assert_ne!(secret_of("other", TEXT), Ok(secret));
+        let token =
+            AccessToken { name: "ci".into(), secret, authority: [0; 32], addresses: vec![] };
+        let token = token.encode();
+        assert_eq!(secret_of("ci", &format!("{token}\r\n")), Ok(secret));
+        for (name, bad) in
+            [("other", &token[..]), ("ci", &token[..60]), ("ci", "hunter2"), ("ci", "")]
+        {
+            assert!(secret_of(name, bad).is_err(), "{name} {bad}");
         }
     }
 }
