@@ -7,6 +7,7 @@ use clap::Args;
 use holdfast_config::{PeerSpec, PolicySpec};
 use holdfast_schema::config::{limits, parse_socket};
 
+use super::peer_list::{PeerList, secret_path};
 use crate::machine::{bird, interface_name, unicast_address};
 use crate::values;
 
@@ -40,6 +41,14 @@ pub struct SetupArgs {
     /// Join a cluster instead of creating one; `-` reads the token from standard input
     #[arg(long, value_name = "TOKEN")]
     pub join: Option<String>,
+    /// The addresses or host names of all directors, separated by commas; the daemons then create the cluster, and keep
+    /// its members equal to this list. The director is named after its host
+    #[arg(id = "peer_list", long = "peers", value_name = "LIST", value_parser = PeerList::parse, requires = "secret_file",
+          conflicts_with_all = ["join", "new_cluster", "invite"])]
+    pub peer_list: Option<PeerList>,
+    /// The file from which the daemon reads the secret that all machines of --peers share
+    #[arg(long, value_name = "FILE", value_parser = secret_path, requires = "peer_list")]
+    pub secret_file: Option<PathBuf>,
     /// Create a cluster although this machine appears to belong to another one
     #[arg(long, conflicts_with = "join")]
     pub new_cluster: bool,

@@ -68,6 +68,13 @@ impl Executor {
                     self.write(to, &program, Some(0o755))?;
                 }
                 Step::StoreToken(token) => self.store_token(token.as_deref())?,
+                Step::StoreList(text) => self.write(files::PEERS, text.as_bytes(), None)?,
+                Step::UseList(secret_file) => {
+                    let old = self.root.read(ENVIRONMENT)?.unwrap_or_default();
+                    if let Some(text) = files::with_list(&old, secret_file) {
+                        self.write(ENVIRONMENT, text.as_bytes(), Some(0o600))?;
+                    }
+                }
                 Step::Systemctl(arguments) => {
                     if arguments[0] == "restart" {
                         progress(&format!("starting {}", arguments[1]));

@@ -13,8 +13,10 @@ use sha2::{Digest, Sha256};
 use super::host::Host;
 use super::settings::Settings;
 
-/// The environment file of the daemon's unit, which passes the join token to the daemon.
+/// The environment file of the daemon's unit, which passes the join token or the list of peers to the daemon.
 pub const ENVIRONMENT: &str = "/etc/holdfast/environment";
+/// The list of peers, which the daemon follows without a restart.
+pub const PEERS: &str = "/etc/holdfast/peers";
 pub const DAEMON_DROP_IN: &str = "/etc/systemd/system/holdfastd.service.d/setup.conf";
 pub const BIRD_DROP_IN: &str = "/etc/systemd/system/bird.service.d/holdfast.conf";
 pub const NETWORKD_DROP_IN: &str = "/etc/systemd/networkd.conf.d/holdfast.conf";
@@ -155,4 +157,32 @@ pub fn with_token(environment: &str, token: Option<&str>) -> String {
     let mut text: String = others.flat_map(|line| [line, "\n"]).collect();
     text.extend(token.map(|token| format!("{TOKEN_VARIABLE}{token}\n")));
     text
+}
+
+fn variable_name(line: &str) -> &str {
+    line.split('=').next().unwrap_or_default().trim()
+}
+
+/// Whether an environment file gives the daemon a list of peers.
+pub fn has_list(environment: &str) -> bool {
+    let mut names = environment.lines().map(variable_name);
+    names.any(|name| matches!(name, "HOLDFAST_PEERS" | "HOLDFAST_PEERS_FILE"))
+}
+
+/// Makes an environment file name the list's and the secret's files, and removes the variables that conflict with them.
+/// Returns `None` if the file needs no change.
+pub fn with_list(environment: &str, secret_file: &Path) -> Option<String> {
+    let wanted = [
+        format!("HOLDFAST_PEERS_FILE={PEERS}"),
+        format!("HOLDFAST_SECRET_FILE={}", secret_file.display()),
+    ];
+    let is_ours = |line: &&str| {
+        let name = variable_name(line);
+        let name = name.strip_suffix("_FILE").unwrap_or(name);
+        matches!(name, "HOLDFAST_PEERS" | "HOLDFAST_SECRET" | "HOLDFAST_JOIN_TOKEN")
+    };
+    let (mut ours, mut lines): (Vec<&str>, Vec<&str>) = environment.lines().partition(is_ours);
+    ours.sort_unstable();
+    lines.extend(wanted.iter().map(String::as_str));
+    (ours != wanted).then(|| lines.join("\n") + "\n")
 }

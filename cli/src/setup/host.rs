@@ -39,7 +39,7 @@ const UNIT_DIRS: [&str; 4] = [
 ];
 
 /// The directories that the daemon's unit hides from the daemon.
-const HIDDEN_DIRS: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
+pub const HIDDEN_DIRS: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
 /// The unedited configurations that distributions ship with BIRD.
 const STOCK_BIRD_FILES: [&str; 3] =
@@ -182,7 +182,8 @@ impl Host {
     }
 
     fn read_files(&mut self, root: &Root) -> Result<(), Failure> {
-        let fixed = [NODE_FILE, ENVIRONMENT, DAEMON_DROP_IN, BIRD_DROP_IN, NETWORKD_DROP_IN];
+        let fixed =
+            [NODE_FILE, ENVIRONMENT, files::PEERS, DAEMON_DROP_IN, BIRD_DROP_IN, NETWORKD_DROP_IN];
         let paths = fixed.into_iter().chain(UNITS.map(|(path, _)| path)).map(PathBuf::from);
         for path in paths.chain([self.bird_path.clone()]) {
             self.files.extend(root.read(&path)?.map(|text| (path, text)));

@@ -11,6 +11,7 @@ mod dialogue;
 mod execute;
 mod files;
 mod host;
+mod peer_list;
 mod plan;
 mod settings;
 mod show;
@@ -66,10 +67,10 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
         let hint = "run `holdfast setup --invite` on a director of the cluster";
         return Err(Failure::precondition("this machine belongs to no cluster", hint));
     }
+    peer_list::complete(&mut args, &root, &facts, &host)?;
+    let may_create = !host.is_member && !args.new_cluster && !peer_list::applies(&args, &host);
     let token = match given_token {
-        None if !host.is_member && !args.new_cluster => {
-            find_token(&mut args, &host, is_interactive)?
-        }
+        None if may_create => find_token(&mut args, &host, is_interactive)?,
         given => given,
     };
     let settings = loop {
@@ -79,7 +80,7 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
             Err(missing) => return Err(missing.into_failure()),
         }
     };
-    if !host.is_member && token.is_none() && !args.new_cluster && args.root.is_none() {
+    if may_create && token.is_none() && args.root.is_none() {
         // Ignore errors. The probe fails only if CAP_NET_RAW is missing, and the daemon reports that problem itself.
         host.lan_director = probe::lan_director(&settings.link).unwrap_or_default();
     }
@@ -118,7 +119,7 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
         ));
     }
     if args.dry_run {
-        return output.result(&result, || "\nnothing was changed".to_owned());
+        return output.change(false, result, || "\nnothing was changed".to_owned());
     }
     obtain_consent(&args, &plan, is_interactive)?;
     let executor = Executor {
@@ -131,7 +132,8 @@ pub async fn run(context: &Context, mut args: SetupArgs) -> Result<(), Failure> 
     };
     let conclusion =
         carry_out(output, &executor, &args, &settings, &plan, &host, &mut result).await?;
-    output.result(&result, || format!("\n{conclusion}"))
+    let changed = !plan.steps.is_empty() || result["next_command"].is_string();
+    output.change(changed, result, || format!("\n{conclusion}"))
 }
 
 /// Returns the stored token of an unfinished join. If there is none, an interactive run prompts for a token, unless the
@@ -229,14 +231,29 @@ async fn carry_out(
         executor.apply(plan, progress).await?;
     }
     let is_unchanged = plan.steps.is_empty();
+    let is_listed = peer_list::applies(args, host);
     if !plan.daemon_runs {
         let next = match args.writes_only() {
             true if is_unchanged => "nothing to change".to_owned(),
             true if args.root.is_some() => "the files were written".to_owned(),
             true => "the files were written; `holdfast setup` without --no-start does the rest"
                 .to_owned(),
-            false => show::manual_start(settings, plan, host),
+            false => show::manual_start(settings, plan, host, is_listed),
         };
+        result["message"] = next.as_str().into();
+        return Ok(next);
+    }
+    if is_listed {
+        // Do not wait for the cluster, which needs the other machines.
+        executor.finish()?;
+        let state = if is_unchanged {
+            "nothing to change"
+        } else {
+            "the director follows its list of peers"
+        };
+        let next = format!(
+            "{state}; `holdfast status --check --wait` waits until the members match the list"
+        );
         result["message"] = next.as_str().into();
         return Ok(next);
     }

@@ -10,6 +10,7 @@ use super::args::SetupArgs;
 use super::bird_file;
 use super::files::{self, BIRD_DROP_IN, DAEMON_DROP_IN, ENVIRONMENT, NETWORKD_DROP_IN, UNITS};
 use super::host::{Goal, Host, Journal, PROXY};
+use super::peer_list;
 use super::settings::Settings;
 use crate::failure::Failure;
 use crate::machine::bird::{Peering, without_comments};
@@ -39,6 +40,10 @@ pub enum Step {
     Copy(PathBuf),
     /// Sets or removes the join token in the daemon's environment file.
     StoreToken(Option<String>),
+    /// Replaces the list of peers with this text.
+    StoreList(String),
+    /// Makes the daemon's environment file name the list of peers and this file with the secret.
+    UseList(PathBuf),
     /// Runs systemctl with these arguments.
     Systemctl(Vec<&'static str>),
     /// Waits until the kernel has a route to the given address of an existing director.
@@ -72,6 +77,11 @@ impl Plan {
         })
     }
 
+    /// Whether the steps change nothing that needs a restart.
+    fn changes_only_the_list(&self) -> bool {
+        self.steps.iter().all(|step| matches!(step, Step::StoreList(_)))
+    }
+
     fn writes(&self, wanted: impl AsRef<Path>) -> bool {
         self.steps
             .iter()
@@ -99,15 +109,22 @@ pub fn plan(
     settings: &Settings,
     host: &Host,
 ) -> Result<Plan, Failure> {
+    let is_listed = peer_list::applies(args, host);
     let goal = if host.is_member {
         check_member(args, token, settings, host).map(|()| None)?
+    } else if is_listed {
+        None
     } else {
         Some(goal(args, token, host)?)
     };
     let earlier = host.journal.clone().unwrap_or_default();
     let SetupArgs { proxy: has_proxy, name_from_host, .. } = *args;
-    let journal =
-        Journal { goal: goal.or(earlier.goal), proxy: has_proxy, name_from_host, ..earlier };
+    let journal = Journal {
+        goal: goal.or(earlier.goal).filter(|_| !is_listed),
+        proxy: has_proxy,
+        name_from_host,
+        ..earlier
+    };
     let mut plan = Plan { steps: Vec::new(), journal, daemon_runs: false };
     configuration(&mut plan, settings, host)?;
     system_files(&mut plan, settings, host)?;
@@ -116,6 +133,7 @@ pub fn plan(
     if goal.is_some() && stored != wanted.as_deref() {
         plan.steps.push(Step::StoreToken(wanted));
     }
+    list(&mut plan, args, host);
     mark_stale_units(&mut plan, host);
     if args.proxy && !host.has_proxy {
         return Err(Failure::precondition(
@@ -127,7 +145,7 @@ pub fn plan(
         return Ok(plan);
     }
     if host.has_systemd {
-        services(&mut plan, settings, host);
+        services(&mut plan, settings, host, host.is_member || is_listed);
         let start =
             plan.steps.iter().position(|s| *s == Step::Systemctl(vec!["restart", "holdfastd"]));
         let director = token.filter(|_| settings.learns_routes()).and_then(|t| t.addresses.first());
@@ -137,7 +155,7 @@ pub fn plan(
     }
     // The daemon reads its files and the join token only at startup, and setup cannot restart it without systemd. A
     // daemon that is already running is therefore usable only if the plan changes no file and joins no cluster.
-    let is_current = plan.steps.is_empty() && goal != Some(Goal::Join);
+    let is_current = plan.changes_only_the_list() && goal != Some(Goal::Join);
     plan.daemon_runs = host.has_systemd || host.daemon_runs && is_current;
     match token {
         _ if !plan.daemon_runs => {}
@@ -153,6 +171,18 @@ pub fn plan(
         proxy(&mut plan, settings, host);
     }
     Ok(plan)
+}
+
+/// Plans the files with which the daemon creates or joins the cluster by itself.
+fn list(plan: &mut Plan, args: &SetupArgs, host: &Host) {
+    let (Some(list), Some(secret_file)) = (&args.peer_list, &args.secret_file) else { return };
+    if host.file(files::PEERS) != Some(&list.text()) {
+        plan.steps.push(Step::StoreList(list.text()));
+    }
+    if files::with_list(host.file(ENVIRONMENT).unwrap_or_default(), secret_file).is_some() {
+        plan.steps.push(Step::UseList(secret_file.clone()));
+        plan.journal.stale.insert("holdfastd".to_owned());
+    }
 }
 
 fn proxy(plan: &mut Plan, settings: &Settings, host: &Host) {
@@ -337,10 +367,11 @@ fn mark_stale_units(plan: &mut Plan, host: &Host) {
         .extend(stale.iter().filter(|(_, is)| *is).map(|(unit, _)| (*unit).to_owned()));
 }
 
-fn services(plan: &mut Plan, settings: &Settings, host: &Host) {
+/// Plans the commands of systemd. With `keeps_running`, a running unit restarts only if its files have changed.
+fn services(plan: &mut Plan, settings: &Settings, host: &Host, keeps_running: bool) {
     let is_stale = |unit: &str| plan.journal.stale.contains(unit);
     let mut commands = Vec::new();
-    if !plan.steps.is_empty() || host.journal.is_some() {
+    if !plan.changes_only_the_list() || host.journal.is_some() {
         commands.push(vec!["daemon-reload"]);
     }
     if is_stale("systemd-networkd") {
@@ -349,7 +380,7 @@ fn services(plan: &mut Plan, settings: &Settings, host: &Host) {
     let mut units = vec!["bird", "holdfast-rules", "holdfastd"];
     units.retain(|unit| *unit != "bird" || settings.peering.is_some());
     for &unit in &units {
-        let verb = match (host.is_member && host.active.contains(unit), is_stale(unit)) {
+        let verb = match (keeps_running && host.active.contains(unit), is_stale(unit)) {
             (true, false) => continue,
             // A reload keeps the unchanged BGP sessions up.
             (true, true) if unit == "bird" => "reload",

@@ -14,7 +14,7 @@ use crate::failure::Failure;
 use crate::machine::bird::{self, BFD_INTERVAL_MS, Peering};
 use crate::machine::{Facts, Link, interface_name, list};
 
-const DEFAULT_PORT: u16 = 7_400;
+pub const DEFAULT_PORT: u16 = 7_400;
 
 /// An upper estimate of the memory for one replicated session.
 const SESSION_BYTES: u64 = 1_000;

@@ -64,6 +64,13 @@ fn describe(step: &Step) -> (&'static str, String) {
             ("store", format!("the token in {ENVIRONMENT}, until the join is complete"))
         }
         Step::StoreToken(None) => ("remove", format!("the token from {ENVIRONMENT}")),
+        Step::StoreList(text) => {
+            ("store", format!("the peers {} in {}", list(text.lines()), files::PEERS))
+        }
+        Step::UseList(secret_file) => (
+            "store",
+            format!("the paths {} and {} in {ENVIRONMENT}", files::PEERS, secret_file.display()),
+        ),
         Step::Systemctl(arguments) => ("run", format!("systemctl {}", arguments.join(" "))),
         Step::AwaitRoute(_) => ("wait", "for a default route from the routers".to_owned()),
         Step::CreateCluster => {
@@ -123,7 +130,7 @@ pub fn plan_json(plan: &Plan) -> Value {
 }
 
 /// Explains how to start the director on a machine without systemd.
-pub fn manual_start(settings: &Settings, plan: &Plan, host: &Host) -> String {
+pub fn manual_start(settings: &Settings, plan: &Plan, host: &Host, is_listed: bool) -> String {
     let word = |path: &Path| {
         if files::is_plain_path(path) {
             path.display().to_string()
@@ -148,6 +155,7 @@ pub fn manual_start(settings: &Settings, plan: &Plan, host: &Host) -> String {
         Some(Goal::Join) => format!(
             "HOLDFAST_JOIN_TOKEN=$(sed -n s/^HOLDFAST_JOIN_TOKEN=//p {ENVIRONMENT}) {daemon}"
         ),
+        _ if is_listed => format!("(set -a; . {ENVIRONMENT}; exec {daemon})"),
         _ => daemon,
     });
     commands.extend(settings.has_proxy.then(|| "holdfast-proxy run".to_owned()));

@@ -8,6 +8,7 @@ use holdfast_schema::join_token::TokenFields;
 use super::args::SetupArgs;
 use super::files::{self, DAEMON_DROP_IN, ENVIRONMENT};
 use super::host::Host;
+use super::peer_list::PeerList;
 use super::plan::{Plan, Step, plan};
 use super::settings::{Missing, Settings, next_name};
 use crate::machine::bird::Peering;
@@ -271,4 +272,40 @@ fn firewall_commands_open_every_port() {
         commands(Some(FirewallManager::Firewalld))
             .ends_with("--add-port=7081/tcp; firewall-cmd --reload")
     );
+}
+
+fn listed(list: &str) -> SetupArgs {
+    let peer_list = Some(PeerList::parse(list).unwrap());
+    SetupArgs { peer_list, secret_file: Some("/etc/holdfast/secret".into()), ..lan() }
+}
+
+#[test]
+fn listed_machine_restarts_only_at_its_first_run() {
+    let args = listed("192.0.2.11,lb2");
+    let first = try_plan(&args, &facts(), &fresh()).unwrap();
+    assert!(commands(&first).contains(&"restart holdfastd".to_owned()));
+    assert!(first.journal.goal.is_none() && !first.steps.contains(&Step::CreateCluster));
+
+    let mut host = director(&args, &facts());
+    let environment = files::with_list("", Path::new("/etc/holdfast/secret")).unwrap();
+    host.files.insert(ENVIRONMENT.into(), environment);
+    host.files.insert(files::PEERS.into(), "192.0.2.11\nlb2\n".into());
+    for is_member in [false, true] {
+        host.is_member = is_member;
+        let steps = |args: &SetupArgs| try_plan(args, &facts(), &host).unwrap().steps;
+        assert_eq!(steps(&listed("lb2,192.0.2.11")), []);
+        assert_eq!(steps(&lan()), []);
+        assert_eq!(steps(&listed("192.0.2.11")), [Step::StoreList("192.0.2.11\n".into())]);
+    }
+}
+
+#[test]
+fn list_replaces_only_conflicting_variables() {
+    let old = "HOLDFAST_PEERS=a\r\nHOLDFAST_RESTORE_FILE=/b\r\nHOLDFAST_JOIN_TOKEN=c\r\nHOLDFAST_SECRET=d";
+    let new = files::with_list(old, Path::new("/s")).unwrap();
+    assert_eq!(
+        new,
+        "HOLDFAST_RESTORE_FILE=/b\nHOLDFAST_PEERS_FILE=/etc/holdfast/peers\nHOLDFAST_SECRET_FILE=/s\n"
+    );
+    assert_eq!(files::with_list(&format!("{new}OTHER=1\r\n"), Path::new("/s")), None);
 }
