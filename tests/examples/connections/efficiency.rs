@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use holdfast_schema::session::HALF_OPEN_LINGER_MS;
 use holdfast_tests::prelude::*;
 use holdfast_tests::rounds::{Rounds, print_missing_row, print_row};
 
@@ -16,6 +17,9 @@ use crate::testbed::{Balancer, Build, Testbed, WARM_UP};
 use crate::traffic::Traffic;
 
 const SLICE: Duration = Duration::from_millis(200);
+
+/// The time that a director needs to write the lines of a slice to its access log.
+const LOG_DELAY: Duration = Duration::from_millis(70);
 
 /// A slice may complete this multiple of its connections. More indicate retransmissions from an earlier slice.
 const MOST_COMPLETED: f64 = 1.02;
@@ -31,6 +35,8 @@ pub struct Comparison {
     traffic: Traffic,
     peer: Balancer,
     target: &'static str,
+    /// The time after each slice that counts too.
+    tail: Duration,
 }
 
 pub const DNS: Comparison = Comparison {
@@ -39,6 +45,7 @@ pub const DNS: Comparison = Comparison {
     traffic: Traffic::Dns,
     peer: Nat,
     target: "at least 2.0",
+    tail: Duration::ZERO,
 };
 
 pub const TCP: Comparison = Comparison {
@@ -47,6 +54,7 @@ pub const TCP: Comparison = Comparison {
     traffic: Traffic::Tcp,
     peer: Nat,
     target: "at least 1.25",
+    tail: Duration::ZERO,
 };
 
 pub const DSR: Comparison = Comparison {
@@ -55,7 +63,11 @@ pub const DSR: Comparison = Comparison {
     traffic: Traffic::Dsr,
     peer: Stateless,
     target: "at least 0.42",
+    tail: Duration::ZERO,
 };
+
+pub const LOG: Comparison =
+    Comparison { peer: Holdfast, target: "at least 0.9", tail: LOG_DELAY, ..TCP };
 
 #[derive(Default)]
 struct Figures {
@@ -68,7 +80,8 @@ struct Figures {
 
 impl Comparison {
     pub fn run(&self, builds: &[Build], rounds: Rounds) -> Result<()> {
-        let testbed = Testbed::start(builds, &[self.peer], self.traffic)?;
+        let peer = (self.peer != Holdfast).then_some(self.peer);
+        let testbed = Testbed::start(builds, peer.as_slice(), self.traffic)?;
         let figures = with_priority(|| self.measure(&testbed, rounds))?;
         testbed.warn_if_unprotected()?;
         self.print(builds, &figures);
@@ -82,6 +95,10 @@ impl Comparison {
         }
         let all = testbed.setups.iter().map(|setup| Endpoints::attach(testbed, setup));
         let mut all = all.collect::<Result<Vec<_>>>()?;
+        if self.traffic == Traffic::Dsr {
+            // For this time after a change of the configuration, each SYN without full NAT also waits for a query.
+            std::thread::sleep(Duration::from_millis(HALF_OPEN_LINGER_MS.into()));
+        }
         let mut round = |figures: &mut Figures| -> Result<()> {
             all.rotate_left(1);
             for endpoints in &all {
@@ -94,8 +111,9 @@ impl Comparison {
         }
         let mut figures = Figures::default();
         let mut done = 0;
+        let subject = testbed.setups[0].balancer;
         while rounds.continues(done, || {
-            let ratios = figures.own.inverse_against(self.peer).try_summary(Holdfast);
+            let ratios = figures.own.inverse_against(self.peer).try_summary(subject);
             ratios.is_some_and(|ratios| ratios.rounds >= ENOUGH_ROUNDS && ratios.is_narrow())
         }) {
             round(&mut figures)?;
@@ -114,7 +132,9 @@ impl Comparison {
         let standby = standby.unwrap_or_default();
         let standby_before = run_time(&standby)?;
         let (answered, own_us) = meter.measure(&setup.machines[0], || {
-            endpoints.complete(self.traffic.port(), self.per_s.into(), SLICE)
+            let answered = endpoints.complete(self.traffic.port(), self.per_s.into(), SLICE);
+            std::thread::sleep(self.tail);
+            answered
         })?;
         let standby_us = (run_time(&standby)? - standby_before).as_secs_f64() * 1e6;
         let share = f64::from(answered) / self.per_slice();
@@ -133,7 +153,7 @@ impl Comparison {
         figures.completed.print(&format!("{what} at {per_s} a second: completed, %"), 1);
         figures.own.print("CPU time of each on the balancer's machine, us", 2);
         figures.standby.print("CPU time of each in the standby's programs, us", 2);
-        for build in builds {
+        for build in builds.iter().filter(|build| build.balancer != self.peer) {
             let earlier = (build.balancer == OtherBuild).then_some((Holdfast, ""));
             for (base, target) in [(self.peer, self.target)].into_iter().chain(earlier) {
                 let row = format!(

@@ -39,6 +39,8 @@ enum Method {
     Tcp,
     /// Connections with direct server return for the same CPU time as stateless nftables, at 30,000 a second
     Dsr,
+    /// TCP connections with an access log for the same CPU time as without, at 25,000 a second
+    Log,
     /// The CPU time of an HTTP connection through directors and proxies, against nginx alone
     Http,
 }
@@ -47,7 +49,11 @@ enum Method {
 #[derive(Parser)]
 struct Options {
     /// The methods to run
-    #[arg(long, value_delimiter = ',', default_value = "visits,capacity,cost,dns,tcp,dsr,http")]
+    #[arg(
+        long,
+        value_delimiter = ',',
+        default_value = "visits,capacity,cost,dns,tcp,dsr,log,http"
+    )]
     only: Vec<Method>,
     /// Add the holdfastd, holdfast-guard, holdfast-proxy and holdfast of this directory to the same rounds
     #[arg(long, value_name = "DIR")]
@@ -55,32 +61,38 @@ struct Options {
     /// The limits on the rounds of each method
     #[arg(long, value_name = "MIN-MAX", value_parser = Rounds::parse)]
     rounds: Option<Rounds>,
-    /// The queries or connections a second for the methods dns, tcp and dsr
+    /// The queries or connections a second for the methods dns, tcp, dsr and log
     #[arg(long, value_parser = clap::value_parser!(u32).range(1_000..=1_000_000))]
     rate: Option<u32>,
 }
 
 fn main() -> Result<()> {
     let options = Options::parse();
-    let mut builds =
-        vec![Build { balancer: Balancer::Holdfast, dir: binary("holdfastd").with_file_name("") }];
+    let logs = tempfile::tempdir()?;
+    // SAFETY: the process has no other thread yet.
+    unsafe { std::env::set_var("LOGS_DIRECTORY", logs.path()) };
+    let own_build = |balancer| Build { balancer, dir: binary("holdfastd").with_file_name("") };
+    let mut builds = vec![own_build(Balancer::Holdfast)];
     if let Some(dir) = options.other {
         ensure!(dir.join("holdfastd").is_file(), "--other: {} has no holdfastd", dir.display());
         builds.push(Build { balancer: Balancer::OtherBuild, dir: dir.canonicalize()? });
     }
     let rounds = |min, max| options.rounds.unwrap_or(Rounds { min, max });
-    let compare = |mut comparison: Comparison| {
+    let compare = |mut comparison: Comparison, builds: &[Build]| {
         comparison.per_s = options.rate.unwrap_or(comparison.per_s);
-        comparison.run(&builds, rounds(21, 61))
+        comparison.run(builds, rounds(21, 61))
     };
     for method in &options.only {
         match method {
             Method::Visits => visits::run(&builds, rounds(5, 10))?,
             Method::Capacity => capacity::run(&builds, rounds(5, 6))?,
             Method::Cost => cost::run_tcp(&builds, rounds(41, 101))?,
-            Method::Dns => compare(efficiency::DNS)?,
-            Method::Tcp => compare(efficiency::TCP)?,
-            Method::Dsr => compare(efficiency::DSR)?,
+            Method::Dns => compare(efficiency::DNS, &builds)?,
+            Method::Tcp => compare(efficiency::TCP, &builds)?,
+            Method::Dsr => compare(efficiency::DSR, &builds)?,
+            Method::Log => {
+                compare(efficiency::LOG, &[Balancer::Logging, Balancer::Holdfast].map(own_build))?
+            }
             Method::Http => cost::run_http(&builds, rounds(41, 101))?,
         }
     }

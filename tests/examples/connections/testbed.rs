@@ -24,6 +24,7 @@ pub enum Balancer {
     Haproxy,
     Nginx,
     Holdfast,
+    Logging,
     OtherBuild,
 }
 
@@ -38,6 +39,7 @@ impl Balancer {
             Balancer::Haproxy => "haproxy",
             Balancer::Nginx => "nginx",
             Balancer::Holdfast => "Holdfast",
+            Balancer::Logging => "Holdfast with an access log",
             Balancer::OtherBuild => "the other build",
         }
     }
@@ -144,7 +146,8 @@ fn start_pair(build: &Build, index: usize, clients: u32, traffic: Traffic) -> Re
         run_in(end, "sysctl -qw net.ipv4.tcp_max_tw_buckets=0")?;
     }
     let IpAddr::V4(front) = lab.spare_vips[0] else { bail!("the lab has no IPv4 VIP") };
-    let file = lab.write("cluster.toml", traffic.cluster_file(&lab))?;
+    let has_log = build.balancer == Balancer::Logging;
+    let file = lab.write("cluster.toml", traffic.cluster_file(&lab, has_log))?;
     lab.holdfast(&format!("apply --yes {file}"))?;
     lab.settle()?;
     Cluster::of(&lab).wait_until_protected()?;

@@ -40,7 +40,7 @@ impl Traffic {
     }
 
     /// Replaces the lab's own listeners, whose health checks would count as CPU time.
-    pub fn cluster_file(self, lab: &Lab) -> String {
+    pub fn cluster_file(self, lab: &Lab, has_log: bool) -> String {
         let pools = &lab.lip_pools;
         let vip = lab.spare_vips[0];
         let holder = &lab.directors[0].id;
@@ -54,7 +54,8 @@ impl Traffic {
         let listeners = match self {
             Traffic::Tcp => {
                 let proxy = listener("proxy", PROXY_PORT, "client-address = 'proxy-v2'");
-                listener("plain", port, "") + &proxy
+                let log = if has_log { "access-log = 'files'" } else { "" };
+                listener("plain", port, log) + &proxy
             }
             Traffic::Dsr => listener("dsr", port, "mode = 'dsr-l2'"),
             Traffic::Dns => listener("dns", port, "protocol = 'udp'"),
