@@ -89,6 +89,11 @@ impl Usual {
             && failed > attempts * (2.0 * self.doubtful / self.attempts).max(0.05)
             && failed > 2.0 * self.doubtful * rounds as f64
     }
+
+    /// Whether these rounds have served at least half as many attempts as usual.
+    fn is_kept_up(&self, served: i64, rounds: usize) -> bool {
+        served > 0 && 2.0 * served as f64 >= (self.attempts - self.doubtful) * rounds as f64
+    }
 }
 
 #[derive(Default)]
@@ -161,10 +166,15 @@ impl History {
 
     fn judge(&self, recent: &Tally, mut all: Tally, rounds: usize) -> Judgement {
         let is_unusual = self.was_down || self.usual.is_exceeded(&all, rounds);
-        let failed =
-            |sum: &Tally| failures(sum, is_unusual).iter().map(|(_, n)| *n as i64).sum::<i64>();
-        let is_down = |sum: &Tally| {
-            sum.attempts >= FAILING_ROUNDS as i64 && failed(sum) * 10 >= sum.attempts * 9
+        let count = |sum: &Tally, with_doubtful| {
+            failures(sum, with_doubtful).iter().map(|(_, n)| *n as i64).sum::<i64>()
+        };
+        let failed = |sum: &Tally| count(sum, is_unusual);
+        let is_down = |sum: &Tally, rounds| {
+            // Junk from a regular's address gets no reply either, and can outnumber the clients that are served.
+            let may_be_junk = self.usual.is_kept_up(sum.attempts - failed(sum), rounds);
+            sum.attempts >= FAILING_ROUNDS as i64
+                && count(sum, is_unusual && !may_be_junk) * 10 >= sum.attempts * 9
         };
         // The newest round alone proves nothing, because its attempts may still be in progress.
         let is_failing = failed(&all) * 20 > all.attempts
@@ -173,7 +183,7 @@ impl History {
             && self.has_lasting_failures(rounds, is_unusual);
         let state = if !is_failing {
             Served::Served
-        } else if is_down(recent) || is_down(&all) {
+        } else if is_down(recent, MIN_ROUNDS) || is_down(&all, rounds) {
             Served::Down
         } else {
             Served::Degraded

@@ -101,6 +101,20 @@ fn silence_is_a_failure_only_if_it_is_unusual() {
 }
 
 #[test]
+fn unanswered_junk_is_no_outage_while_clients_are_served() {
+    for rate in [1, 20, 500] {
+        let mut history = healthy(rate);
+        let states = run(&mut history, 120, |_| round(rate + 20_000, 0, &[(NO_REPLY, 20_000)]));
+        assert!(!states.contains(&Served::Down), "{states:?}");
+        assert_eq!(states[119], Served::Degraded);
+        let silent = |_| round(rate + 20_000, 0, &[(NO_REPLY, rate + 20_000)]);
+        assert_eq!(run(&mut history, 10, silent)[9], Served::Down);
+        let refused = |_| round(rate + 20_000, 0, &[("refused", 20_000)]);
+        assert_eq!(run(&mut healthy(rate), 10, refused)[9], Served::Down);
+    }
+}
+
+#[test]
 fn unknown_clients_count_only_if_they_are_many() {
     let silent = |served, strangers, suspects| Tally {
         strangers,
