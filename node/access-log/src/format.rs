@@ -103,14 +103,15 @@ impl Line<'_> {
     /// Writes a number with at least `width` digits. This avoids the cost of `write!` for each field.
     #[inline]
     fn digits(&mut self, mut value: u64, width: usize) -> &mut Self {
-        let mut digits = [b'0'; 20];
-        let mut start = digits.len();
-        while value > 0 {
-            start -= 1;
-            digits[start] += (value % 10) as u8;
+        let start = self.bytes.len();
+        let length = width.max(value.checked_ilog10().unwrap_or(0) as usize + 1);
+        // A copy of constant length needs no call.
+        self.bytes.extend_from_slice(&[0; 20]);
+        self.bytes.truncate(start + length);
+        for digit in self.bytes[start..].iter_mut().rev() {
+            *digit = b'0' + (value % 10) as u8;
             value /= 10;
         }
-        self.bytes.extend_from_slice(&digits[start.min(digits.len() - width)..]);
         self
     }
 

@@ -73,7 +73,12 @@ impl Queue {
             Some(last) if last.hour == hour && last.lines.len() + line.len() <= CHUNK_BYTES => {
                 last.lines.extend_from_slice(line);
             }
-            _ => chunks.push(Chunk { hour, lines: line.to_vec() }),
+            last => {
+                // A listener that has filled one chunk will probably fill the next.
+                let mut lines = Vec::with_capacity(last.map_or(0, |_| CHUNK_BYTES));
+                lines.extend_from_slice(line);
+                chunks.push(Chunk { hour, lines });
+            }
         }
     }
 }
