@@ -70,6 +70,10 @@ pub(crate) struct Client {
     pub(super) evicted: Cell<bool>,
     /// Whether the client has sent its last request. End of input is then a half-close, not a disconnect.
     pub(super) may_half_close: Cell<bool>,
+    /// Whether the connection closes as soon as the current response has been written.
+    pub(super) closes_after_response: Cell<bool>,
+    /// Whether the next write holds the end of that response.
+    pub(super) has_last_bytes: Cell<bool>,
     /// Whether the current response is close-delimited: it has neither a length nor chunked encoding.
     pub(super) ends_by_close: Cell<bool>,
     pub(super) scanner: RefCell<Scanner>,
@@ -124,6 +128,8 @@ impl Client {
             exceeded_reset_rate: Cell::new(false),
             evicted: Cell::new(false),
             may_half_close: Cell::new(false),
+            closes_after_response: Cell::new(false),
+            has_last_bytes: Cell::new(false),
             ends_by_close: Cell::new(false),
             scanner: RefCell::new(Scanner::Off),
             moved: Cell::new(false),
@@ -181,6 +187,7 @@ impl Client {
 
     /// Marks the previous HTTP/1 exchange as complete, and keeps `next` until its response has been flushed.
     pub fn finish_response(&self, next: Option<Rc<Exchange>>) {
+        self.has_last_bytes.set(next.is_some() && self.closes_after_response.get());
         if let Some(written) = self.unwritten.replace(next) {
             written.set_complete(true);
         }

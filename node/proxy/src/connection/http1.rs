@@ -138,7 +138,10 @@ async fn serve_requests(socket: &mut Socket) -> End {
             exchange.client.moved.set(true);
             let ends_by_close = is_http10 && response.body().size_hint().exact().is_none();
             exchange.client.ends_by_close.set(ends_by_close);
-            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+            let closes = exchange.client.may_half_close.get() && !is_upgrade;
+            exchange.client.closes_after_response.set(closes);
+            if is_upgrade {
                 progress.upgraded.set(Some(exchange));
             } else if exchange.client.should_close()
                 || !exchange.has_whole_request()

@@ -158,6 +158,14 @@ impl Socket {
         let _ = timeout(LINGER, self.stream.shutdown()).await;
     }
 
+    /// Makes the kernel keep the last segment of a connection until it can also carry the FIN. That saves the director and
+    /// the client two packets.
+    fn cork_last_bytes(&self) {
+        if self.client.has_last_bytes.take() {
+            let _ = SockRef::from(self.stream.inner.tcp()).set_tcp_cork(true);
+        }
+    }
+
     fn record_write(&self, result: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.client.unflushed.set(true);
         if result.is_ready() {
@@ -225,6 +233,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.cork_last_bytes();
         let result = Pin::new(&mut self.stream).poll_write(cx, data);
         self.record_write(result)
     }
@@ -234,6 +243,7 @@ impl AsyncWrite for Socket {
         cx: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.cork_last_bytes();
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, data);
         self.record_write(result)
     }
