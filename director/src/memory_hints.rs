@@ -1,18 +1,24 @@
 //! Provides performance hints: prefetching, huge pages and prefaulting. No hint changes the contents of memory.
 
 /// Prefetches the cache line of `value`.
-#[allow(unsafe_code)]
 #[inline(always)]
 pub(crate) fn prefetch<T>(value: &T) {
+    prefetch_address(std::ptr::from_ref(value).addr());
+}
+
+/// Prefetches the cache line at an address, which need not be valid.
+#[allow(unsafe_code)]
+#[inline(always)]
+pub(crate) fn prefetch_address(address: usize) {
     #[cfg(target_arch = "x86_64")]
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-        // SAFETY: a prefetch never faults and changes no memory, whatever the address. Besides, the address comes from
-        // a live reference. Every x86_64 target supports the SSE instruction.
-        unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::from_ref(value).cast()) };
+        // SAFETY: a prefetch never faults and changes no memory, whatever the address. Every x86_64 target supports
+        // the SSE instruction.
+        unsafe { _mm_prefetch::<_MM_HINT_T0>(std::ptr::without_provenance(address)) };
     }
     #[cfg(not(target_arch = "x86_64"))]
-    let _ = value;
+    let _ = address;
 }
 
 const HUGE_PAGE_BYTES: usize = 2 << 20;
@@ -52,6 +58,7 @@ mod tests {
     fn hints_do_not_change_memory_contents() {
         let memory = vec![7u64; 3 * HUGE_PAGE_BYTES / 8];
         prefetch(&memory[0]);
+        prefetch_address(0);
         prefer_huge_pages(&memory);
         prefer_huge_pages::<u64>(&[]);
         assert!(memory.iter().all(|word| *word == 7));

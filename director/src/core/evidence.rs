@@ -99,6 +99,13 @@ pub(crate) fn count_completed(ctx: &Context, listener: &ListenerEntry, client: &
     add_credits(ctx, listener, client);
 }
 
+/// Prefetches the credits of a client that is about to complete a handshake.
+pub(crate) fn prefetch_credits(ctx: &Context, client: &Addr) {
+    if let Some(notes) = ctx.sessions.fast_lane() {
+        notes.prefetch_note(ctx.tables.source_hash(client));
+    }
+}
+
 pub(crate) fn add_credits(ctx: &Context, listener: &ListenerEntry, client: &Addr) {
     if listener.mode == ForwardingMode::FullNat
         && listener.options.syn_cookies != SynCookies::Never

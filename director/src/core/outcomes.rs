@@ -64,6 +64,12 @@ fn client_of(session: &Session<'_>) -> u64 {
         .wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
+/// Prefetches the standing of a session's client.
+#[inline]
+pub(crate) fn prefetch_standing(ctx: &Context, session: &Session<'_>) {
+    ctx.sessions.counters().slots().clients.prefetch(client_of(session));
+}
+
 /// Whether the listener has served the session's client before.
 #[inline]
 pub(crate) fn is_regular(ctx: &Context, session: &Session<'_>) -> bool {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use zerocopy::FromZeros;
 
 use super::Event;
+use crate::memory_hints::prefetch;
 
 const INDEX_BITS: u32 = 18;
 const ENTRIES: usize = 1 << INDEX_BITS;
@@ -32,10 +33,22 @@ impl Clients {
         Clients { served: zeros(), first_numbers: zeros() }
     }
 
+    #[inline]
+    fn cell(&self, client: u64) -> Option<&AtomicU32> {
+        self.served.get((client >> (u64::BITS - INDEX_BITS)) as usize)
+    }
+
+    #[inline]
+    pub(crate) fn prefetch(&self, client: u64) {
+        if let Some(cell) = self.cell(client) {
+            prefetch(cell);
+        }
+    }
+
     /// A client's cell, and its entry.
     #[inline]
     fn find(&self, client: u64) -> Option<(&AtomicU32, u32)> {
-        let cell = self.served.get((client >> (u64::BITS - INDEX_BITS)) as usize)?;
+        let cell = self.cell(client)?;
         let tag = (client >> 16) as u32 & !STANDING;
         let entry = cell.load(Ordering::Relaxed);
         Some((cell, if entry & !STANDING == tag { entry } else { tag }))

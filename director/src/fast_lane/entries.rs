@@ -188,11 +188,18 @@ impl FastLane {
     /// Returns a key's hash, and prefetches the first two entries that a lookup examines. A third of all lookups need
     /// the second entry.
     #[inline(always)]
-    pub(super) fn prefetch_key(&self, key: &FlowKey) -> Option<u32> {
+    pub(crate) fn prefetch_key(&self, key: &FlowKey) -> Option<u32> {
         let hash = self.hash(key);
         prefetch(self.entry(self.probe(hash, 0))?);
         prefetch(self.entry(self.probe(hash, 1))?);
         Some(hash)
+    }
+
+    #[inline]
+    pub(crate) fn prefetch_entry(&self, index: u32) {
+        if let Some(entry) = self.entry(index) {
+            prefetch(entry);
+        }
     }
 
     /// Makes this thread the owner of the first free entry for a hash. Returns the entry's index and reuse counter.

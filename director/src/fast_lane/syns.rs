@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use super::layout::CPU_STATS_WORDS;
 use super::{FastLane, scale_hash};
+use crate::memory_hints::prefetch;
 
 /// The size of the table of SYN notes, in notes per group of flow entries. Must match `bpf/syn_defence.h`.
 pub(crate) const NOTES_PER_GROUP: usize = 4;
@@ -25,6 +26,12 @@ impl FastLane {
     fn note_cell(&self, fingerprint: u64) -> Option<&AtomicU64> {
         let cells = self.memory.syn_notes.get();
         cells.get(scale_hash((fingerprint >> 32) as u32, cells.len() as u32) as usize)
+    }
+
+    pub(crate) fn prefetch_note(&self, fingerprint: u64) {
+        if let Some(cell) = self.note_cell(fingerprint) {
+            prefetch(cell);
+        }
     }
 
     pub(crate) fn note(&self, fingerprint: u64) -> Option<u32> {

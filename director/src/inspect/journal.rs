@@ -12,6 +12,7 @@ use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 use holdfast_schema::inspect::{Choice, ChoiceMethod};
 
 use crate::drop_reason::DropReason;
+use crate::memory_hints::prefetch;
 
 const SETS: usize = 512;
 /// The number of entries in a set.
@@ -141,14 +142,17 @@ impl Table {
         self.hasher.hash_one(u128::from_ne_bytes(client.0)) as usize % SETS
     }
 
+    /// The entry that a client's next event replaces, and the count of its set.
+    fn oldest(&self, client: &Addr) -> Option<(&Entry, &AtomicU8)> {
+        let index = self.index(client);
+        let added = self.added.get(index)?;
+        Some((&self.sets.get(index)?[usize::from(added.load(Ordering::Relaxed)) % WAYS], added))
+    }
+
     fn add(&self, event: &Event) {
-        let index = self.index(&event.key.src);
-        let (Some(set), Some(added)) = (self.sets.get(index), self.added.get(index)) else {
-            return;
-        };
-        let turn = added.load(Ordering::Relaxed);
-        added.store(turn.wrapping_add(1), Ordering::Relaxed);
-        set[usize::from(turn) % WAYS].write(event);
+        let Some((entry, added)) = self.oldest(&event.key.src) else { return };
+        added.store(added.load(Ordering::Relaxed).wrapping_add(1), Ordering::Relaxed);
+        entry.write(event);
     }
 
     fn of(&self, client: Addr) -> impl Iterator<Item = (&Entry, Event)> {
@@ -166,6 +170,13 @@ pub struct Journal {
 }
 
 impl Journal {
+    /// Prefetches the entry for a client's next session.
+    pub(crate) fn prefetch_opened(&self, client: &Addr) {
+        if let Some((entry, _)) = self.opened.oldest(client) {
+            prefetch(entry);
+        }
+    }
+
     pub(crate) fn record_opened(
         &self,
         key: &FlowKey,

@@ -4,12 +4,14 @@ use std::net::SocketAddrV4;
 
 use holdfast_director::core::Count;
 use holdfast_director::fast_lane::XdpOutcome;
+use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::copies::CopyTable;
 use holdfast_schema::protection::{Commit, CommitTable, Mode, Plan};
-use holdfast_schema::session::SessionSink;
+use holdfast_schema::session::{ForwardingMode, SessionSink};
 use holdfast_schema::witness::TRANSITION_MS;
 
 use crate::commits::{PLAN, advance, answer, director};
+use crate::forged_flows::member;
 use crate::no_allocation::counting;
 use crate::support::packet::*;
 use crate::support::*;
@@ -79,6 +81,24 @@ fn updates_travel_with_the_next_commit_and_replace_registrations() {
     let copy = pair.witness.table.copy(&sent[1].record.key).unwrap().record;
     assert_eq!((copy.flags.established(), copy.backend_seen.seq), (true, 901));
     assert_eq!((pair.registrations(), pair.lab.core.updates()), (0, 0));
+}
+
+#[test]
+fn commit_of_direct_server_return_is_repeated_only_for_further_witnesses() {
+    for (directors, updates) in [(2, 0), (3, 1)] {
+        let mut pair = Pair::new();
+        let mut cluster = cluster();
+        cluster.members = (1..=directors).map(DirectorId).map(|id| (id, member(id))).collect();
+        cluster.listeners.get_mut("web").unwrap().spec.mode = ForwardingMode::DsrL2;
+        pair.lab.install(&cluster);
+        let commits = pair.commit(1);
+        answer(&pair.lab, &pair.witness, &commits);
+        assert_eq!(advance(&mut pair.lab).0.len(), 1);
+        assert_eq!((pair.lab.core.updates(), pair.registrations()), (updates, 0));
+        assert!(pair.witness.table.copy(&commits[0].record.key).is_some());
+        pair.lab.sent(&Packet::tcp(at(CLIENT, 1), at(VIP, WEB), ACK, 101, 901).bytes());
+        assert_eq!(pair.lab.core.updates(), updates + 1);
+    }
 }
 
 #[test]

@@ -84,11 +84,15 @@ impl Previous {
             bytes[group / 8] |= 1 << (group % 8);
             let mask = end;
             end += 1;
-            for at in (0..8).filter(|&at| image[group][at] != previous[group][at]) {
-                bytes[mask] |= 1 << at;
+            let mut changed = 0;
+            // Each byte is written, and kept only if it has changed. A branch would often be mispredicted.
+            for at in 0..8 {
+                let differs = image[group][at] != previous[group][at];
+                changed |= u8::from(differs) << at;
                 bytes[end] = image[group][at];
-                end += 1;
+                end += usize::from(differs);
             }
+            bytes[mask] = changed;
         }
         self.0 = image;
         Ok(Difference { bytes, end })

@@ -18,6 +18,9 @@ pub(super) mod udp_replies;
 
 use std::sync::Arc;
 
+use holdfast_schema::flow::FlowKey;
+
+use super::context::Context;
 use crate::inspect::Journal;
 use crate::session::Slot;
 use crate::tables::{ForwardingTables, SynCopy};
@@ -43,6 +46,16 @@ impl Admission {
             next_lip: 0,
             repeats: Vec::with_capacity(time_wait::MAX_REPEATS),
             journal: None,
+        }
+    }
+
+    /// Prefetches what the opening of a session needs, so that the cache misses of a batch overlap.
+    #[inline(never)]
+    pub(crate) fn prefetch(&self, ctx: &Context, key: &FlowKey) {
+        let Some(listener) = ctx.listener_at(key) else { return };
+        ctx.sessions.opener().prefetch(key, listener.mode.is_direct().then(|| key.reversed()));
+        if let Some(journal) = &self.journal {
+            journal.prefetch_opened(&key.src);
         }
     }
 

@@ -8,7 +8,7 @@ use super::Forwarding;
 use super::track::report_connected;
 use crate::core::context::Context;
 use crate::core::counters::Count;
-use crate::core::evidence::{count_begun, count_completed};
+use crate::core::evidence::{count_begun, count_completed, prefetch_credits};
 use crate::core::outcomes;
 use crate::core::protection::Protection;
 use crate::fast_lane::{FastLane, Notice, event};
@@ -39,6 +39,15 @@ impl Forwarding {
     /// Handles the notices that were read.
     pub(crate) fn report_notices(&mut self, ctx: &Context, protection: &mut Protection) {
         ctx.add(Count::Notices, self.notices.len() as u64);
+        for notice in &self.notices {
+            let slot = Slot::from_index(notice.slot);
+            ctx.sessions.flow_entries().prefetch(slot);
+            if notice.offer != (0, 0) {
+                let session = ctx.session(slot);
+                prefetch_credits(ctx, &session.key().src);
+                outcomes::prefetch_standing(ctx, &session);
+            }
+        }
         for notice in self.notices.drain(..) {
             report_events(ctx, protection, notice);
         }

@@ -54,6 +54,11 @@ impl Pipeline {
         if let Some(found) = batch.found.get_mut(..batch.keys.len()) {
             self.cache.lookup_batch(ctx.sessions, &batch.keys, found);
         }
+        for (key, (_, meta)) in batch.keys.iter().zip(&batch.metas) {
+            if meta.opens() {
+                self.admission.prefetch(ctx, key);
+            }
+        }
         ctx.has_replaced.set(false);
         for ((key, &(index, meta)), found) in batch.keys.iter().zip(&batch.metas).zip(&batch.found)
         {

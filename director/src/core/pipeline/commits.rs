@@ -18,6 +18,7 @@ impl Pipeline {
         release: &mut Release<'_>,
         send: &mut SendCommits<'_>,
     ) {
+        self.support.protection.prefetch_released(ctx);
         for _ in 0..self.support.protection.inbox().verdicts.len() {
             let Some((ticket, verdict)) = self.support.protection.inbox().verdicts.pop() else {
                 break;

@@ -82,6 +82,11 @@ impl Queue {
         self.entries.get(ticket.wrapping_sub(self.first_ticket) as usize)?.held
     }
 
+    /// The first packets in the order of their arrival, among at most `count` of the oldest packets.
+    pub(super) fn first_packets(&self, count: usize) -> impl Iterator<Item = Held> {
+        self.entries.iter().take(count).filter_map(|entry| entry.held.filter(|held| held.is_first))
+    }
+
     pub(super) fn oldest(&self) -> Option<(u32, Held)> {
         Some((self.first_ticket, self.entries.front()?.held?))
     }

@@ -13,7 +13,7 @@ use super::Protection;
 use super::send::{MAX_UPDATES, Recipients};
 use crate::core::context::Context;
 use crate::core::counters::Count;
-use crate::session::{MAX_ACKNOWLEDGEMENTS, Slot};
+use crate::session::{MAX_ACKNOWLEDGEMENTS, Session, Slot};
 
 /// An update is sent without commits if the worker has sent no datagram for this time.
 const INTERVAL_NS: u64 = 2_000_000;
@@ -73,6 +73,15 @@ impl Protection {
         } else {
             self.register(ctx, slot);
         }
+    }
+
+    /// Whether the witness that has just stored a session is the only one, so that an update would only repeat the commit.
+    pub(super) fn has_sole_witness(&self, ctx: &Context, session: &Session<'_>) -> bool {
+        ctx.tables.directors() == 2
+            && self.plan.mode == Mode::Commit
+            && ctx.now_ms >= self.witnesses_settled_ms
+            && session.is_committed_here()
+            && !session.may_have_copy()
     }
 
     /// The number of updates that are queued or unacknowledged.

@@ -21,6 +21,13 @@ fn session_of<'c>(sessions: &'c SessionTable, held: &Held) -> Option<Session<'c>
 }
 
 impl Protection {
+    /// Prefetches the flow entries of the sessions that the waiting verdicts probably release: the oldest ones.
+    pub(crate) fn prefetch_released(&self, ctx: &Context) {
+        for held in self.queue.first_packets(self.inbox.verdicts.len()) {
+            ctx.sessions.flow_entries().prefetch_room(held.slot);
+        }
+    }
+
     /// Applies a witness's verdict on the commit of the packet with this ticket. Returns `None` if no wait has ended.
     pub(crate) fn apply_verdict(
         &mut self,
@@ -36,7 +43,9 @@ impl Protection {
                 session.mark_committed();
                 if session.may_hide_connection() {
                     self.register(ctx, held.slot);
-                } else if session.mode() != ForwardingMode::FullNat {
+                } else if session.mode() != ForwardingMode::FullNat
+                    && !self.has_sole_witness(ctx, &session)
+                {
                     // Otherwise the update for the backend's answer is early enough for the remaining witnesses.
                     self.update(ctx, held.slot);
                 }

@@ -64,11 +64,13 @@ impl Refusal {
 pub(super) struct DenialCache {
     entries: Vec<Option<Denial>>,
     hasher: RandomState,
+    /// The time of the latest denial of any key.
+    latest_ns: Option<u64>,
 }
 
 impl DenialCache {
     pub(super) fn new(hasher: RandomState) -> DenialCache {
-        DenialCache { entries: vec![None; CAPACITY], hasher }
+        DenialCache { entries: vec![None; CAPACITY], hasher, latest_ns: None }
     }
 
     /// The range of entries for a key's hash.
@@ -90,6 +92,7 @@ impl DenialCache {
 
     /// Records a denial of this key.
     pub(super) fn insert(&mut self, key: &FlowKey, now_ns: u64) {
+        self.latest_ns = self.latest_ns.max(Some(now_ns));
         let Some(entry) = self.entry_for(key) else { return };
         let before = entry.as_ref().filter(|denial| denial.key == *key);
         let first = before.and_then(|denial| denial.first);
@@ -105,6 +108,11 @@ impl DenialCache {
 
     fn get(&self, key: &FlowKey) -> Option<&Denial> {
         self.entries.get(self.set_range(key))?.iter().flatten().find(|denial| denial.key == *key)
+    }
+
+    /// The time of the latest denial of any key. Unlike a lookup, this causes no cache miss.
+    pub(super) fn latest_ns(&self) -> Option<u64> {
+        self.latest_ns
     }
 
     /// The time of this key's latest denial.

@@ -25,11 +25,16 @@ use crate::wire::TcpFlags;
 impl Recovery {
     /// Whether the other directors have denied the session, and it has not been registered with this director since then.
     pub(crate) fn is_denied(&self, ctx: &Context, key: &FlowKey) -> bool {
+        let is_recent = |denied_ns| ctx.now_ns.saturating_sub(denied_ns) < RETRANSMISSION_NS;
         ctx.outcome == Some(Outcome::Denied)
-            || self.denials.last_ns(key).is_some_and(|denied_ns| {
-                ctx.now_ns.saturating_sub(denied_ns) < RETRANSMISSION_NS
-                    && !ctx.sessions.registrations().registered_since(key, denied_ns / 1_000_000)
-            })
+            || self.denials.latest_ns().is_some_and(is_recent)
+                && self.denials.last_ns(key).is_some_and(|denied_ns| {
+                    is_recent(denied_ns)
+                        && !ctx
+                            .sessions
+                            .registrations()
+                            .registered_since(key, denied_ns / 1_000_000)
+                })
     }
 
     /// Handles an ICMP error, or a backend's packet.

@@ -98,6 +98,22 @@ impl FlowEntries<'_> {
         (state.is_fast_lane_eligible() && !state.is_in_fast_lane(), state.is_in_fast_lane())
     }
 
+    /// Prefetches the places in which [`FlowEntries::enter`] will look for room.
+    pub(crate) fn prefetch_room(self, slot: Slot) {
+        let Some(fast_lane) = self.table.fast_lane() else { return };
+        let record = self.table.record(slot);
+        fast_lane.prefetch_key(&record.key(Side::Client).unpack());
+        if !record.mode().is_direct() {
+            fast_lane.prefetch_key(&record.key(Side::Backend).unpack());
+        }
+    }
+
+    /// Prefetches a session's record and flow entries.
+    pub(crate) fn prefetch(self, slot: Slot) {
+        self.table.slab.prefetch(slot.0);
+        self.for_each_entry(slot, FastLane::prefetch_entry);
+    }
+
     /// Adds a session to the fast lane, if the tables permit that. Only workers may call this method, because a slot is
     /// not reused while a worker is using it.
     #[inline(never)]

@@ -90,10 +90,22 @@ pub struct Opener<'t> {
 }
 
 impl Opener<'_> {
+    /// Prefetches the parts of the index that the opening and the commit of a session need. `reply` is its reply key, if
+    /// that is known already.
+    #[inline]
+    pub(crate) fn prefetch(self, key: &FlowKey, reply: Option<FlowKey>) {
+        self.table.l2.prefetch_insertion(&PackedKey::new(key));
+        self.table.l2.prefetch_lookup(&PackedKey::of_copy(key));
+        if let Some(reply) = reply {
+            self.table.l2.prefetch_insertion(&PackedKey::new(&reply));
+        }
+    }
+
     /// Opens a session. When this returns, every thread can look up both directions.
     pub fn open(self, new: NewSession, now_ms: u64) -> Result<Slot, OpenError> {
         let key = PackedKey::new(&new.key);
         let reply = PackedKey::new(&new.reply);
+        self.table.l2.prefetch_insertion(&reply);
         // Check the reply key first, because a port in use is the most common failure and must be cheap.
         let closed = match self.table.target(&reply, Wait::No)? {
             Some(occupant) => Some(self.closed_dnat(occupant, &new).ok_or(OpenError::ReplyTaken)?),

@@ -15,6 +15,7 @@ use dashmap::SharedValue;
 use super::key::PackedKey;
 use super::slab::Slab;
 use super::sync::DashMap;
+use crate::memory_hints::{prefetch, prefetch_address};
 use crate::session::{Side, Slot};
 
 /// An index entry: the slot, with the side in the top bit.
@@ -53,6 +54,14 @@ pub(in crate::session) struct Busy;
 pub(in crate::session) struct Index {
     hasher: RandomState,
     map: DashMap<Target, (), RandomState>,
+    /// The position of each shard's memory, which can be prefetched without the shard's lock.
+    extents: Box<[Extent]>,
+}
+
+/// A shard's control bytes begin at `middle`, and its entries lie below that address in reverse order.
+struct Extent {
+    middle: usize,
+    buckets: usize,
 }
 
 /// Returns the number of shards and the capacity of each, chosen so that no shard ever grows. A shard is sized for the
@@ -69,16 +78,40 @@ fn shard_sizing(max_sessions: u32) -> (usize, usize) {
 impl Index {
     pub(in crate::session) fn new(max_sessions: u32, hasher: RandomState) -> Index {
         let (shards, shard_capacity) = shard_sizing(max_sessions);
-        let map = DashMap::with_capacity_and_hasher_and_shard_amount(
+        let map: DashMap<Target, (), _> = DashMap::with_capacity_and_hasher_and_shard_amount(
             shards * shard_capacity,
             hasher.clone(),
             shards,
         );
-        Index { hasher, map }
+        let tables = map.shards().iter().map(|shard| shard.read());
+        let extents = tables
+            .map(|table| Extent { middle: table.data_end().addr().get(), buckets: table.buckets() })
+            .collect();
+        Index { hasher, map, extents }
     }
 
     fn shard_index(&self, hash: u64) -> usize {
         self.map.determine_shard(hash as usize)
+    }
+
+    /// Prefetches the memory that the lookup of an absent key reads. Returns the address that its insertion would write.
+    #[inline]
+    pub(in crate::session) fn prefetch_lookup(&self, key: &PackedKey) -> Option<usize> {
+        let hash = self.hasher.hash_one(key);
+        let shard = self.shard_index(hash);
+        let Extent { middle, buckets } = *self.extents.get(shard)?;
+        let bucket = hash as usize & buckets.checked_sub(1)?;
+        prefetch(self.map.shards().get(shard)?);
+        prefetch_address(middle.wrapping_add(bucket));
+        Some(middle.wrapping_sub((bucket + 1) * size_of::<Target>()))
+    }
+
+    /// Prefetches the memory that the insertion of a key needs.
+    #[inline]
+    pub(in crate::session) fn prefetch_insertion(&self, key: &PackedKey) {
+        if let Some(entry) = self.prefetch_lookup(key) {
+            prefetch_address(entry);
+        }
     }
 
     /// Looks up a key.

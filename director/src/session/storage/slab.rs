@@ -16,7 +16,7 @@ use super::changed_slots::ChangedSlots;
 use super::quiescence::Epochs;
 use super::record::{Record, word};
 use super::sync::{AtomicU32, AtomicU64, Mutex, Ordering, SharedWords, dummy_record, zeros};
-use crate::memory_hints::prefer_huge_pages;
+use crate::memory_hints::{prefer_huge_pages, prefetch};
 use crate::session::Slot;
 
 /// The number of words in a record, which fill four cache lines of 64 bytes.
@@ -183,7 +183,10 @@ impl Slab {
             let next = self.next(Slot(index)).load(Ordering::Relaxed);
             let new = (head >> 32).wrapping_add(1) << 32 | (next & u64::from(u32::MAX));
             match self.free.compare_exchange_weak(head, new, Ordering::AcqRel, Ordering::Acquire) {
-                Ok(_) => return Some(Slot(index)),
+                Ok(_) => {
+                    self.prefetch((new as u32).wrapping_sub(1));
+                    return Some(Slot(index));
+                }
                 Err(seen) => head = seen,
             }
         }
@@ -192,7 +195,17 @@ impl Slab {
                 (n < u64::from(self.capacity)).then(|| n + 1)
             })
             .ok()
+            .inspect(|n| self.prefetch(*n as u32 + 1))
             .map(|n| Slot(n as u32))
+    }
+
+    /// Prefetches the record with this index, if there is one.
+    #[inline]
+    pub(in crate::session) fn prefetch(&self, index: u32) {
+        let first = HEADER_WORDS + index as usize * WORDS;
+        for word in self.words.get(first..first + WORDS).unwrap_or_default().iter().step_by(8) {
+            prefetch(word);
+        }
     }
 
     /// Puts a slot on the free list. No thread may still hold it.

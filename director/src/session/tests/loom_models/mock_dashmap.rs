@@ -8,6 +8,7 @@
 
 use std::marker::PhantomData;
 use std::ops::{Deref, DerefMut};
+use std::ptr::NonNull;
 
 use dashmap::SharedValue;
 
@@ -70,6 +71,10 @@ impl<T> Table<T> {
     ) -> Option<T> {
         let at = self.0.iter().position(matches)?;
         Some(self.0.swap_remove(at))
+    }
+
+    pub(in crate::session) fn data_end(&self) -> NonNull<T> {
+        NonNull::dangling()
     }
 
     pub(in crate::session) fn buckets(&self) -> usize {
