@@ -225,9 +225,10 @@ test-release: lab-requirements packages build ## Run the labs with the release b
 
 .PHONY: test-all
 test-all: export HOLDFAST_REQUIRE_ALL = 1
-test-all: test test-upgrade test-release ## Run the three targets above, the fault matrix and the tests on real kernels
+test-all: test test-upgrade test-release ## Run the three targets above, the fault matrix, and the tests on real kernels and with Ansible
 	@$(MAKE) chaos HOLDFAST_BIN_DIR=$(BIN)
 	@$(MAKE) test-kernels HOLDFAST_BIN_DIR=$(BIN)
+	@$(MAKE) test-ansible HOLDFAST_BIN_DIR=$(BIN)
 
 .PHONY: test-peers
 test-peers: lab-requirements packages ## Verify the recorded behaviour of nginx and haproxy, with which the tests compare the proxy
@@ -247,6 +248,12 @@ test-kernels: deb ## Test the packages and the quick start on real kernels with 
 	@deploy/notices.sh >"$(TARGET_DIR)/notices"
 	@$(SUDO) env HOLDFAST_NOTICES="$(abspath $(TARGET_DIR))/notices" RUNS="$(RUNS)" KERNELS="$(KERNELS)" CARDS="$(CARDS)" LIMIT="$(LIMIT)" \
 	    tests/kernels/run.sh "$(TARGET_DIR)/deb" "$(TARGET_DIR)/kernels"
+
+.PHONY: test-ansible
+test-ansible: PACKAGES = holdfast holdfast-director
+test-ansible: lab-requirements deb ## Install, scale, replace and upgrade directors with the Ansible playbook, in containers with systemd
+	@deploy/packages.sh ansible
+	@$(SUDO) tests/ansible/run.sh "$(TARGET_DIR)"
 
 # SEEDS on the command line overrides this default.
 soak: SEEDS = $(SOAK_SEEDS)

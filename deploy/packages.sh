@@ -12,6 +12,7 @@
 #   recipes  run the real servers of the manual's recipes; the packages of `test` are needed too
 #   bench    run the benchmarks; includes the packages of `test` and `kernels`
 #   kernels  test on real kernels; includes the packages of `lab` and `deb`
+#   ansible  test the Ansible playbook
 #
 # Prints each missing package and why it is needed. Skips packages that are already installed, and neither starts
 # nor enables the services of new packages. Calls sudo only if a package is missing.
@@ -98,6 +99,11 @@ kernels|mmdebstrap|mmdebstrap|builds the disk images of the guests
 test|iptables|iptables|is one of the two modes of kube-proxy
 kernels|cpio|cpio|packs the initial RAM disk of the guests
 kernels|curl|curl|is the client of the quick start
+ansible|mmdebstrap|mmdebstrap|builds the root file system of the containers
+ansible|systemd-container|systemd-nspawn|boots the containers
+ansible|openssh-client|ssh|connects Ansible to the containers
+ansible|python3-venv|/usr/share/python-wheels|installs Ansible
+ansible|postgresql|/usr/lib/postgresql/*/bin/postgres|keeps a transaction open while the directors change
 '
 options=
 case "${1:-test}" in
@@ -113,7 +119,8 @@ case "${1:-test}" in
     image) wanted=' image ' ;;
     release) wanted=' deb image release ' ;;
     kernels) wanted=' build lab fabric deb kernels ' ;;
-    *) echo "usage: $0 [build | lab | fabric | deb | image | release | watch | test | recipes | bench | kernels]" >&2; exit 2 ;;
+    ansible) wanted=' ansible ' ;;
+    *) echo "usage: $0 [build | lab | fabric | deb | image | release | watch | test | recipes | bench | kernels | ansible]" >&2; exit 2 ;;
 esac
 
 present() {

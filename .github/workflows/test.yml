@@ -39,6 +39,7 @@ jobs:
           - test-kernels RUNS=cards KERNELS=bookworm-backports
           - test-kernels RUNS="packages lan frr kubelet"
           - test-kernels RUNS="nodes compose"
+          - test-ansible
           - release
         include:
           - {targets: release, runner: ubuntu-24.04-arm}

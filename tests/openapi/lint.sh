@@ -15,5 +15,6 @@ if [ "$(cat "$tools/installed" 2>/dev/null)" != "${packages[*]}" ]; then
     echo "${packages[*]}" >"$tools/installed"
 fi
 
-"$tools/bin/ruff" check --quiet --no-cache .
+"$tools/bin/ruff" check --quiet --no-cache . ../ansible
 "$tools/bin/mypy" --cache-dir "$tools/cache" --ignore-missing-imports --check-untyped-defs .
+"$tools/bin/mypy" --cache-dir "$tools/cache" --strict ../ansible
