@@ -10,7 +10,7 @@ use hyper::Method;
 use serde_json::json;
 
 use super::editing::Force;
-use super::{Context, drain};
+use super::{Context, drain, repeatable};
 use crate::describe::yes_no;
 use crate::diff::variant_name;
 use crate::failure::Failure;
@@ -63,7 +63,8 @@ pub enum NodeCommand {
     },
     /// Remove a director from the cluster; revokes its key and quarantines its LIPs
     ///
-    /// The removal is final, and the daemon stops. The next director that joins inherits the LIPs.
+    /// The removal is final, and the daemon stops. A machine that the lists of peers name joins again as a new director,
+    /// unless it was stolen. The next director that joins inherits the LIPs.
     Remove {
         /// The director
         #[arg(value_parser = values::name)]
@@ -98,9 +99,8 @@ pub async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure>
         }
         NodeCommand::Remove { name, stolen: true, .. } => remove_stolen(context, &name).await,
         NodeCommand::Remove { name, timeout, force, .. } => {
-            let (path, request) =
-                (format!("/v1/nodes/{name}"), ForceRequest { force: force.force });
-            let remove = || send_and_print(context, Method::DELETE, &path, &request);
+            let path = format!("/v1/nodes/{name}");
+            let remove = || repeatable::delete(context, &path, force.force.clone());
             let first = remove().await;
             let is_refused = first.as_ref().is_err_and(|failure| failure.code() == "precondition");
             if is_refused && drain::wait_for_replicas(context, &name, timeout).await? {

@@ -3,15 +3,13 @@
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
-use holdfast_schema::access_token::check_address;
+use holdfast_config::peer_list::{self, Entry};
 
 use super::args::SetupArgs;
 use super::files::{self, ENVIRONMENT};
 use super::host::{HIDDEN_DIRS, Host, Root};
-use super::settings::DEFAULT_PORT;
 use crate::failure::Failure;
 use crate::machine::Facts;
-use crate::values;
 
 /// The shortest secret that the daemon accepts.
 const MIN_SECRET_CHARACTERS: usize = 32;
@@ -19,57 +17,16 @@ const MIN_SECRET_CHARACTERS: usize = 32;
 /// The addresses or host names of all directors, each with an optional port. They are sorted, so that their order on the
 /// command line changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct PeerList(Vec<String>);
-
-/// An entry as `HOST:PORT`, without its suffix.
-fn with_port(item: &str) -> String {
-    let item = item.strip_suffix("=drained").or(item.strip_suffix("=leaving")).unwrap_or(item);
-    match item.parse::<IpAddr>() {
-        Ok(ip) => SocketAddr::new(ip, DEFAULT_PORT).to_string(),
-        Err(_) if item.contains(':') => item.to_owned(),
-        Err(_) => format!("{item}:{DEFAULT_PORT}"),
-    }
-}
+pub struct PeerList(Vec<Entry>);
 
 impl PeerList {
     pub fn parse(text: &str) -> Result<PeerList, String> {
-        let uncommented = text.lines().map(|line| line.split('#').next().unwrap_or_default());
-        let items = uncommented.flat_map(values::list_items).map(str::to_ascii_lowercase);
-        let mut items = Vec::from_iter(items);
-        items.sort();
-        let mut seen = Vec::new();
-        let mut families = Vec::new();
-        for item in &items {
-            let full = with_port(item);
-            let address = full.parse::<SocketAddr>().ok();
-            let is_numeric =
-                full.bytes().all(|byte| byte.is_ascii_digit() || b".:".contains(&byte));
-            if check_address(&full).is_err()
-                || is_numeric && address.is_none()
-                || full.ends_with(":65535")
-            {
-                return Err(format!(
-                    "{item:?} is not an address or a host name with an optional port"
-                ));
-            }
-            if seen.contains(&full) {
-                return Err(format!("{item} is listed twice"));
-            }
-            seen.push(full);
-            families.extend(address.map(|address| address.is_ipv4()));
-        }
-        if families.contains(&true) && families.contains(&false) {
-            return Err("list addresses of one family".to_owned());
-        }
-        if items.is_empty() {
-            return Err("list at least this machine".to_owned());
-        }
-        Ok(PeerList(items))
+        peer_list::parse(text).map(PeerList)
     }
 
     /// The contents of the list's file.
     pub fn text(&self) -> String {
-        self.0.join("\n") + "\n"
+        self.0.iter().map(|entry| format!("{entry}\n")).collect()
     }
 
     /// Finds this machine's entry. `resolve` returns the addresses of `HOST:PORT`. The result is `None` if the entry may
@@ -79,7 +36,7 @@ impl PeerList {
         is_own: impl Fn(IpAddr) -> bool,
         resolve: impl Fn(&str) -> Vec<SocketAddr>,
     ) -> Result<Option<SocketAddr>, Failure> {
-        let resolved = Vec::from_iter(self.0.iter().map(|item| resolve(&with_port(item))));
+        let resolved = Vec::from_iter(self.0.iter().map(|item| resolve(&item.with_port())));
         let own = resolved.iter().flatten().find(|address| is_own(address.ip()));
         if own.is_none() && resolved.iter().all(|addresses| !addresses.is_empty()) {
             return Err(Failure::usage(
@@ -161,25 +118,6 @@ fn check_secret(root: &Root, path: &Path) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn list_is_sorted_and_faults_are_named() {
-        let list =
-            PeerList::parse("\u{feff}LB2.example.org:7500, 192.0.2.11=leaving, # old\r\n").unwrap();
-        assert_eq!(list.text(), "192.0.2.11=leaving\nlb2.example.org:7500\n");
-        for bad in [
-            ",",
-            "192.0.2.256",
-            "a:0",
-            "a:b",
-            "a/24",
-            "a=gone",
-            "a,a:7400",
-            "192.0.2.1,2001:db8::1",
-        ] {
-            assert!(PeerList::parse(bad).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn machine_must_be_listed_unless_a_name_is_unknown() {

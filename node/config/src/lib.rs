@@ -11,6 +11,7 @@ mod flag;
 mod node;
 mod node_file;
 mod peer;
+pub mod peer_list;
 mod policy;
 mod read;
 pub mod reference;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use holdfast_config::peer_list;
 use holdfast_config::{ConfigErrors, GENERATED_NODE_FILE, NodeSpec, TextError, decode, parse_node};
 use holdfast_node_api::admin::machines;
 use holdfast_schema::config::limits::LAN_SESSIONS;
@@ -12,7 +13,7 @@ use holdfast_state_store::life::roster::PeerList;
 use holdfast_state_store::peer::shared_secret::SharedSecret;
 use holdfast_state_store::{Peers, set_aside_if_removed};
 
-use super::peer_list::{self, Names};
+use super::peer_list::Names;
 
 /// The interval between two readings of the list and the secret.
 pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,7 +43,7 @@ pub fn are_set() -> bool {
 }
 
 fn entries() -> anyhow::Result<Vec<peer_list::Entry>> {
-    peer_list::parse(&setting("HOLDFAST_PEERS")?).context("HOLDFAST_PEERS")
+    peer_list::parse(&setting("HOLDFAST_PEERS")?).map_err(|e| anyhow!("HOLDFAST_PEERS: {e}"))
 }
 
 fn secret() -> anyhow::Result<SharedSecret> {
