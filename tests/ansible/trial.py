@@ -94,6 +94,7 @@ class Fleet:
             return {host: {"ansible_host": ADDRESSES[host]} if host in FIRST else {} for host in group}
 
         variables = {
+            "ansible_user": "root",
             "ansible_python_interpreter": "/usr/bin/python3",
             "holdfast_packages": str(self.packages),
             "holdfast_secret": self.secret,

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use clap::{Args, Subcommand};
-use holdfast_admin::{BackendAdjustment, BackendList, Status};
+use holdfast_admin::{BackendAdjustment, BackendStatusList, Status};
 use holdfast_schema::config::{BackendSpec, ClusterSpec, GroupSpec, Setting, parse_endpoint};
 use serde_json::{Value, json};
 
@@ -352,10 +352,13 @@ fn undrain(spec: &mut ClusterSpec, id: &BackendId) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn of_cluster(context: &Context) -> Result<Response<BackendList>, Failure> {
+async fn of_cluster(context: &Context) -> Result<Response<BackendStatusList>, Failure> {
     let Response { mut json, value } = context.client.get::<Status>("/v1/status").await?;
     let cluster = value.cluster.ok_or_else(|| node::no_cluster(&value.director))?;
-    Ok(Response { json: json["cluster"].take(), value: BackendList { backends: cluster.backends } })
+    Ok(Response {
+        json: json["cluster"].take(),
+        value: BackendStatusList { backends: cluster.backends },
+    })
 }
 
 async fn list(context: &Context, group: Option<&str>) -> Result<(), Failure> {

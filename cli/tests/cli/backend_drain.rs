@@ -111,8 +111,7 @@ web/web-1: waiting for proxy p1 to apply the drain
 fn result_names_directors_that_are_down() {
     const DOWN: Poll =
         |cluster, _| (cluster.nodes[1].up, cluster.nodes[1].revision) = (false, None);
-    let expected =
-        json!({ "revision": 8, "message": "backend web/web-1 is drained", "down": ["d2"] });
+    let expected = json!({ "revision": 8, "message": "backend web/web-1 is drained", "down": ["d2"], "changed": true });
     assert_eq!(director(&[BUSY, DOWN]).json(&DRAIN).value(), expected);
     assert!(director(&[DOWN]).run(&DRAIN).ok().ends_with("sessions were counted: d2\n"));
 }

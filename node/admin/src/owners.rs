@@ -93,10 +93,10 @@ pub struct OwnerDocument {
     pub services: Vec<ServiceDocument>,
 }
 
-/// The backends of an owner's services.
+/// Backends with their health.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct BackendList {
+pub struct BackendStatusList {
     /// The backends, ordered by group and name.
     pub backends: Vec<BackendStatus>,
 }

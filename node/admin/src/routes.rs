@@ -196,7 +196,7 @@ routes! {
     /// Returns an owner with its services. The owner's own token may also use this route.
     Owner: GET "/v1/owners/{owner}", Viewer, ReadOnly, -> 200 OwnerDocument;
     /// Lists the backends of an owner's services, with their health. The owner's own token may also use this route.
-    OwnerBackends: GET "/v1/owners/{owner}/backends", Viewer, ReadOnly, -> 200 BackendList;
+    OwnerBackends: GET "/v1/owners/{owner}/backends", Viewer, ReadOnly, -> 200 BackendStatusList;
     /// Creates or replaces a service, and allocates its VIPs. The owner's own token may also use this route.
     PutService: PUT "/v1/owners/{owner}/services/{name}", Editor, Honoured, body(ServiceRequest) -> 200 ServiceDocument;
     /// Deletes a service, whose connections then drain. The owner's own token may also use this route.

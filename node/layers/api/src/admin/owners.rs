@@ -7,7 +7,7 @@ use axum::body::Bytes;
 use axum::extract::rejection::{BytesRejection, JsonRejection};
 use axum::extract::{Path, State};
 use holdfast_admin::{
-    BackendList, ChangeResponse, ErrorCode, Finding, FindingKind, OwnerDocument, OwnerList,
+    BackendStatusList, ChangeResponse, ErrorCode, Finding, FindingKind, OwnerDocument, OwnerList,
     ServiceChange, ServiceDocument, ServiceRemoval, ServiceRequest,
 };
 use holdfast_schema::cluster::{
@@ -100,14 +100,14 @@ pub async fn read(
 pub async fn backends(
     State(api): State<Api>,
     Path(owner): Path<String>,
-) -> Result<Json<BackendList>, ApiError> {
+) -> Result<Json<BackendStatusList>, ApiError> {
     let cluster = api.node.cluster().ok_or(StoreError::NotMember)?;
     if !cluster.owner_names().contains(owner.as_str()) {
         return Err(unknown(&owner));
     }
     let mut backends = status::build_status(&api).cluster.ok_or(StoreError::NotMember)?.backends;
     backends.retain(|backend| ServiceName::of(&backend.group).is_some_and(|of| of.owner == owner));
-    Ok(Json(BackendList { backends }))
+    Ok(Json(BackendStatusList { backends }))
 }
 
 /// `PUT /v1/owners/OWNER/services/NAME`
