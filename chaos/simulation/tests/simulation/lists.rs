@@ -1,7 +1,5 @@
 //! Shrinks clusters under traffic, through lists of peers that change at different times and disagree.
 
-use std::ops::Range;
-
 use holdfast_simulation::plan::{Fault, Plan};
 use holdfast_simulation::rng::Rng;
 use holdfast_simulation::run;
@@ -29,20 +27,29 @@ fn plan(seed: u64) -> Plan {
     plan.during(at_ms..at_ms + rng.between(500, 6_000), failures[rng.below(3) as usize].clone())
 }
 
-fn check(seeds: Range<u64>) {
+fn check(seeds: impl Iterator<Item = u64>) {
+    let mut failed = Vec::new();
     for seed in seeds {
         let outcome = run::until_clients_leave(plan(seed));
-        assert!(outcome.violation.is_none(), "{:?}: {}", plan(seed).faults, outcome.report());
+        if outcome.violation.is_some() {
+            println!("{:?}: {}", plan(seed).faults, outcome.report());
+            failed.push(seed);
+        }
     }
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
 }
 
+/// In seed 200, a director that is to stay is down while the others leave.
 #[test]
 fn members_follow_their_lists_and_keep_protected_connections() {
-    check(0..12);
+    check((0..12).chain([200]));
 }
 
 #[test]
 #[ignore = "takes minutes"]
 fn members_follow_their_lists_in_many_seeds() {
-    check(12..2_000);
+    std::thread::scope(|scope| {
+        scope.spawn(|| check(0..1_000));
+        check(1_000..2_000);
+    });
 }

@@ -89,7 +89,9 @@ impl Process {
                     ControlCommand::Remove { director, force: Some(OMITTED.to_owned()) }
                 }
             };
-            if self.store.leads_control() {
+            let is_safe = matches!(change, Change::Undrain | Change::Drain)
+                || self.store.may_remove(now_us, director, change == Change::RemoveLost);
+            if is_safe && self.store.leads_control() {
                 self.store.submit_command(now_us, command);
             }
         }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use holdfast_schema::cluster::{DirectorId, Refusal, RefusalCode};
 use holdfast_state_store::codec::wire::{Address, LogState};
+use holdfast_state_store::control::removal::{GroupVoters, check_removal};
 use holdfast_state_store::history::superseded::Superseded;
 use holdfast_state_store::life::{
     Action, CONTACT_TIMEOUT, End, Event, Facts, Logs, MERGE_TIMEOUT, PeerLog, Purpose,
@@ -72,6 +73,24 @@ impl SimStore {
                 break;
             }
         }
+    }
+
+    /// Makes the leader's check that all groups keep their quorums without a director.
+    pub fn may_remove(&self, now_us: u64, director: DirectorId, is_forced: bool) -> bool {
+        let Some(view) = &self.view else { return false };
+        let describe = |set: Voters| {
+            let mut voters = Vec::from_iter(set.members.into_iter().map(Some));
+            voters.resize(set.count, None);
+            GroupVoters { name: String::new(), control: set.is_control, halves: vec![voters] }
+        };
+        let sets = Voters::of(view, &self.states[0], &self.states[1..]);
+        let groups = Vec::from_iter(sets.into_iter().map(describe));
+        let is_alive = |id| {
+            let is_up = view.cluster.control_member(id).is_some_and(|member| !member.down);
+            id == self.me || is_up && is_running(&self.liveness, now_us / 1_000, id)
+        };
+        let objection = check_removal(&view.cluster, &groups, director, &is_alive);
+        objection.is_none_or(|objection| objection.forcible && is_forced)
     }
 
     /// Notes a message on the connection with this number, which changes when the connection is replaced.
