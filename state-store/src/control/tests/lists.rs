@@ -260,7 +260,9 @@ impl Fleet {
         let hosts = Vec::from_iter(self.members().into_iter().filter(invites));
         let machine = self.machines.get_mut(&n).unwrap();
         let wanted = BTreeSet::from_iter(machine.list.entries.keys().copied());
-        hosts.into_iter().for_each(|host| machine.gathering.invite(address(host)));
+        for host in hosts {
+            machine.gathering.invite(address(host));
+        }
         machine.gathering.set_peers(&wanted);
         if !wanted.contains(&address(n)) {
             return false;
