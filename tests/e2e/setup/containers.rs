@@ -180,7 +180,6 @@ fn members_follow_a_list_that_is_replaced_whole() -> Result<()> {
         lip-pool = ["192.0.2.104/29"]
         listener = [{ name = "echo", vip = "192.0.2.100", port = 7, group = "echo" }]
         group = [{ name = "echo", single-active = true, backend = [{ name = "a", address = "192.0.2.21:7" }] }]"#;
-    std::fs::write(image.join("etc/cluster.toml"), cluster_file)?;
     let variables =
         r#"HOLDFAST_PEERS_FILE=/var/lib/holdfast/peers","HOLDFAST_CLUSTER_FILE=/etc/cluster.toml"#;
     let host = |number, list| -> Result<Machine> {
@@ -194,6 +193,10 @@ fn members_follow_a_list_that_is_replaced_whole() -> Result<()> {
     Echo::start(&other.netns, "192.0.2.21:7".parse()?)?;
     let (first, _second) = (Container::start(&old[0])?, Container::start(&old[1])?);
     let open = || net::connect_echo(&other.netns, VIP.parse()?, TIMEOUT);
+    wait_for_text(&["the cluster has no configuration"], DEADLINE, || first.holdfast("status"))?;
+    first.wait_until_ready()?;
+    ensure!(first.holdfast("status --check").is_err(), "the cluster file is missing");
+    std::fs::write(image.join("etc/cluster.toml"), cluster_file)?;
     check(&[], &first)?;
     eventually("the founder has applied the file", DEADLINE, || open().map(drop))?;
     let connections = (0..20).map(|_| open()).collect::<Result<Vec<_>>>()?;

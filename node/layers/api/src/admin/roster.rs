@@ -87,13 +87,17 @@ pub(super) fn differences(node: &Node, cluster: &ClusterState) -> Vec<Finding> {
         ));
     }
     let omitted = cluster.members.values().filter(|m| list.wish(m.address) == Some(Wish::Leave));
-    for Member { name, address, .. } in omitted {
+    for Member { name, address, down, .. } in omitted {
         let (message, remedy) = if node.lists().wish(cluster, *address) == Some(Wish::Leave) {
             let message = format!("{name} is leaving, because {OMITTED}");
             (message, "it leaves as soon as a listed director serves")
         } else {
-            let message = format!("the list of peers of {} omits {name}", node.spec.id);
-            (message, "give all directors the same list; a member leaves if most lists omit it")
+            let remedy = if *down {
+                "a member leaves only if most directors' lists omit it; if too few run, use `holdfast node remove NAME --force REASON`"
+            } else {
+                "give all directors the same list; a member leaves if most lists omit it"
+            };
+            (format!("the list of peers of {} omits {name}", node.spec.id), remedy)
         };
         found.push(FindingKind::Members.warning(name, message, remedy));
     }

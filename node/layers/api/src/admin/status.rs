@@ -257,6 +257,13 @@ fn cluster_status(
     for step in holdfast_node_http::proxies::status::unsettled(&proxies, cluster.revision) {
         unsettled.step(step);
     }
+    // A cluster that has refused its first file must not look finished.
+    let diagnoses = summaries.values().flat_map(|summary| &summary.diagnosis);
+    for finding in diagnoses.flat_map(|d| &d.findings).filter(|_| cluster.revision == 1) {
+        if (finding.kind, finding.severity) == (FindingKind::Configuration, Severity::Problem) {
+            unsettled.fault(finding.clone());
+        }
+    }
     for difference in roster::differences(&api.node, cluster) {
         unsettled.step(difference.message);
     }
