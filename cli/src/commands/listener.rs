@@ -1,19 +1,23 @@
 //! Implements `holdfast listener`, which lists, adds, changes and removes listeners.
 
 use clap::Subcommand;
+use holdfast_admin::Status;
 use holdfast_schema::cluster::name_list;
 use holdfast_schema::config::{
     ClusterSpec, Keys, ListenerSpec, ReplicateAfter, RuleSpec, format_millis,
 };
 use holdfast_schema::flow::Protocol;
+use holdfast_schema::prefix::Prefix;
 use serde_json::json;
 
 use super::editing::{Editor, Note};
+use super::node::no_cluster;
 use super::repeatable::must_add;
 use super::{Context, unknown_name};
 use crate::failure::Failure;
 use crate::flags::{self, ChangedListener, Flags, Unset};
 use crate::operations::edit::{self, Item};
+use crate::operations::site::offer_pool;
 use crate::table::Table;
 use crate::values;
 
@@ -29,6 +33,9 @@ pub enum ListenerCommand {
         name: String,
         #[command(flatten)]
         flags: Flags<flags::NewListener>,
+        /// Unused addresses from which the directors reach the backends, at least one for each director; only for the first listener
+        #[arg(long, value_name = "PREFIXES", value_delimiter = ',')]
+        lip_pool: Vec<Prefix>,
         #[command(flatten)]
         note: Note,
     },
@@ -58,19 +65,27 @@ pub async fn run(context: &Context, command: ListenerCommand) -> Result<(), Fail
     let editor = |options| Editor::new(context, options);
     match command {
         ListenerCommand::List => list(context).await,
-        ListenerCommand::Add { name, flags, note } => {
+        ListenerCommand::Add { name, flags, lip_pool, note } => {
             let mut listener = ListenerSpec { name: name.clone(), ..Default::default() };
             flags.apply(&mut listener)?;
-            editor(note.options())
-                .edit(Item::Listener(&name), &format!("listener {name} added"), |spec| {
-                    let existing = spec.listeners.iter().find(|l| l.name == name);
-                    let item = format!("listener \"{name}\"");
-                    if must_add(existing, &listener, &item, &format!("listener set {name}"))? {
-                        spec.listeners.push(listener.clone());
-                    }
-                    Ok(())
-                })
-                .await
+            let add = |spec: &mut ClusterSpec| {
+                let existing = spec.listeners.iter().find(|l| l.name == name);
+                let item = format!("listener \"{name}\"");
+                if must_add(existing, &listener, &item, &format!("listener set {name}"))? {
+                    spec.listeners.push(listener.clone());
+                }
+                Ok(())
+            };
+            let message = format!("listener {name} added");
+            if lip_pool.is_empty() {
+                return editor(note.options()).edit(Item::Listener(&name), &message, add).await;
+            }
+            let status: Status = context.client.get_parsed("/v1/status").await?;
+            let directors = status.cluster.ok_or_else(|| no_cluster(&status.director))?.nodes.len();
+            let change = |spec: &mut ClusterSpec| {
+                offer_pool(spec, &lip_pool, directors).and_then(|()| add(spec))
+            };
+            editor(note.options()).edit_whole(change).await?.print(context.output, &message)
         }
         ListenerCommand::Set { name, flags, unset, note } => {
             unset.validate::<ChangedListener, ChangedListener>()?;

@@ -9,6 +9,7 @@ use holdfast_schema::config::{
 use holdfast_schema::prefix::Prefix;
 
 use super::servers;
+use crate::failure::Failure;
 
 /// A site that is about to be added.
 #[derive(Clone)]
@@ -41,6 +42,28 @@ pub fn set_pool(spec: &mut ClusterSpec, pool: Vec<Prefix>, directors: usize) {
     spec.lip_pool = pool;
     while spec.lips_per_director > 1 && !pool_suffices(spec, directors.max(2)) {
         spec.lips_per_director -= 1;
+    }
+}
+
+/// Sets the pool of the option `--lip-pool`, unless the configuration has one. Fails if there is none then, or another.
+pub fn offer_pool(
+    spec: &mut ClusterSpec,
+    pool: &[Prefix],
+    directors: usize,
+) -> Result<(), Failure> {
+    match (spec.lip_pool.is_empty(), pool) {
+        (true, []) => Err(Failure::usage(
+            "the cluster has no addresses from which to reach the servers",
+            "pass --lip-pool with an unused address for each director, such as 192.0.2.104/31",
+        )),
+        (true, _) => {
+            set_pool(spec, pool.to_vec(), directors);
+            Ok(())
+        }
+        (false, _) if pool.is_empty() || spec.lip_pool == pool => Ok(()),
+        (false, _) => {
+            Err(Failure::precondition("the cluster has another LIP pool", "omit --lip-pool"))
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use crate::commands::certificate::{KEY_OPTIONS, SourceArgs};
 use crate::commands::editing::Note;
 use crate::commands::node::no_cluster;
 use crate::failure::Failure;
-use crate::operations::site::{Entry, NEEDS_PROXY, Site, set_pool};
+use crate::operations::site::{Entry, NEEDS_PROXY, Site, offer_pool};
 use crate::values;
 
 #[derive(Args, Debug)]
@@ -73,24 +73,7 @@ fn add(
             "choose another name, or use `holdfast site set`",
         ));
     }
-    match (spec.lip_pool.is_empty(), pool) {
-        (true, []) => {
-            let hint =
-                "pass --lip-pool with an unused address for each director, such as 192.0.2.104/31";
-            return Err(Failure::usage(
-                "the cluster has no addresses from which to reach the servers",
-                hint,
-            ));
-        }
-        (true, _) => set_pool(spec, pool.to_vec(), directors),
-        (false, _) if pool.is_empty() || spec.lip_pool == pool => {}
-        (false, _) => {
-            return Err(Failure::precondition(
-                "the cluster has another LIP pool",
-                "omit --lip-pool",
-            ));
-        }
-    }
+    offer_pool(spec, pool, directors)?;
     if exists {
         return Ok(());
     }
