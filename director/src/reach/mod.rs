@@ -15,10 +15,10 @@
 mod datagrams;
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU32, AtomicU64, Ordering};
 
 use holdfast_schema::cluster::BackendId;
-use holdfast_schema::flow::{Addr, Protocol};
+use holdfast_schema::flow::{Addr, FlowKey, Protocol};
 
 pub use self::datagrams::{Datagrams, MAX_DATAGRAM};
 
@@ -48,6 +48,8 @@ struct CheckSlot {
     state: AtomicU64,
     /// The ID of the backend that was last checked from this slot, plus one. Zero means that the slot was never used.
     backend: AtomicU32,
+    /// The port that was last checked from this slot.
+    port: AtomicU16,
     /// A recent reply to any director's check, encoded like `state`. A reply is stored at index `isn % SLOTS`, so it
     /// need not belong to the check that occupies this slot.
     reply: AtomicU64,
@@ -120,6 +122,7 @@ impl ReachChecks {
         // The first slot stays free, because its number is no valid port.
         let (slot, taken) = slots.into_iter().find(|(index, slot)| *index > 0 && claim(slot))?;
         taken.backend.store(backend.0.wrapping_add(1), Ordering::Relaxed);
+        taken.port.store(vip.1, Ordering::Relaxed);
         taken.state.store(u64::from(isn) << 32 | WAITING, Ordering::Release);
         let (vip, port) = vip;
         let protocol = Protocol::Tcp;
@@ -193,6 +196,15 @@ impl ReachChecks {
         self.set_result(check.slot, check.isn, UNSENT);
     }
 
+    /// Whether a segment acknowledges a running check, but comes from another port than the checked one. The backend's
+    /// machine has then translated only one direction, and clients cannot connect either.
+    pub(crate) fn is_mistranslated(&self, key: &FlowKey, ack: u32) -> bool {
+        self.slots.get(usize::from(key.dst_port)).is_some_and(|slot| {
+            slot.state.load(Ordering::Acquire) == u64::from(ack.wrapping_sub(1)) << 32 | WAITING
+                && slot.port.load(Ordering::Relaxed) != key.src_port
+        })
+    }
+
     /// Records a reply to local port `port` with acknowledgement number `ack`. Returns the backend that was last
     /// checked from that port.
     pub(crate) fn record_reply(&self, port: u16, ack: u32, refused: bool) -> Option<BackendId> {
@@ -233,6 +245,18 @@ mod tests {
 
     fn vip() -> (Addr, u16) {
         (Addr::from_v4_octets([203, 0, 113, 10]), 80)
+    }
+
+    #[test]
+    fn reply_from_another_port_is_recognised() {
+        let reach = ReachChecks::default();
+        let check = reach.begin(vip(), BackendId(0), 7).unwrap();
+        let dst_port = ReachCheck { is_translated: true, ..check }.local_port();
+        let is_wrong = |(src_port, ack)| {
+            let (src, protocol) = (vip().0, Protocol::Tcp);
+            reach.is_mistranslated(&FlowKey { src, dst: src, src_port, dst_port, protocol }, ack)
+        };
+        assert_eq!([(80, 8), (8080, 8), (8080, 9)].map(is_wrong), [false, true, false]);
     }
 
     #[test]

@@ -84,6 +84,9 @@ pub(crate) fn handle_reach_reply(ctx: &Context, packet: &mut Packet) -> Verdict 
     let key = packet.key;
     let segment = packet.meta.segment;
     let refused = segment.flags.has(TcpFlags::RST);
+    if ctx.sessions.reach().is_mistranslated(key, segment.ack) {
+        return ctx.drop(DropReason::ReachAnswer);
+    }
     let checked_backend = ctx.sessions.reach().record_reply(key.dst_port, segment.ack, refused);
     let reset = BareSegment {
         src: (key.dst, key.dst_port),
