@@ -200,7 +200,7 @@ impl NextHops {
 
     /// The longest route that matches an address.
     #[inline]
-    pub(super) fn route(&self, addr: &Addr) -> Option<&Route> {
+    pub fn route(&self, addr: &Addr) -> Option<&Route> {
         let addr = to_u128(addr);
         self.lengths.iter().find_map(|l| l.routes.get(&(addr & l.mask)))
     }

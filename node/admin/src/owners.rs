@@ -54,6 +54,10 @@ pub struct ServiceDocument {
     /// checks up to three backends of each group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<ServiceProblem>,
+    /// Why a listener's clients go to its spares, which are its backups with the priority 65535. This field is set only
+    /// when a single owner is requested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback: Option<String>,
 }
 
 /// The reason why a service's clients fail.
@@ -83,6 +87,9 @@ pub struct OwnerDocument {
     /// The prefixes in which the owner's backends must lie. An empty list permits all addresses.
     #[serde(default)]
     pub backend_subnets: Vec<Prefix>,
+    /// The prefixes in which the owner's backends may have `via`.
+    #[serde(default)]
+    pub via_subnets: Vec<Prefix>,
     /// The number of backends that the cluster's limit leaves for this owner's services.
     #[serde(default)]
     pub max_backends: Option<u32>,

@@ -195,7 +195,7 @@ fn check_neighbours(
     invalid: &mut Vec<String>,
 ) {
     for (listener, group) in groups_of(&spec.listeners, &spec.groups, ForwardingMode::DsrL2) {
-        for backend in &group.backends {
+        for backend in group.backends.iter().filter(|backend| !backend.drains_through_next_hop()) {
             let ip = backend.address.ip();
             if !connected.iter().any(|prefix| prefix.contains(ip)) {
                 invalid.push(format!(

@@ -23,7 +23,7 @@ pub const TOPICS: [(&str, &str); 15] = [
     ("TLS", "tls starttls ca server-name alpn certificate key- no-http-redirect"),
     ("Connections to backends", "backend- client-address proxy-header"),
     ("Logs", "access-log"),
-    ("Addresses", "port address preferred- return- outside- family resolvers"),
+    ("Addresses", "port address via preferred- return- outside- family resolvers"),
     ("Forwarding and failover", "mode tunnel mss fast-lane replicate unknown new-udp"),
     ("Other", ""),
 ];

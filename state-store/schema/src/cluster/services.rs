@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
-use super::{BackendId, ClusterState, Group, source_of};
+use super::{Backend, BackendId, ClusterState, Group, source_of};
 use crate::config::{BackendSpec, GroupSpec, ListenerSpec};
 
 /// Replaces the discovery source in the name of a *departed* backend, which is a backend that its service no longer
@@ -208,6 +208,19 @@ impl ClusterState {
         let owned = self.groups.iter().filter(|(name, _)| is_owned(name));
         let backends = owned.flat_map(|(_, group)| &group.backends);
         backends.filter(|(name, _)| source_of(name).is_some()).map(|(_, b)| b.id).collect()
+    }
+
+    /// The `via` of the backends, by their address. A backend that drains yields to one that has taken its address.
+    pub fn next_hops(&self) -> BTreeMap<IpAddr, IpAddr> {
+        let mut hops = BTreeMap::new();
+        for Backend { spec, .. } in self.groups.values().flat_map(|group| group.backends.values()) {
+            if let Some(via) = spec.via
+                && !(spec.draining && hops.contains_key(&spec.address.ip()))
+            {
+                hops.insert(spec.address.ip(), via);
+            }
+        }
+        hops
     }
 
     /// The names of the owners that have a grant or a service.

@@ -1,13 +1,13 @@
 //! Declares the keys of a backend.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use super::health::decode_hex;
 use super::keys::{HEALTH, Kind, Section, Unsupported};
 use super::listener::CLIENT_ADDRESS_HINT;
 use super::settings::{nested_table, section, settings};
 use super::values::{ValueError, problem};
-use super::{Fields, Settings, Value, limits};
+use super::{Fields, Settings, Value, is_unicast, limits};
 
 /// The keys of a `[[group.backend]]` in a cluster file.
 pub static BACKEND: Section = Section {
@@ -49,6 +49,11 @@ settings! {
         /// The ID that the server encodes in its QUIC connection IDs, as hexadecimal digits. See docs/how-to/quic.md.
         "server-id" server_id: Option<String> => Kind::Text, absent("an error with `scheduler = \"quic-lb\"`");
     }
+    since 9 {
+        /// The next hop to the backend, such as the host of a container. It replaces the route to the backend's address
+        /// if it lies in a director's subnet. The backend's only check is then a TCP handshake from a LIP.
+        "via" via: Option<IpAddr> => Kind::Address, absent("the routing table applies");
+    }
     other {
         /// See [`Settings::unknown`].
         #[serde(skip)]
@@ -70,6 +75,9 @@ impl Settings for BackendSpec {
                     "write two digits for each byte, such as \"0a01\"",
                 ))
             }
+            "via" if self.via.is_some_and(|ip| !is_unicast(ip)) => {
+                Some(problem("is not a unicast address", "name a machine in the directors' subnet"))
+            }
             _ => None,
         }
     }
@@ -81,6 +89,12 @@ impl BackendSpec {
     /// A backend with the default weight.
     pub fn new(name: impl Into<String>, address: SocketAddr) -> BackendSpec {
         BackendSpec { name: name.into(), address, ..Default::default() }
+    }
+
+    /// Whether the backend only continues the sessions that it reaches through its next hop. It need not suit its
+    /// listeners' mode then, because a session keeps its own mode.
+    pub fn drains_through_next_hop(&self) -> bool {
+        self.draining && self.via.is_some()
     }
 
     /// The texts that the backend's own `health` gives a key, in any of its checks.

@@ -53,6 +53,9 @@ impl Validator<'_> {
         let groups = spec.groups.iter().enumerate().filter(|(_, g)| g.name == listener.group);
         for (group_index, group) in groups {
             for (backend_index, backend) in group.backends.iter().enumerate() {
+                if backend.drains_through_next_hop() {
+                    continue;
+                }
                 let location = Location::Backend(group_index, backend_index, "address");
                 let full_name = FullName(group, backend);
                 let port = backend.address.port();

@@ -65,6 +65,17 @@ impl ClusterSpec {
         self.owners.iter().find(|owner| owner.name == name)
     }
 
+    /// The prefixes in which an owner's backends may have `via`: its `backend-subnets` that overlap no other owner's. A
+    /// next hop applies to an address, so it would divert the traffic of another owner's backend at the same address.
+    pub fn via_subnets(&self, owner: &OwnerSpec) -> Vec<Prefix> {
+        let is_shared = |subnet: &Prefix| {
+            let others = self.owners.iter().filter(|other| other.name != owner.name);
+            let mut lists = others.map(|other| &other.backend_subnets);
+            lists.any(|list| list.is_empty() || list.iter().any(|other| other.overlaps(subnet)))
+        };
+        owner.backend_subnets.iter().copied().filter(|subnet| !is_shared(subnet)).collect()
+    }
+
     /// The prefixes of all owners' pools.
     pub fn vip_pools(&self) -> impl Iterator<Item = &Prefix> {
         self.owners.iter().flat_map(|owner| owner.vip_pool.iter())

@@ -87,6 +87,16 @@ pub fn check_service(
             return refuse(RefusalCode::Invalid, message, hint);
         }
     }
+    let subnets = cluster.spec.via_subnets(grant);
+    for backend in spec.groups.iter().flat_map(|group| &group.backends) {
+        let ip = backend.address.ip();
+        let is_exclusive = || subnets.iter().any(|subnet| subnet.contains(ip));
+        if backend.via.is_some_and(|via| !grant.permits_backend(via) || !is_exclusive()) {
+            let message = format!("owner {owner} may not give backend {ip} this `via`");
+            let hint = "both addresses must lie in `backend-subnets`, and the backend's prefix must overlap no other owner's";
+            return refuse(RefusalCode::Invalid, message, hint);
+        }
+    }
     check_size(cluster, name, spec)?;
     let prefix = name.qualify("");
     check_totals(cluster, &|item| item.starts_with(&prefix), &scope, &|group| {

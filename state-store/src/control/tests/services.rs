@@ -343,3 +343,30 @@ fn grant_needs_format_8() {
     cluster.record.cluster.format = Format::SEVENTH;
     assert!(cluster.configure(granted()).unwrap_err().message.contains("needs format 8"));
 }
+
+#[test]
+fn next_hop_cannot_divert_another_owners_backend() {
+    let (mut cluster, mut spec) = (cluster(), granted());
+    let through = |via: [u8; 4], backend| {
+        let mut change = service(ANY, 80, &[backend]);
+        change.spec.groups[0].backends[0].via = Some(via.into());
+        change
+    };
+    let subnets = |text: &str| Vec::from_iter(text.split(' ').map(|p| p.parse().unwrap())).into();
+    spec.owners[0].backend_subnets = subnets("10.9.0.0/24 10.9.1.0/24");
+    for (others, via, is_accepted) in [
+        ("10.9.0.0/16", [10, 9, 0, 1], false),
+        ("10.9.0.0/24", [10, 9, 2, 1], false),
+        ("10.9.0.0/24", [10, 9, 0, 1], true),
+    ] {
+        spec.owners[1].backend_subnets = subnets(others);
+        cluster.configure(spec.clone()).unwrap();
+        assert_eq!(!cluster.put("a/s", through(via, 1)).contains("`via`"), is_accepted);
+    }
+    // The departed backend keeps its next hop, until another backend takes its address.
+    let hop = |cluster: &Cluster| cluster.record.cluster.next_hops()[&[10, 9, 1, 1].into()];
+    cluster.put("a/s", through([10, 9, 0, 2], 2));
+    assert_eq!(hop(&cluster).to_string(), "10.9.0.1");
+    cluster.put("a/r", through([10, 9, 0, 3], 1));
+    assert_eq!(hop(&cluster).to_string(), "10.9.0.3");
+}

@@ -14,6 +14,7 @@ use holdfast_schema::cluster::{
     ClusterState, ControlCommand, Service, ServiceCommand, ServiceName,
 };
 use holdfast_schema::config::{ClusterSpec, OwnerSpec, limits};
+use holdfast_schema::format::Format;
 use holdfast_schema::prefix::Prefix;
 use holdfast_state_store::StoreError;
 use holdfast_state_store::control::services::{self, checks};
@@ -32,7 +33,14 @@ const EXPIRY_WARNING_DAYS: u64 = 14;
 
 fn service_document(name: &ServiceName, service: &Service) -> ServiceDocument {
     let Service { generation, spec, vips, .. } = service.clone();
-    ServiceDocument { name: name.name.clone(), generation, vips, spec, problem: None }
+    ServiceDocument {
+        name: name.name.clone(),
+        generation,
+        vips,
+        spec,
+        problem: None,
+        fallback: None,
+    }
 }
 
 fn owner_document(cluster: &ClusterState, owner: &str) -> OwnerDocument {
@@ -50,6 +58,9 @@ fn owner_document(cluster: &ClusterState, owner: &str) -> OwnerDocument {
         .filter(|(name, service)| service.deleted && name.owner == owner);
     OwnerDocument {
         backend_subnets: grant.map(|grant| grant.backend_subnets.to_vec()).unwrap_or_default(),
+        via_subnets: grant
+            .filter(|_| cluster.format >= Format::TWELFTH)
+            .map_or_default(|grant| cluster.spec.via_subnets(grant)),
         max_backends: Some(limits::BACKENDS.saturating_sub(used) as u32),
         draining_vips: deleted.flat_map(|(_, service)| service.vips.clone()).collect(),
         name: owner.to_owned(),
@@ -89,10 +100,11 @@ pub async fn read(
     }
     let (mut document, mut problems) =
         (owner_document(&cluster, &owner), service_problems::observed(&api, &cluster, &owner));
-    document
-        .services
-        .iter_mut()
-        .for_each(|service| service.problem = problems.remove(&service.name));
+    let mut fallbacks = service_problems::fallbacks(&api, &cluster, &owner);
+    for service in &mut document.services {
+        service.problem = problems.remove(&service.name);
+        service.fallback = fallbacks.remove(&service.name);
+    }
     Ok(Json(document))
 }
 

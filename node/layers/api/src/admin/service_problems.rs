@@ -1,5 +1,6 @@
 //! Finds out why an owner's service cannot serve its clients.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 use futures_util::future::join_all;
@@ -75,11 +76,17 @@ pub(super) fn observed(
         let mut listeners = candidates(cluster, name, service)
             .filter(|(.., backends)| !backends.iter().any(is_healthy));
         let failing = listeners.next().map(|(listener, _, backends)| {
-            unhealthy(
-                listener,
-                backends.first(),
-                backends.first().and_then(|first| local.get(&first.id)?.reason.as_ref()),
-            )
+            let describe = |backend: Option<&&Backend>| {
+                let reason = backend.and_then(|backend| local.get(&backend.id)?.reason.as_ref());
+                unhealthy(listener, backend, reason)
+            };
+            let mut problem = describe(backends.first());
+            // A backend with a next hop has another check than the others, so both can fail for different reasons.
+            if let Some(1..) = backends.iter().position(|backend| backend.spec.via.is_none()) {
+                let other = backends.iter().find(|backend| backend.spec.via.is_none());
+                problem.message += &format!("; {}", describe(other).message);
+            }
+            problem
         });
         let observed = || {
             let mut listeners = service.spec.listeners.iter();
@@ -95,6 +102,26 @@ pub(super) fn observed(
     cluster.services.of(owner).filter_map(problem).collect()
 }
 
+/// For each of an owner's services in which all backends of a listener but the spares have failed, describes the first.
+pub(super) fn fallbacks(
+    api: &Api,
+    cluster: &ClusterState,
+    owner: &str,
+) -> BTreeMap<String, String> {
+    let health = api.health.current();
+    let local = LazyCell::new(|| api.health.runner.local());
+    let has_failed = |backend: &&Backend| health.healthy.get(&backend.id) == Some(&false);
+    let fallback = |(name, service): (&ServiceName, &Service)| {
+        candidates(cluster, name, service).find_map(|(listener, group, mut backends)| {
+            backends.retain(|backend| !backend.spec.is_spare(&group.spec.name));
+            let first = backends.first().filter(|_| backends.iter().all(has_failed))?;
+            let reason = local.get(&first.id).and_then(|result| result.reason.as_ref());
+            Some((name.name.clone(), unhealthy(listener, Some(first), reason).message))
+        })
+    };
+    cluster.services.of(owner).filter_map(fallback).collect()
+}
+
 /// Predicts a service's problem before the service is applied, by running health checks on a sample of its backends.
 pub(super) async fn predicted(
     api: &Api,
@@ -105,6 +132,8 @@ pub(super) async fn predicted(
     let (listeners, mut groups) = (Listeners::of(cluster), Vec::new());
     let health = api.health.current();
     for (listener, group, mut backends) in candidates(cluster, name, service) {
+        // Only the running configuration can check a backend with `via`, so such a backend passes unless it has failed.
+        backends.retain(|b| b.spec.via.is_none() || health.healthy.get(&b.id) != Some(&false));
         backends.sort_by_key(|backend| health.healthy.get(&backend.id) != Some(&true));
         let mut all = listeners.group(&group.spec.name, group);
         let targets =

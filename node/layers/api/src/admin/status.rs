@@ -376,6 +376,9 @@ fn backends(
     let mut rows = Vec::new();
     for (group, g) in &cluster.groups {
         let active = g.spec.single_active.then(|| api.single_active.active(g.id));
+        let is_healthy = |id| cluster_health.get(&id) == Some(&true);
+        let needs_spares =
+            g.backends.values().all(|b| b.spec.is_spare(group) || !b.is_available(&is_healthy));
         for (name, backend) in &g.backends {
             let local = local.get(&backend.id);
             let role = local.and_then(|local| local.role);
@@ -398,9 +401,10 @@ fn backends(
                 address: backend.spec.address,
                 backup: backend.spec.backup,
                 priority: Some(backend.tier(&version.transitions).priority).filter(|p| *p > 0),
-                active: active
-                    .map(|active| active == Some(backend.id))
-                    .or(backend.spec.is_spare(group).then_some(healthy == Some(true))),
+                active: active.map(|active| active == Some(backend.id)).or(backend
+                    .spec
+                    .is_spare(group)
+                    .then_some(needs_spares && healthy == Some(true))),
                 weight: backend.spec.weight,
                 draining: backend.spec.draining,
                 healthy,

@@ -283,6 +283,7 @@ impl Health {
         {
             let backends = cluster.groups.get(group).into_iter().flat_map(|group| &group.backends);
             let in_use = backends
+                .filter(|(_, b)| !b.spec.is_spare(group))
                 .filter(|(_, b)| !b.spec.draining && current.healthy.get(&b.id) == Some(&true));
             unreached.extend(in_use.filter_map(|(name, backend)| {
                 let reason = obstacles.get(&backend.id)?.clone();

@@ -2,13 +2,14 @@
 //! its reachability checks. This module does no I/O.
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use holdfast_schema::cluster::{Backend, CertificateContent, Certificates, ClusterState, Group};
 use holdfast_schema::config::{
-    BackendSpec, CheckProxyHeader, CheckType, HealthSpec, ListenerSpec, implied_check_port,
+    BackendSpec, CheckProxyHeader, CheckType, HealthCheck, HealthSpec, ListenerSpec,
+    implied_check_port,
 };
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::format::Format;
@@ -46,6 +47,8 @@ pub struct Target {
     pub translated: Option<Service>,
     /// Whether the check is repeated from a LIP, because it goes to a port that full-NAT listeners use.
     pub is_clients_port: bool,
+    /// The backend's next hop. The kernel does not use it, so the backend gets only the reachability check.
+    pub via: Option<IpAddr>,
     /// The further checks that must pass too.
     pub also: Vec<Target>,
 }
@@ -67,6 +70,7 @@ impl Target {
             services: Arc::default(),
             translated: None,
             is_clients_port: false,
+            via: None,
             also: Vec::new(),
         }
     }
@@ -106,7 +110,8 @@ pub fn have_same_targets(old: &ClusterState, new: &ClusterState) -> bool {
     let is_same_backend = |(old, new): (&Backend, &Backend)| {
         old.id == new.id
             && (old.spec.is_shared_with(&new.spec)
-                || (old.spec.address, &old.spec.health) == (new.spec.address, &new.spec.health))
+                || (old.spec.address, old.spec.via, &old.spec.health)
+                    == (new.spec.address, new.spec.via, &new.spec.health))
     };
     let is_same = |(old, new): (&Group, &Group)| {
         (old.id, &old.spec.health, old.backends.len())
@@ -238,6 +243,16 @@ impl GroupTargets<'_> {
         if check.kind == CheckType::None || check.track.is_some() {
             return None;
         }
+        if backend.via.is_some() {
+            let service = reach::translated(self.listeners, backend.address, None);
+            return Some(Target {
+                group: self.name.to_owned(),
+                name: backend.name.clone(),
+                translated: service.map(|service| Service { must_accept: true, ..service }),
+                via: backend.via,
+                ..Target::new(backend.address, first.0.with_only(HealthCheck::default()))
+            });
+        }
         let mut target = self.single_target(backend, first.clone());
         // The switch to format 12 sets `unverified-password` in the stored checks, which may depend on it.
         target.reveals_password |= self.format < Format::TWELFTH;
@@ -285,6 +300,7 @@ impl GroupTargets<'_> {
             });
         Target {
             is_clients_port,
+            via: None,
             also: Vec::new(),
             identity,
             group: self.name.to_owned(),

@@ -60,7 +60,7 @@ pub fn build(
         cluster,
         (me, spec.max_persistence_entries),
         (health, &Leases::new()),
-        hops.index(None),
+        hops.index(&cluster.next_hops(), None),
         previous,
     )
 }
@@ -174,7 +174,8 @@ pub async fn run(
                 let backends = cluster.groups.values().flat_map(|group| group.backends.values());
                 // In LAN mode, probe the gateways like backends, because no BGP session monitors them.
                 let gateways = inputs.network.hops.gateways.keys().filter(|_| lan.is_some());
-                let backends = backends.map(|backend| backend.spec.address.ip());
+                let backends =
+                    backends.flat_map(|b| b.spec.via.into_iter().chain([b.spec.address.ip()]));
                 // Resolve the other directors too, because their MAC addresses identify the packets for a local backend.
                 let directors = cluster.members.values().filter(|_| node.spec.translates_vips);
                 let backends = backends.chain(directors.flat_map(|member| member.addresses()));
@@ -213,7 +214,8 @@ async fn install(
     let work = tokio::task::spawn_blocking(move || {
         let Some(forwarder) = forwarder.get() else { return false };
         let previous = forwarder.tables();
-        let hops = inputs.network.hops.index(Some(&inputs.network.demand.requests));
+        let requests = Some(&inputs.network.demand.requests);
+        let hops = inputs.network.hops.index(&cluster.next_hops(), requests);
         let usable = without_lips(&cluster, &inputs.conflicting_lips);
         let tables = build_with(
             &usable,

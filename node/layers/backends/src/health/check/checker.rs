@@ -163,6 +163,9 @@ impl<'t> Checker<'t> {
     }
 
     async fn check_backend(&mut self) -> CheckOutcome {
+        if self.target.via.is_some() {
+            return CheckOutcome { result: Ok(()), warning: None, is_promoted: false };
+        }
         if let Some(outcome) = self.await_last() {
             return outcome;
         }

@@ -18,7 +18,7 @@ use holdfast_schema::flow::{FlowKey, Protocol};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::{POLL_INTERVAL, PendingCheck, Sender, Service};
+use super::{Answer, POLL_INTERVAL, PendingCheck, Sender, Service};
 use crate::health::failure::Failure;
 use crate::health::target::Target;
 
@@ -68,8 +68,8 @@ pub async fn check(sender: &Sender, target: &Target, id: BackendId) -> Option<Re
             check_datagram(sender, target, id).await?
         } else {
             let service = Service { vip: address.ip(), port: address.port(), must_accept: true };
-            let result = super::handshake(sender, (service, true), id, target.timeout()).await?;
-            result.map_err(|_| "it accepts no connection".to_owned())
+            let answer = super::handshake(sender, (service, true), id, target.timeout()).await?;
+            (answer == Answer::Accepted).then_some(()).ok_or("it accepts no connection".to_owned())
         };
         if let Err(cause) = result {
             return Some(Err(Failure::Backend(format!(

@@ -11,6 +11,7 @@
 
 pub mod evidence;
 pub mod from_lip;
+pub mod via;
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
@@ -272,17 +273,38 @@ pub async fn check(
     timeout: Duration,
 ) -> Option<Result<(), Failure>> {
     sender.receiving_forwarder()?;
-    let result = handshake(sender, service, backend, timeout).await?;
-    (result.is_ok() || sender.receiving_forwarder().is_some()).then_some(result)
+    let (Service { vip, port, must_accept }, is_translated) = service;
+    let reason = match handshake(sender, service, backend, timeout).await? {
+        Answer::Accepted => return Some(Ok(())),
+        Answer::Refused if !must_accept => return Some(Ok(())),
+        Answer::Refused => format!("the backend refuses connections to {vip} port {port}"),
+        Answer::Silent if is_translated => format!(
+            "it does not answer along the clients' path: let the firewall of the director's machine pass or forward packets from the LIPs to {vip} port {port}, which no program at tc may translate"
+        ),
+        Answer::Silent => format!(
+            "the backend does not answer for {vip} port {port} along the clients' path: check that holdfast-backend \
+             runs there and has that VIP, and that the backend has a route to the LIPs"
+        ),
+    };
+    sender.receiving_forwarder()?;
+    Some(Err(Failure::Backend(reason)))
 }
 
-/// Like [`check`], but also while another director is down or drains.
+/// A backend's reaction to a SYN.
+#[derive(Clone, Copy, PartialEq)]
+enum Answer {
+    Accepted,
+    Refused,
+    Silent,
+}
+
+/// Sends the SYN of a [`check`], also while another director is down or drains.
 async fn handshake(
     sender: &Sender,
-    (Service { vip, port, must_accept }, is_translated): (Service, bool),
+    (Service { vip, port, .. }, is_translated): (Service, bool),
     backend: BackendId,
     timeout: Duration,
-) -> Option<Result<(), Failure>> {
+) -> Option<Answer> {
     let forwarder = sender.announcing_forwarder()?;
     let table = forwarder.sessions();
     let mut check = table.reach().begin((vip.into(), port), backend, rand::random())?;
@@ -301,29 +323,14 @@ async fn handshake(
             result => result,
         };
         match result {
-            Some(ReachResult::Accepted) => return Some(Ok(())),
+            Some(ReachResult::Accepted) => return Some(Answer::Accepted),
+            Some(ReachResult::Refused) => return Some(Answer::Refused),
             // The check could not be sent. That is a local problem and says nothing about the backend.
             Some(ReachResult::Unsent) => return None,
-            Some(ReachResult::Refused) if !must_accept => return Some(Ok(())),
-            Some(ReachResult::Refused) => {
-                let reason = format!("the backend refuses connections to {vip} port {port}");
-                return Some(Err(Failure::Backend(reason)));
-            }
             None => {}
         }
     }
-    sender.announcing_forwarder()?;
-    if is_translated {
-        let reason = format!(
-            "it does not answer along the clients' path: let the firewall of the director's machine pass or forward packets from the LIPs to {vip} port {port}"
-        );
-        return Some(Err(Failure::Backend(reason)));
-    }
-    let reason = format!(
-        "the backend does not answer for {vip} port {port} along the clients' path: check that holdfast-backend \
-         runs there and has that VIP, and that the backend has a route to the LIPs"
-    );
-    Some(Err(Failure::Backend(reason)))
+    sender.announcing_forwarder().map(|_| Answer::Silent)
 }
 
 #[cfg(test)]

@@ -305,6 +305,10 @@ impl Runner {
         target: &Target,
         timeout: Duration,
     ) -> Result<(), Failure> {
+        if let Some(via) = target.via {
+            let sender = self.sender.get().ok_or(Failure::Unverifiable)?;
+            return reach::via::check(sender, target, via, id).await;
+        }
         let mut answers = Vec::new();
         if let Some(sender) = self.sender.get() {
             let checks =
@@ -341,7 +345,13 @@ impl Runner {
         let counter = match &outcome.result {
             Ok(()) | Err(Failure::Standby) => &self.counters.passed,
             Err(Failure::Backend(_) | Failure::SetupAndBackend(_)) => &self.counters.failed,
-            Err(Failure::Unverifiable) => return,
+            Err(Failure::Unverifiable) => {
+                if self.with_state(id, target, BackendState::abstain) == Some(true) {
+                    self.generation.fetch_add(1, Ordering::Release);
+                    self.changed.notify_one();
+                }
+                return;
+            }
             Err(Failure::Local(reason) | Failure::Setup(reason) | Failure::Refused(reason)) => {
                 self.warn(reason);
                 &self.counters.prevented
@@ -426,9 +436,7 @@ impl Runner {
         let mut cached = self.counts.lock();
         if cached.0 != generation {
             let backends = self.backends.lock();
-            let is_unchecked =
-                |state: &&BackendState| state.healthy().is_none() && !state.is_uncheckable();
-            let unchecked = backends.values().filter(is_unchecked).count();
+            let unchecked = backends.values().filter(|state| state.awaits_check()).count();
             let uncheckable = backends.values().filter(|state| state.is_uncheckable()).count();
             *cached = (generation, Counts { unchecked, uncheckable });
         }

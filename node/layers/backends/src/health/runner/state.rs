@@ -143,6 +143,22 @@ impl BackendState {
         self.uncheckable
     }
 
+    /// Whether the check is possible only while this director announces its LIPs.
+    fn needs_lips(&self) -> bool {
+        self.target().is_some_and(|target| target.via.is_some())
+    }
+
+    /// Whether a first result is due before this director attracts traffic.
+    pub(super) fn awaits_check(&self) -> bool {
+        self.healthy().is_none() && !self.uncheckable && !self.needs_lips()
+    }
+
+    /// Withdraws a result that this director can no longer renew, so that it cannot outvote the other directors. Returns
+    /// whether there was one.
+    pub(super) fn abstain(&mut self) -> bool {
+        self.needs_lips() && std::mem::take(&mut self.tracker).healthy().is_some()
+    }
+
     pub(super) fn local(&self) -> LocalHealth {
         let warning = self.warning.clone().or_else(|| self.check_warning.map(str::to_owned));
         LocalHealth {

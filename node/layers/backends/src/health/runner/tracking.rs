@@ -63,7 +63,9 @@ impl SharedChecks {
         }
         let known = self.0.entry(target.address).or_default();
         let is_same = |t: &Target| {
-            t.backend == target.backend && t.health == target.health && t.header == target.header
+            (t.backend, t.via, &t.health) == (target.backend, target.via, &target.health)
+                && t.header == target.header
+                && (t.via.is_none() || t.translated == target.translated)
         };
         let found = known
             .iter()

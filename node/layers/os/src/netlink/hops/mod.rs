@@ -58,10 +58,16 @@ pub struct Hops {
 }
 
 impl Hops {
-    /// Builds the workers' table. Its lookups add unresolved addresses to `requests`.
-    pub fn index(&self, requests: Option<&Arc<NeighbourRequests>>) -> NextHops {
+    /// Builds the workers' table. `via` has the backends' configured next hops. The table's lookups add unresolved
+    /// addresses to `requests`.
+    pub fn index(
+        &self,
+        via: &BTreeMap<IpAddr, IpAddr>,
+        requests: Option<&Arc<NeighbourRequests>>,
+    ) -> NextHops {
         let index = |table: &[(Prefix, Route)]| {
-            NextHops::from_routes(table.iter().cloned(), requests.cloned())
+            let routes = backend_routes(table, via).into_iter().chain(table.iter().cloned());
+            NextHops::from_routes(routes, requests.cloned())
         };
         index(&self.table).with_source_tables(
             self.by_source.iter().map(|(sources, table)| (*sources, index(table))).collect(),
@@ -86,6 +92,32 @@ impl Hops {
         let found = self.table.iter().find(|(prefix, _)| prefix.contains(to));
         found.map_or(Route::Unusable, |(_, route)| route.clone())
     }
+}
+
+/// The host routes of the backends whose next hop is a neighbour. A backend that is a neighbour itself, or whose next hop
+/// is this machine or in another subnet, keeps its route in `table`.
+fn backend_routes(
+    table: &[(Prefix, Route)],
+    via: &BTreeMap<IpAddr, IpAddr>,
+) -> Vec<(Prefix, Route)> {
+    if via.is_empty() {
+        return Vec::new();
+    }
+    let table = NextHops::from_routes(table.iter().cloned(), None);
+    let route = |(backend, via): (&IpAddr, &IpAddr)| {
+        let route = match [backend, via].map(|ip| table.route(&(*ip).into())) {
+            [Some(Route::Neighbour(_) | Route::Cached(_) | Route::OnLink(_)), _] => return None,
+            [_, Some(Route::Neighbour(hop) | Route::Cached(hop))]
+                if hop.port() < port::kernel_at(0) =>
+            {
+                Route::Gateway([*hop].into())
+            }
+            [_, Some(Route::OnLink(_) | Route::Unusable)] => Route::Unusable,
+            _ => return None,
+        };
+        Some((Prefix::host(*backend), route))
+    };
+    via.iter().filter_map(route).collect()
 }
 
 /// The condition of a gateway. The variants are ordered from best to worst. A prefix uses only those of its gateways

@@ -159,3 +159,29 @@ fn routes_like_the_default_route_change_nothing() {
     let default = "0.0.0.0/0 32 10.0.0.1%1";
     assert_eq!(fib(&[default, "10.9.0.0/24 32 10.0.0.1%1"]).routes(), fib(&[default]).routes());
 }
+
+#[test]
+fn backend_uses_its_next_hop_only_if_that_is_a_neighbour() {
+    let mut fib = fib(&["0.0.0.0/0 0 10.0.0.1%1", "10.0.0.0/24 0 %1"]);
+    fib.own_addresses.insert([10, 0, 0, 2].into());
+    let mut inputs = Inputs {
+        routes: Arc::new(fib.routes()),
+        translates_vips: true,
+        ..inputs(&[], &[("10.0.0.1%1", 1), ("10.0.0.3%1", 3), ("10.0.0.5%1", 5)])
+    };
+    inputs.tracked = [(key("10.0.0.4%1"), None)].into();
+    let hops = inputs.compute(&Hops::default());
+    for (backend, via, mac, case) in [
+        ("10.244.0.1", "10.0.0.3", Some(3), "a neighbour"),
+        ("fd44::1", "10.0.0.3", Some(3), "a neighbour of the other family"),
+        ("10.244.0.1", "10.0.0.4", None, "a neighbour that does not answer"),
+        ("10.244.0.1", "10.0.0.9", None, "an unresolved neighbour"),
+        ("10.244.0.1", "10.0.0.2", Some(1), "this machine"),
+        ("10.244.0.1", "10.9.0.1", Some(1), "another subnet"),
+        ("10.0.0.5", "10.0.0.3", Some(5), "the backend is a neighbour"),
+    ] {
+        let backend: IpAddr = backend.parse().unwrap();
+        let table = hops.index(&[(backend, via.parse().unwrap())].into(), None);
+        assert_eq!(table.get(&backend.into()).first().map(|hop| hop.dst_mac[0]), mac, "{case}");
+    }
+}
