@@ -29,6 +29,9 @@ filter announce_internal {
 
 "#;
 
+/// The port on which BIRD listens beside another BGP daemon. It cannot do without one.
+const OTHER_PORT: u16 = 1_179;
+
 /// The statement with which BIRD imports the director's routes.
 pub fn table_statement(announce: Option<&AnnounceSpec>) -> String {
     format!("kernel table {};", announce.map_or(DEFAULT_TABLE, |announce| announce.table))
@@ -127,6 +130,16 @@ pub fn with_ipv6_next_hops(text: &str, settings: &Settings) -> String {
     text.replace("protocol device { }", &protocol)
 }
 
+/// Leaves BGP's port to another daemon on the machine, such as Calico's, so that BIRD only dials out. An unnumbered router
+/// must open its session itself, and therefore needs that port.
+pub fn without_bgp_port(text: &str, peering: &Peering) -> String {
+    if peering.peers.iter().any(|peer| peer.address.is_none() || peer.is_local()) {
+        return text.to_owned();
+    }
+    let own_as = format!(" as {};\n  neighbor ", peering.local_as);
+    text.replace(&own_as, &format!(" port {OTHER_PORT}{own_as}"))
+}
+
 /// The part of a configuration from `start` to the next empty line.
 fn block<'t>(text: &'t str, start: &str) -> &'t str {
     text.find(start).and_then(|at| text[at..].split_inclusive("\n\n").next()).unwrap_or_default()
@@ -175,7 +188,7 @@ fn session(
     if peer.is_local() {
         text = template.replace(
             "local @ADDRESS@",
-            &format!("multihop;\n  strict bind;\n  local {LOCAL_SOURCE} port 1179"),
+            &format!("multihop;\n  strict bind;\n  local {LOCAL_SOURCE} port {OTHER_PORT}"),
         );
         for (channel, hop) in ["ipv4 {", "ipv6 {"].into_iter().zip(LOCAL_NEXT_HOPS) {
             text = text.replace(channel, &format!("{channel} next hop address {hop};"));

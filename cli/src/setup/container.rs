@@ -73,6 +73,7 @@ async fn bird() -> Result<Command, Failure> {
         settings.declared().ok_or_else(|| Failure::usage("the director has no BGP peers", ""))?;
     let text = bird_file::generate(&settings, peering, Some(&announce), &host)?;
     let text = bird_file::with_ipv6_next_hops(&text, &settings).replace("log syslog", "log stderr");
+    let text = bird_file::without_bgp_port(&text, peering);
     let path = announce.bird_socket.with_extension("conf");
     std::fs::create_dir_all(path.parent().unwrap_or(&path))
         .and_then(|()| holdfast_common::file::replace(&path, 0o600, text.as_bytes()))
