@@ -21,7 +21,10 @@ mod values;
 pub use cluster_file::{CheckedCluster, check_cluster, parse_cluster, parse_rule, read_service};
 pub use error::{ConfigError, ConfigErrors};
 pub use flag::parse_flag;
-pub use node::{ANNOUNCE, AnnounceSpec, DEFAULT_ADMIN_SOCKET, GENERATED_NODE_FILE, NODE, NodeSpec};
+pub use node::{
+    ANNOUNCE, AnnounceSpec, DEFAULT_ADMIN_SOCKET, GENERATED_NODE_FILE, LIST_WRITER_LOCK, NODE,
+    NodeSpec,
+};
 pub use node_file::parse_node;
 pub use peer::{PEER, PeerSpec, is_reserved_as};
 pub use policy::{POLICY, PolicySpec};

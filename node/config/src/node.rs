@@ -15,6 +15,9 @@ use super::{PEER, POLICY};
 /// The file in which a daemon without `--config` saves the node file that it has generated.
 pub const GENERATED_NODE_FILE: &str = "/var/lib/holdfast/node.toml";
 
+/// The file that the Kubernetes controller beside a director keeps locked until it has written its last list of peers.
+pub const LIST_WRITER_LOCK: &str = "/run/holdfast-peers.lock";
+
 /// The default path of the admin API's socket. Both the node file and the `holdfast` command use this default.
 pub const DEFAULT_ADMIN_SOCKET: &str = "/run/holdfast/admin.sock";
 

@@ -93,6 +93,10 @@ fn read_config(path: &Path) -> anyhow::Result<NodeSpec> {
     Ok(parse_node(&text, &name)?)
 }
 
+fn current_thread_runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build()
+}
+
 fn run(args: Arguments) -> anyhow::Result<()> {
     if args.print_metrics_reference {
         print!("{}", metrics::reference::markdown());
@@ -105,8 +109,7 @@ fn run(args: Arguments) -> anyhow::Result<()> {
         return daemon::tie_breaker::run(data_dir, args.peer_address, token);
     }
     if let Some(folder) = args.purge {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        return runtime
+        return current_thread_runtime()?
             .block_on(container::purge(&folder))
             .with_context(|| format!("cannot purge {}", folder.display()));
     }
@@ -156,14 +159,18 @@ fn run(args: Arguments) -> anyhow::Result<()> {
         tracing::warn!(%error, "cannot raise the limit of open files");
     }
     let memory_dir = container::memory_dir(generated.is_some());
-    let _volume = generated.map(|text| container::prepare(&text, &spec)).transpose()?;
+    let volume = generated.map(|text| container::prepare(&text, &spec)).transpose()?;
     has_list.then(|| peers::forget_removed_member(&spec)).transpose()?;
-    let data_dir = spec.data_dir.clone();
-    let result = runtime.block_on(daemon::run(spec, token, fd_store, memory_dir));
+    let result = runtime.block_on(daemon::run(spec.clone(), token, fd_store, memory_dir));
     // A hung blocking task must not prevent the process from exiting.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
+    let is_removed = has_list && holdfast_state_store::is_removed(&spec.data_dir);
+    // A director that has failed is restarted, so it need not wait for the list.
+    if volume.map(drop).is_some() && (result.is_ok() || is_removed) {
+        current_thread_runtime()?.block_on(container::purge_if_unwanted(&spec, is_removed))?;
+    }
     // The service manager must restart the daemon, because the lists of peers decide whether the machine joins again.
-    if has_list && holdfast_state_store::is_removed(&data_dir) {
+    if is_removed {
         anyhow::bail!(
             "this director was removed; its machine joins again if the lists of peers name it"
         );

@@ -4,19 +4,23 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
 use std::process::Command;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use holdfast_config::{GENERATED_NODE_FILE, NodeSpec, parse_node};
+use holdfast_config::{GENERATED_NODE_FILE, LIST_WRITER_LOCK, NodeSpec, parse_node};
 use holdfast_node_os::netlink::Netlink;
 use holdfast_node_os::netlink::rules::Rules;
 use holdfast_node_traffic::forward::use_worker_priority;
 use holdfast_state_store::storage::sessions::SessionFiles;
 use nix::fcntl::{Flock, FlockArg};
 
-use super::install;
+use super::{install, peers};
 
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
+/// How long a stopped director waits for the last list of peers. Its writer needs at most 3 s, unless it keeps running.
+const LAST_LIST_WAIT: Duration = Duration::from_secs(4);
 
 /// The directory for the session database. A container's `/dev/shm` ends with its daemon, so a container needs a mount of
 /// the host's memory instead. The first process of a PID namespace is in a container even with its own node file.
@@ -61,6 +65,23 @@ fn run_bird(program: &Path) {
         }
         std::thread::sleep(RESTART_PAUSE);
     }
+}
+
+/// Purges the volume of a stopped director that a Kubernetes controller no longer lists, or that its cluster has removed.
+/// The caller must have dropped the result of [`prepare`].
+pub async fn purge_if_unwanted(spec: &NodeSpec, is_removed: bool) -> anyhow::Result<()> {
+    let Ok(writer) = File::open(LIST_WRITER_LOCK) else { return Ok(()) };
+    if !is_removed {
+        let (sender, finished) = mpsc::channel();
+        std::thread::spawn(move || sender.send(writer.lock_shared()));
+        let _ = finished.recv_timeout(LAST_LIST_WAIT);
+        if !peers::is_unlisted(spec) {
+            return Ok(());
+        }
+    }
+    tracing::info!("this node no longer runs a director; removing its data and its rules");
+    let path = Path::new(GENERATED_NODE_FILE);
+    purge(path.parent().unwrap_or(path)).await
 }
 
 /// Waits until no daemon uses a volume, and removes the volume's contents and the daemon's state in the kernel.

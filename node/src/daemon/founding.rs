@@ -41,6 +41,9 @@ async fn read_list(node: &Arc<Node>, mut names: Names) -> anyhow::Result<Names> 
         if !is_listed && let Some(new) = peers::new_address(me, &mut names) {
             bail!("this machine's address has changed from {me} to {new}; restarting");
         }
+        if let Some(interface) = peers::new_interface(&node.spec) {
+            bail!("the interface {interface} now leads to a range or a router; restarting");
+        }
         Ok(names)
     };
     spawn_blocking(read).await?

@@ -1,6 +1,7 @@
 //! Runs the daemon: assembles the features, starts their tasks and threads, and shuts them down.
 
 mod assemble;
+mod attachment;
 pub mod container;
 mod disk_watch;
 mod essential;

@@ -13,6 +13,7 @@ use holdfast_state_store::life::roster::PeerList;
 use holdfast_state_store::peer::shared_secret::SharedSecret;
 use holdfast_state_store::{Peers, set_aside_if_removed};
 
+use super::attachment::{Attachment, RANGE};
 use super::peer_list::Names;
 
 /// The interval between two readings of the list and the secret.
@@ -170,7 +171,31 @@ fn derive(address: SocketAddr, interface: &str) -> anyhow::Result<(String, NodeS
     let name = host.split('.').next().unwrap_or_default();
     let file = variable("HOLDFAST_NODE_FILE").map(|path| read(&path)).transpose()?;
     let given = variable("HOLDFAST_NODE").unwrap_or_default();
-    Ok(complete((&given, &file.unwrap_or_default()), name, address, interface)?)
+    let (text, spec) = complete((&given, &file.unwrap_or_default()), name, address, interface)?;
+    let Some(ranges) = variable(RANGE) else { return Ok((text, spec)) };
+    let attachment = Attachment::read(&ranges)?;
+    // A director that has run before keeps running, so that a mistyped range cannot stop a cluster.
+    if !Path::new(GENERATED_NODE_FILE).exists() {
+        attachment.require_ranges(&spec)?;
+    }
+    attachment.adapt(&text, &spec)
+}
+
+/// A data interface that this machine has gained since it derived `spec`.
+pub(super) fn new_interface(spec: &NodeSpec) -> Option<String> {
+    variable(RANGE)?;
+    let (_, new) = derive(spec.peer_address, &spec.interface).ok()?;
+    new.extra_interfaces.into_iter().find(|name| !spec.extra_interfaces.contains(name))
+}
+
+/// Whether the list of peers is empty, or lacks this machine. An unreadable list says nothing.
+pub(super) fn is_unlisted(spec: &NodeSpec) -> bool {
+    let mut names = Names::default();
+    let lacks_machine = |entries: Vec<_>| {
+        !names.candidates(&entries).contains(&spec.peer_address) && own_entry(&mut names).is_err()
+    };
+    setting("HOLDFAST_PEERS").is_ok_and(|text| text.is_empty())
+        || entries().is_ok_and(lacks_machine)
 }
 
 fn complete(
