@@ -73,7 +73,7 @@ on_nodes=(--set image.repository=registry.example/holdfast --set directors.range
 helm lint --quiet --strict "$chart" "${on_nodes[@]}"
 render "${on_nodes[@]}"
 contains 'kind: DaemonSet' --default-class '"--range=192.0.2.240-192.0.2.250"'
-lacks privileged /dev/net/tun --token-file
+lacks privileged /dev/net/tun --token-file helm.sh/hook
 render "${on_nodes[@]}" --set defaultClass=false --set 'directors.range={192.0.2.0/28,2001:db8::/64}' \
     --set-json 'directors.bgp.peers=[{"address": "192.0.2.1", "as": 4200000000}]' --set "directors.settings.notify-url=\$(HOME)"
 contains 'as = 4200000000' /dev/net/tun --range=192.0.2.0/28 --range=2001:db8::/64 "notify-url = \\\"\$\$(HOME)"

@@ -52,6 +52,9 @@ pub struct Arguments {
     /// The Secret that lists the nodes with directors. The controller then copies it to the local director, and configures the pools
     #[arg(long, value_name = "NAME", value_parser = object_name, conflicts_with = "token_file")]
     pub member_list: Option<String>,
+    /// The Helm release that runs the directors. A director cleans its node when the release's DaemonSet is deleted
+    #[arg(long, value_name = "NAME", value_parser = object_name, default_value = "holdfast")]
+    pub release: String,
     #[command(flatten)]
     pub options: Options,
     #[command(subcommand)]
@@ -72,13 +75,7 @@ pub enum Command {
         #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u8).range(1..=5))]
         directors: u8,
     },
-    /// Remove the labels of a node that has been cleaned, and wait for a signal
-    Release {
-        /// The node's name
-        #[arg(value_parser = object_name)]
-        node: String,
-    },
-    /// Stop all directors, wait until their nodes are clean, and remove the Services' finalizers
+    /// Stop the selectors and the directors of --release, and remove the nodes' labels
     Uninstall {
         /// The value of the nodes' labels
         installation: String,

@@ -2,7 +2,7 @@
 
 use holdfast_tests::prelude::*;
 
-use super::testbed::Protocol::Tcp;
+use super::testbed::Protocol::{Tcp, Udp};
 use super::testbed::{CLASS, Policy, Testbed, annotation, merged, ports};
 
 pub fn type_change_adds_and_removes_load_balancer(bed: &Testbed) -> Result<()> {
@@ -64,11 +64,9 @@ pub fn policy_changes_keep_address(bed: &Testbed) -> Result<()> {
         service.patch(json!({"spec": {"externalTrafficPolicy": policy, "allocateLoadBalancerNodePorts": true}}))?;
         service.wait_for_ip_mode(mode)?;
         service.wait(&format!("the policy {policy} applies"), || {
-            let peer = service.probe(&bed.client, Tcp, to)?.peer;
-            ensure!(
-                !lips.iter().any(|pool| pool.contains(peer)),
-                "the connection bypassed kube-proxy"
-            );
+            // UDP shows the change, because TCP goes to the pods with and without node ports.
+            let peer = service.probe(&bed.client, Udp, to)?.peer;
+            ensure!(!lips.iter().any(|pool| pool.contains(peer)), "the flow bypassed kube-proxy");
             ensure!((peer == bed.client.address(to)?) == (policy == "Local"), "the pod saw {peer}");
             Ok(())
         })?;

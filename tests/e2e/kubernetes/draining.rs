@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_tests::prelude::*;
 
-use super::testbed::Protocol::Tcp;
+use super::testbed::Protocol::{Tcp, Udp};
 use super::testbed::{Flow, Pod, Policy, Service, Testbed, throughout};
 
 /// The number of clients for each Service under load, and a client's pause between two connections.
@@ -138,16 +138,16 @@ pub fn cordoned_and_excluded_nodes_drain(bed: &Testbed) -> Result<()> {
     wait_until_used(3)
 }
 
-/// Waits until the connections of a Service with the policy `Cluster` enter at exactly the first `count` nodes.
+/// Waits until the UDP flows of a Service with the policy `Cluster`, which use node ports, enter at exactly the first `count` nodes.
 pub fn wait_for_nodes(bed: &Testbed, service: &Service, count: u8) -> Result<()> {
     let to = service.address()?;
     // Identify the entry node by the source address that the pod sees. A node masquerades with one of its own
     // addresses, and the third byte of each is the node's number.
-    let node = |_| match service.probe(&bed.client, Tcp, to)?.peer {
+    let node = |_| match service.probe(&bed.client, Udp, to)?.peer {
         IpAddr::V4(peer) => Ok(peer.octets()[2]),
         peer => bail!("{peer} is not an IPv4 address"),
     };
-    service.wait(&format!("connections use {count} nodes"), || {
+    service.wait(&format!("flows use {count} nodes"), || {
         let nodes = (0..40).map(node).collect::<Result<BTreeSet<u8>>>()?;
         ensure!(nodes.iter().copied().eq(1..=count), "{nodes:?}");
         Ok(())

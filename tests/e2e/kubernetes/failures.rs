@@ -197,6 +197,30 @@ pub fn blocked_path_is_explained_and_bypassed(bed: &Testbed) -> Result<()> {
     ["input", "forward"].into_iter().try_for_each(|hook| filter(hook, ""))
 }
 
+/// Imitates a network policy that admits the nodes, but not the LIPs.
+pub fn node_ports_replace_blocked_pods(bed: &Testbed) -> Result<()> {
+    let _pod = bed.pod("policy", 1)?;
+    let tcp = json!({"spec": {"ports": [ports(80)[0]]}});
+    let service = bed.service_with("policy", Policy::Cluster, tcp)?;
+    let (to, lips) = (service.address()?, bed.owner()?.lip_pool);
+    for rule in ["", "ct state new ct status & dnat == 0 drop", ""] {
+        net::filter(
+            &bed.lab.backends[0].netns,
+            "forward",
+            &rule.replace("ct state", "ip saddr != 10.73.0.0/16 ct state"),
+        )?;
+        service.wait("the path and the condition follow the policy", || {
+            let peer = service.probe(&bed.client, Tcp, to)?.peer;
+            let message = service.condition_message()?;
+            let is_direct = lips.iter().any(|pool| pool.contains(peer));
+            ensure!(is_direct == rule.is_empty(), "the pod saw {peer}");
+            ensure!(message.contains("network policies") != is_direct, "{message}");
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
 pub fn local_service_follows_its_pod_without_controller(bed: &Testbed) -> Result<()> {
     let (old, service) = (bed.pod("alone", 1)?, bed.service("alone", Policy::Local)?);
     service.wait_for_pods([&old])?;

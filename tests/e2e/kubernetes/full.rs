@@ -37,6 +37,7 @@ fn check_behaviour(proxy_mode: &str) -> Result<()> {
         1,
         cases![
             failures::blocked_path_is_explained_and_bypassed,
+            failures::node_ports_replace_blocked_pods,
             failures::local_service_follows_its_pod_without_controller,
             draining::cordoned_and_excluded_nodes_drain,
             addresses::only_selected_classes_are_served,
@@ -102,6 +103,7 @@ fn check_on_nodes(network: Network, proxy_mode: &str, hook: &str) -> Result<()> 
             on_nodes::upgrade_keeps_connections,
             on_nodes::killed_director_returns_without_api_server,
             on_nodes::directors_follow_cordons_and_exclusions,
+            on_nodes::interrupted_uninstall_is_undone,
             on_nodes::lost_node_is_replaced,
         ],
     )

@@ -10,7 +10,8 @@ use holdfast_schema::cluster::MemberState;
 use holdfast_tests::prelude::*;
 
 use super::testbed::{
-    CHART_PODS, Client, Network, Policy, Protocol, Service, Testbed, ip, items, text,
+    CHART_PODS, Client, Network, Policy, Protocol, Service, Testbed, annotation, ip, items, merged,
+    ports, text,
 };
 use super::traffic;
 
@@ -94,18 +95,25 @@ fn receiver(bed: &Testbed, service: &Service<'_>) -> Result<u32> {
     text(name).trim_start_matches('n').parse().with_context(|| status["lan"].to_string())
 }
 
-/// Runs `event` while a client uses connections to the pods of all nodes. Only connections to the pod on `lost` may break.
+/// Runs `event` while a client uses connections with both policies to the pods of all nodes. Only connections to the pod
+/// on `lost` may break.
 fn with_connections(
     bed: &Testbed,
     app: &str,
     event: impl FnOnce(&Service<'_>) -> Result<Option<u32>>,
 ) -> Result<()> {
     let pods = bed.pods(app, 1..=4)?;
-    let service = bed.service(app, Policy::Local)?;
+    // The Services share a VIP, so that one director receives the traffic of both.
+    let [service, default] = [(Policy::Local, 80), (Policy::Cluster, 81)].map(|(policy, port)| {
+        let patch = merged(annotation("sharing-key", app), json!({"spec": {"ports": ports(port)}}));
+        bed.service_with(app, policy, patch)
+    });
+    let (service, default) = (service?, default?);
     service.wait_for_pods(&pods)?;
-    let (to, is_over) = (service.address()?, AtomicBool::new(false));
-    let flows =
-        (0..40).map(|_| bed.second_client.open(Protocol::Tcp, to)).collect::<Result<Vec<_>>>()?;
+    default.wait_for_pods(&pods)?;
+    let (addresses, is_over) = ([service.address()?, default.address()?], AtomicBool::new(false));
+    let open = |to: &_| bed.second_client.open(Protocol::Tcp, *to);
+    let flows = addresses.repeat(40).iter().map(open).collect::<Result<Vec<_>>>()?;
     let first = flows.iter().map(|flow| flow.request()).collect::<Result<Vec<_>>>()?;
     std::thread::scope(|scope| {
         let users = Vec::from_iter(flows.iter().map(|flow| {
@@ -120,6 +128,7 @@ fn with_connections(
         let newcomer = scope.spawn(|| {
             let mut results = Vec::new();
             while !is_over.load(Ordering::Relaxed) {
+                let to = addresses[results.len() % 2];
                 results.push(bed.second_client.request(Protocol::Tcp, to).map(drop));
                 std::thread::sleep(Duration::from_millis(5));
             }
@@ -251,6 +260,36 @@ pub fn directors_follow_cordons_and_exclusions(bed: &Testbed) -> Result<()> {
     })
 }
 
+/// Stops the directors in the order of `kubectl delete`, which ends their permissions first, and then installs them again.
+/// The loss of the permissions alone must not cost a director its data.
+pub fn interrupted_uninstall_is_undone(bed: &Testbed) -> Result<()> {
+    let _pod = bed.pod("interrupted", 4)?;
+    let service = bed.service("interrupted", Policy::Cluster)?;
+    let address = service.wait_until_served()?;
+    bed.api().delete(
+        "/apis/rbac.authorization.k8s.io/v1/namespaces/holdfast/rolebindings/holdfast-kubernetes",
+    )?;
+    let find = || -> Result<String> {
+        let pods = bed.api().list(CHART_PODS)?;
+        let pod =
+            pods.iter().find(|pod| pod["spec"]["nodeName"] == "n1").context("n1 has no pod")?;
+        Ok(text(&pod["metadata"]["name"]).to_owned())
+    };
+    let (old, marker) = (find()?, bed.host_root("n1").join("var/lib/holdfast-node/marker"));
+    std::fs::write(&marker, "")?;
+    bed.api().delete(&format!("{CHART_PODS}/{old}"))?;
+    until("the pod is replaced", DEADLINE, || Ok(find()? != old))?;
+    ensure!(marker.exists(), "the restart has cleaned the node");
+    bed.api().delete("/apis/apps/v1/namespaces/holdfast/daemonsets/holdfast-director")?;
+    eventually("the nodes are clean", DEADLINE, || {
+        (2..=3).try_for_each(|n| check_machine(bed, n))
+    })?;
+    bed.helm("upgrade holdfast ./chart/ --reuse-values")?;
+    wait_for_directors(bed, "n1 n2 n3")?;
+    ensure!(service.wait_until_served()? == address, "the address has changed");
+    Ok(())
+}
+
 /// The lost node does not return, so no later case may need it.
 pub fn lost_node_is_replaced(bed: &Testbed) -> Result<()> {
     with_connections(bed, "power", |service| {
@@ -272,11 +311,17 @@ pub fn lost_node_is_replaced(bed: &Testbed) -> Result<()> {
 fn check_clean(bed: &Testbed, node: u32) -> Result<()> {
     let labels =
         bed.api().get(&format!("/api/v1/nodes/n{node}"))?["metadata"]["labels"].to_string();
-    ensure!(
-        !labels.contains("holdfast")
-            && !bed.host_root(&format!("n{node}")).join("var/lib/holdfast-node").exists(),
-        "n{node}: {labels}"
-    );
+    ensure!(!labels.contains("holdfast"), "n{node}: {labels}");
+    check_machine(bed, node)
+}
+
+fn check_machine(bed: &Testbed, node: u32) -> Result<()> {
+    // A container cannot remove its volumes' mount points.
+    for volume in ["var/lib/holdfast-node", "run/holdfast-memory"] {
+        let entries = std::fs::read_dir(bed.host_root(&format!("n{node}")).join(volume));
+        let left = entries.into_iter().flatten().next();
+        ensure!(left.is_none(), "n{node}: {left:?}");
+    }
     let mut state = String::new();
     for command in ["ip -4 rule", "ip -6 rule", "ip route show table all", "ip link", "tc qdisc"] {
         state += &run_in(&bed.lab.backends[node as usize - 1].netns, command)?;

@@ -22,6 +22,7 @@ fn services_are_served_with_charts_permissions() -> Result<()> {
         1,
         cases![
             failures::blocked_path_is_explained_and_bypassed,
+            failures::node_ports_replace_blocked_pods,
             failures::restarted_controller_catches_up,
             failures::connections_survive_holder_of_vip
         ],

@@ -20,7 +20,8 @@ pub fn every_policy_serves_both_protocols_and_families(bed: &Testbed) -> Result<
         for (to, protocol) in addresses.iter().flat_map(|to| [(*to, Tcp), (*to, Udp)]) {
             let peer = service.wait("a pod replies", || service.probe(client, protocol, to))?.peer;
             let seen = (peer == client.address(to)?, lips.iter().any(|pool| pool.contains(peer)));
-            let expected = (policy == Policy::Local, policy == Policy::Pods);
+            let is_direct = policy == Policy::Pods || (policy, protocol) == (Policy::Cluster, Tcp);
+            let expected = (policy == Policy::Local, is_direct);
             ensure!(seen == expected, "with {policy:?}, the pod saw {peer}");
         }
     }

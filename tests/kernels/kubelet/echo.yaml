@@ -17,9 +17,17 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata: {name: echo}
+metadata: {name: echo, annotations: {holdfast.internal/sharing-key: echo}}
 spec:
   type: LoadBalancer
   externalTrafficPolicy: Local
   selector: {app: echo}
   ports: [{port: 7, targetPort: 7007}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: echo-cluster, annotations: {holdfast.internal/sharing-key: echo}}
+spec:
+  type: LoadBalancer
+  selector: {app: echo}
+  ports: [{port: 8, targetPort: 7007}]

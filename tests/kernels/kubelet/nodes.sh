@@ -21,15 +21,15 @@ greeting() { inside client timeout 20 bash -c "head -n 1 </dev/tcp/$vip/7"; }
 reaches() { [ "$(greeting)" = "$1" ]; }
 is_settled() { on "$1" 'timeout 300 sh -c "until /test/holdfast status --check >/dev/null 2>&1; do sleep 3; done"'; }
 
-# Opens connections, each of which writes its pod's node into a file, and adds `survived` after `finish_connections`.
+# Opens connections with both traffic policies. Each writes its pod's node into a file, and adds `survived` after `finish_connections`.
 start_connections() {
     rm -f hurry flow.*
     flows=()
-    for number in {1..16}; do
+    for number in {1..32}; do
         # shellcheck disable=SC2016 # the inner shell expands these
-        inside client bash -ec 'exec 4<>"/dev/tcp/$0/7"; read -t 60 -ru 4 node; echo -n "$node"
+        inside client bash -ec 'exec 4<>"/dev/tcp/$0/$1"; read -t 60 -ru 4 node; echo -n "$node"
             exchange() { echo x >&4; read -t 60 -ru 4; }
-            until [ -e hurry ]; do exchange; sleep 1; done; exchange; echo " survived"' $vip >"flow.$number" &
+            until [ -e hurry ]; do exchange; sleep 1; done; exchange; echo " survived"' $vip $((7 + number % 2)) >"flow.$number" &
         flows+=($!)
         eventually 60 test -s "flow.$number"
     done
@@ -61,7 +61,7 @@ rolled_out daemonset/echo
 step "install the chart"
 admin helm install holdfast "$chart" --namespace holdfast --create-namespace \
     --set image.repository=localhost/holdfast --set directors.range=$vip-192.0.2.139
-eventually 600 admin kubectl wait service/echo --for condition=holdfast.internal/Served
+eventually 600 admin kubectl wait service/echo service/echo-cluster --for condition=holdfast.internal/Served
 for guest in $guests; do eventually 120 reaches "$guest"; done
 echo "note: serving after $SECONDS s" >&3
 on "$guests" "head -n 1 </dev/tcp/$vip/7"
@@ -90,5 +90,6 @@ is_settled "$survivor"
 
 step uninstall
 admin helm uninstall holdfast --namespace holdfast --timeout 10m
-on "$survivor" '! test -e /var/lib/holdfast-node && ! { ip rule; ip route show table all; ip link; tc qdisc; } | grep -E "424[23]|: hf|clsact"'
+# shellcheck disable=SC2016 # the guest expands this
+on "$survivor" 'test -z "$(ls -A /var/lib/holdfast-node)" && ! { ip rule; ip route show table all; ip link; tc qdisc; } | grep -E "424[23]|: hf|clsact"'
 echo "result pass" >&3

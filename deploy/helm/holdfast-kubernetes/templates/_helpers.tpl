@@ -53,6 +53,11 @@ labels: {{- include "holdfast-kubernetes.labels" . | nindent 2 }}
 {{ if (.Values.directors | default dict).range }}true{{ end }}
 {{- end }}
 
+{{/* The directors' ranges, separated by commas. */}}
+{{- define "holdfast-kubernetes.ranges" -}}
+{{ .Values.directors.range | toStrings | join "," | nospace | splitList "," | compact | join "," }}
+{{- end }}
+
 {{/* Not empty if the controller serves the Services without a class. */}}
 {{- define "holdfast-kubernetes.defaultClass" -}}
 {{ if kindIs "bool" .Values.defaultClass | ternary .Values.defaultClass (include "holdfast-kubernetes.onNodes" .) }}true{{ end }}

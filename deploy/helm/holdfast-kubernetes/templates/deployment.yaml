@@ -52,7 +52,7 @@ spec:
             - select
             - {{ include "holdfast-kubernetes.installation" . | quote }}
             - "--directors={{ int .Values.directors.count }}"
-            {{- range .Values.directors.range | toStrings | join "," | nospace | splitList "," | compact }}
+            {{- range include "holdfast-kubernetes.ranges" . | splitList "," }}
             - "--range={{ . }}"
             {{- end }}
             {{- else }}

@@ -72,6 +72,7 @@ spec:
             - {name: HOLDFAST_PEERS_AUTHORITATIVE, value: "true"}
             - {name: HOLDFAST_SECRET_FILE, value: /etc/holdfast/members/secret}
             - {name: HOLDFAST_NODE_FILE, value: "/etc/holdfast/members/node_$(NODE_NAME)"}
+            - {name: HOLDFAST_RANGE, value: {{ include "holdfast-kubernetes.ranges" . | quote }}}
             - {name: HOLDFAST_NODE, value: {{ join "\n" $lines | replace "$" "$$" | quote }}}
           ports:
             - {name: metrics, containerPort: 9411}
@@ -109,6 +110,7 @@ spec:
             - "--status-address=[::]:{{ int .Values.statusPort }}"
             - --owner=k8s
             - "--member-list={{ $name }}-members"
+            - "--release={{ .Release.Name }}"
             {{- include "holdfast-kubernetes.serviceFlags" . | nindent 12 }}
           ports:
             - {name: status, containerPort: {{ int .Values.statusPort }}}

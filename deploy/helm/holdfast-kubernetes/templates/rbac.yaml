@@ -67,6 +67,15 @@ rules:
     resources: [secrets]
     resourceNames: ["{{ include "holdfast-kubernetes.name" . }}-members"]
     verbs: [get, update]
+  # A director cleans its node when the DaemonSet or the namespace is deleted.
+  - apiGroups: [apps]
+    resources: [daemonsets]
+    resourceNames: ["{{ .Release.Name }}-director"]
+    verbs: [get, watch]
+  - apiGroups: [""]
+    resources: [namespaces]
+    resourceNames: [{{ quote .Release.Namespace }}]
+    verbs: [get]
   {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -17,10 +17,6 @@ rules:
   - apiGroups: [""]
     resources: [nodes]
     verbs: [list, watch, patch]
-  # An uninstall removes the finalizers.
-  - apiGroups: [""]
-    resources: [services]
-    verbs: [list, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
@@ -39,6 +35,14 @@ rules:
     resources: [secrets]
     resourceNames: ["{{ include "holdfast-kubernetes.name" . }}-members"]
     verbs: [get, update]
+  # An uninstall stops the pods, and waits for them.
+  - apiGroups: [apps]
+    resources: [deployments, daemonsets]
+    resourceNames: [{{ include "holdfast-kubernetes.name" . | quote }}, "{{ .Release.Name }}-director"]
+    verbs: [delete]
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list]
 {{- range $kind, $role := dict "ClusterRole" $clusterRole "Role" $name }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -22,6 +22,9 @@ pub struct Scope {
     /// The name of this controller's finalizer. Each load balancer class uses a different name, so controllers cannot
     /// remove each other's finalizers.
     pub finalizer: String,
+    /// Whether Services get the finalizer. Directors on the nodes are uninstalled together with their controller, which
+    /// could then no longer remove it.
+    pub uses_finalizer: bool,
     /// The `type` of the status condition that this controller sets on Services. Each load balancer class has its own
     /// type.
     pub condition: String,
@@ -34,26 +37,39 @@ impl Scope {
             if class == DEFAULT_CLASS { String::new() } else { format!("-{}", digest(class)) };
         let [finalizer, condition] = [FINALIZER, CONDITION].map(|name| format!("{name}{suffix}"));
         let mark = format!(" cluster={cluster} class={}", shorten(class));
-        Scope { class: class.to_owned(), is_default, mark, finalizer, condition }
+        Scope {
+            class: class.to_owned(),
+            is_default,
+            mark,
+            finalizer,
+            uses_finalizer: true,
+            condition,
+        }
     }
 
     /// Whether this Kubernetes Service should have a service in Holdfast. A Service without a class is also served if
-    /// it already has this controller's finalizer. This prevents an outage if the controller is started without
+    /// it already has this controller's finalizer, or its condition where there are no finalizers. This prevents an outage if the controller is started without
     /// `--default-class` by mistake.
     pub fn serves(&self, service: &Service) -> bool {
+        let is_known = self.has_finalizer(service)
+            || !self.uses_finalizer && service.condition(&self.condition).is_some();
         service.spec.r#type == "LoadBalancer"
             && service.metadata.deletion_timestamp.is_none()
             && service
                 .spec
                 .load_balancer_class
                 .as_ref()
-                .map_or(self.is_default || self.has_finalizer(service), |class| {
-                    *class == self.class
-                })
+                .map_or(self.is_default || is_known, |class| *class == self.class)
     }
 
     pub fn has_finalizer(&self, service: &Service) -> bool {
         service.metadata.finalizers.contains(&self.finalizer)
+    }
+
+    /// The Service's other finalizers, if it has this controller's.
+    pub fn without_finalizer(&self, service: &Service) -> Option<Vec<String>> {
+        let others = service.metadata.finalizers.iter().filter(|name| **name != self.finalizer);
+        self.has_finalizer(service).then(|| others.cloned().collect())
     }
 
     pub fn origin(&self, service: &Service, detour: Detour) -> String {

@@ -6,6 +6,7 @@ mod directors;
 mod leader;
 mod lease;
 mod member_list;
+mod release;
 mod selector;
 mod status;
 mod watch;
@@ -14,7 +15,7 @@ use std::cell::Cell;
 use std::time::Instant;
 
 use anyhow::{Context, anyhow};
-use holdfast_client::Client;
+use futures_util::future::OptionFuture;
 use http::Method;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
@@ -57,6 +58,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
     let listener = arguments.status_address.map(listen).transpose()?;
     let status = Status::default();
     let mut lease = Lease::new(api.clone(), status.clone(), &arguments);
+    let companion = Companion::new(&api, &arguments)?;
     let work = async {
         if let Some(command) = &arguments.command {
             return Selector { api, status: status.clone(), arguments: &arguments }
@@ -67,15 +69,10 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         let (listing_requests, requests) = mpsc::channel(1);
         let mut tasks = JoinSet::new();
         tasks.spawn(directors.run(publisher, requests, status.clone()));
-        if let Some((member_list, owner)) =
-            arguments.member_list.clone().zip(arguments.owner.clone())
-        {
-            let client = Client::new(arguments.socket.clone());
-            tasks.spawn(Companion { api: api.clone(), client, member_list, owner }.run());
-        }
         let mut controller = Controller { api, status: status.clone(), listings, listing_requests };
         tokio::select! {
             result = controller.run(&arguments, &mut lease) => result,
+            Some(never) = OptionFuture::from(companion.as_ref().map(Companion::run)) => match never {},
             Some(result) = tasks.join_next() => result.map(drop).context("a task that uses the directors failed"),
         }
     };
@@ -86,7 +83,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<()> {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
     };
-    lease.release().await;
+    tokio::join!(lease.release(), OptionFuture::from(companion.map(Companion::finish)));
     result
 }
 
@@ -110,10 +107,9 @@ impl Controller {
             sleep(lease::INTERVAL).await;
         };
         self.status.report(Part::ApiServer, None);
-        let mut reconciler = Reconciler::new(
-            Scope::new(&cluster, &arguments.class, arguments.default_class),
-            arguments.options.clone(),
-        );
+        let mut scope = Scope::new(&cluster, &arguments.class, arguments.default_class);
+        scope.uses_finalizer = arguments.member_list.is_none();
+        let mut reconciler = Reconciler::new(scope, arguments.options.clone());
         loop {
             let authority = Cell::new(self.stand_by(lease).await?);
             tracing::info!(

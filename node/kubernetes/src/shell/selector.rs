@@ -1,30 +1,27 @@
-//! Runs the selector, which maintains the member list and the nodes' labels, and the commands that end an installation.
+//! Runs the selector, which maintains the member list and the nodes' labels, and the command that removes those labels.
 
 use std::cell::Cell;
-use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use http::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until};
 
-use super::api_server::{ApiServer, Error, random};
+use super::api_server::{ApiServer, Error, random, timestamp};
 use super::lease::{INTERVAL, Lease};
 use super::member_list::Stored;
 use super::status::{Part, Role, Status};
 use super::watch::Watch;
 use crate::args::{Arguments, Command};
-use crate::core::members::MemberList;
 use crate::core::members::presence::Absences;
 use crate::core::members::ranges::Pools;
-use crate::core::members::selection::{Candidate, Candidates, DIRECTOR, FORMER_DIRECTOR, Label};
+use crate::core::members::selection::{Candidate, Candidates, DIRECTOR, Label};
 use crate::core::objects::{Kind, Node, Object};
-use crate::core::reconcile::action::{Outcome, Update, Write};
-use crate::core::scope::Scope;
+use crate::core::reconcile::action::Update;
 
 const QUEUED_UPDATES: usize = 256;
 
@@ -32,6 +29,13 @@ pub struct Selector<'a> {
     pub api: ApiServer,
     pub status: Status,
     pub arguments: &'a Arguments,
+}
+
+/// The installation that the chart's values describe.
+struct Wanted<'a> {
+    installation: &'a str,
+    pools: &'a Pools,
+    count: usize,
 }
 
 impl Selector<'_> {
@@ -64,23 +68,13 @@ impl Selector<'_> {
                     sleep(INTERVAL).await;
                 }
             }
-            Command::Release { node } => {
-                self.retry(async || self.label(node, [None, None], None).await).await;
-                // The DaemonSet now deletes this pod.
-                std::future::pending().await
-            }
             Command::Uninstall { installation } => {
-                self.retry(async || self.remove_directors(installation).await).await;
-                self.retry(async || self.remove_finalizers().await).await;
+                while let Err(error) = self.uninstall(installation).await {
+                    self.status.report(Part::Members, Some(error.message));
+                    sleep(INTERVAL).await;
+                }
                 Ok(())
             }
-        }
-    }
-
-    async fn retry(&self, attempt: impl AsyncFn() -> Result<(), Error>) {
-        while let Err(error) = attempt().await {
-            self.status.report(Part::Members, Some(error.message));
-            sleep(INTERVAL).await;
         }
     }
 
@@ -111,12 +105,9 @@ impl Selector<'_> {
                 // The directors' controller changes the list too, so it is read at intervals.
                 () = sleep_until(next.into()), if nodes.is_some() => {
                     let Some(nodes) = &nodes else { continue };
-                    let change = |list: &mut MemberList| {
-                        list.set_pools(pools);
-                        absences.overdue(list, nodes, started.elapsed())
-                    };
-                    let problem = match self.apply(nodes, (installation, count), change).await {
-                        Ok((list, _)) => list.obstacle(pools),
+                    let wanted = Wanted { installation, pools, count };
+                    let problem = match self.apply(nodes, wanted, &mut absences, started.elapsed()).await {
+                        Ok(obstacle) => obstacle,
                         Err(Error { status: Some(409), .. }) => self.status.problem(Part::Members),
                         Err(error) => Some(error.message),
                     };
@@ -138,101 +129,71 @@ impl Selector<'_> {
         Stored::read(&self.api, name.ok_or(Error::other("--member-list is missing"))?).await
     }
 
-    /// Updates the list, and then the labels, because a director's pod needs its entry. `change` returns the nodes
-    /// that lack their director. Also returns whether a label has changed.
+    /// Updates the list, and then the labels, because a director's pod needs its entry. Returns the reason why the
+    /// installation does not serve yet.
     async fn apply(
         &self,
         nodes: &Candidates,
-        (installation, count): (&str, usize),
-        change: impl FnOnce(&mut MemberList) -> BTreeSet<String>,
-    ) -> Result<(MemberList, bool), Error> {
+        Wanted { installation, pools, count }: Wanted<'_>,
+        absences: &mut Absences,
+        now: Duration,
+    ) -> Result<Option<String>, Error> {
         let mut stored = self.read().await?;
-        let overdue = change(&mut stored.list);
+        stored.list.set_pools(pools);
+        let overdue = absences.overdue(&stored.list, nodes, now);
         stored.list.select(nodes, &overdue, count, || format!("{:016x}", random()));
         stored.write(&self.api).await?;
-        let has_changed = self.relabel(&stored.list, nodes, installation).await?;
-        stored.list.deleted_nodes.retain(|node| !nodes.contains_key(node));
-        stored.write(&self.api).await?;
-        Ok((stored.list, has_changed))
-    }
-
-    async fn relabel(
-        &self,
-        list: &MemberList,
-        nodes: &Candidates,
-        installation: &str,
-    ) -> Result<bool, Error> {
-        for (node, label) in list.label_changes(nodes) {
+        for (node, label) in stored.list.label_changes(nodes) {
             tracing::info!(node, ?label, "labelling a node");
-            let values = [Label::Director, Label::FormerDirector]
-                .map(|which| (which == label).then_some(installation));
-            self.label(node, values, list.nodes.get(node).map(|entry| &*entry.folder)).await?;
+            let folder = stored.list.nodes.get(node).map(|entry| &*entry.folder);
+            self.label(node, folder.map(|_| installation), folder).await?;
         }
-        Ok(list.label_changes(nodes).next().is_some())
+        Ok(stored.list.obstacle(pools))
     }
 
     async fn label(
         &self,
         node: &str,
-        [director, former]: [Option<&str>; 2],
+        installation: Option<&str>,
         folder: Option<&str>,
     ) -> Result<(), Error> {
-        let labels = json!({ DIRECTOR: director, FORMER_DIRECTOR: former });
-        let patch =
-            json!({ "metadata": { "labels": labels, "annotations": { Node::FOLDER: folder } } });
-        self.api.send(Method::PATCH, &format!("/api/v1/nodes/{node}"), Some(&patch)).await.map(drop)
+        let metadata = json!({ "labels": { DIRECTOR: installation }, "annotations": { Node::FOLDER: folder } });
+        let path = format!("/api/v1/nodes/{node}");
+        self.api.send(Method::PATCH, &path, Some(&json!({ "metadata": metadata }))).await.map(drop)
     }
 
-    /// Closes the list. Fails until each ready node has been cleaned.
-    async fn remove_directors(&self, installation: &str) -> Result<(), Error> {
-        let all = Watch::list_all(&self.api, Kind::Node).await?.0;
-        let mut nodes: Candidates =
-            all.into_iter().filter_map(|node| self.candidate(node, installation)).collect();
-        let close = |list: &mut MemberList| {
-            list.is_closed = true;
-            BTreeSet::new()
-        };
-        let has_changed = match self.apply(&nodes, (installation, 0), close).await {
-            // Without the Secret, no selector labels the nodes again.
-            Err(Error { status: Some(404), .. }) => {
-                self.relabel(&MemberList::default(), &nodes, installation).await?
+    /// Deletes the selectors and the directors, and fails until their pods have ended. Then removes the nodes' labels.
+    /// Installing the chart again undoes all of this.
+    async fn uninstall(&self, installation: &str) -> Result<(), Error> {
+        let release = &self.arguments.release;
+        let namespace = self.api.default_namespace();
+        for object in
+            [format!("deployments/{release}-kubernetes"), format!("daemonsets/{release}-director")]
+        {
+            let path = format!("/apis/apps/v1/namespaces/{namespace}/{object}");
+            match self.api.send(Method::DELETE, &path, None).await {
+                Ok(_) | Err(Error { status: Some(404), .. }) => {}
+                Err(error) => return Err(error),
             }
-            result => result?.1,
+        }
+        let selector = format!(
+            "app.kubernetes.io/instance={release},app.kubernetes.io/name!=holdfast-uninstall"
+        );
+        let path = format!("/api/v1/namespaces/{namespace}/pods?labelSelector={selector}");
+        let pods = self.api.get(&path).await?;
+        // The pod of a node that is down outlasts its grace period. Times in this format sort like text.
+        let is_running = |pod: &&Value| {
+            let deadline = pod["metadata"]["deletionTimestamp"].as_str();
+            deadline.is_none() || deadline > timestamp().as_str()
         };
-        if has_changed {
-            return Err(Error::other("the directors are stopping"));
+        if let Some(pod) = pods["items"].as_array().into_iter().flatten().find(is_running) {
+            return Err(Error::other(format!("pod {} is stopping", pod["metadata"]["name"])));
         }
-        nodes.retain(|_, node| matches!(node.label, Label::Director | Label::FormerDirector));
-        if let Some((name, _)) = nodes.iter().find(|(_, node)| node.is_ready) {
-            return Err(Error::other(format!("node {name} has not been cleaned yet")));
-        }
-        for node in nodes.keys() {
-            tracing::warn!(
-                node,
-                "this node is not ready, and keeps its label and its director's data"
-            );
-        }
-        Ok(())
-    }
-
-    /// Lets the remaining Services be deleted without a controller. They keep their addresses for a later installation.
-    async fn remove_finalizers(&self) -> Result<(), Error> {
-        let scope = Scope::new("", &self.arguments.class, false);
-        for object in Watch::list_all(&self.api, Kind::Service).await?.0 {
-            if let Object::Service(service) = object
-                && scope.has_finalizer(&service)
+        for node in Watch::list_all(&self.api, Kind::Node).await?.0 {
+            if let Some((name, node)) = self.candidate(node, installation)
+                && node.label == Label::Director
             {
-                let mut others = service.metadata.finalizers.clone();
-                others.retain(|finalizer| *finalizer != scope.finalizer);
-                if !matches!(
-                    self.api.write(&service.metadata, &Write::Finalizers(others)).await,
-                    Outcome::Done(_)
-                ) {
-                    return Err(Error::other(format!(
-                        "cannot remove the finalizer of Service {}",
-                        service.metadata.name
-                    )));
-                }
+                self.label(&name, None, None).await?;
             }
         }
         Ok(())

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_tests::prelude::*;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Protocol {
     Tcp,
     Udp,

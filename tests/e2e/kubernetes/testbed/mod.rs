@@ -143,7 +143,9 @@ impl Testbed {
         let mut owner: OwnerDocument =
             serde_json::from_value(self.ask(&format!("/v1/owners/{OWNER}"))?)?;
         // Clear the problems that the directors report, because the cases compare only what the controller has sent.
-        owner.services.iter_mut().for_each(|service| service.problem = None);
+        for service in &mut owner.services {
+            (service.problem, service.fallback) = (None, None);
+        }
         Ok(owner)
     }
 

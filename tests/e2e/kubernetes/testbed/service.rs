@@ -224,6 +224,11 @@ impl Service<'_> {
         })
     }
 
+    /// The message of the Service's status condition.
+    pub fn condition_message(&self) -> Result<String> {
+        Ok(super::text(&self.object()?["status"]["conditions"][0]["message"]).to_owned())
+    }
+
     pub fn has_finalizer(&self) -> Result<bool> {
         Ok(self.object()?["metadata"]["finalizers"].is_array())
     }

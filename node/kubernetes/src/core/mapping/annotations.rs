@@ -60,6 +60,11 @@ pub const PERMITTED: &[&str] = &[
     "health.skip-vip-check",
 ];
 
+/// Whether a key of the health check leaves its contents unchanged.
+pub fn is_timing(key: &str) -> bool {
+    matches!(key, "interval" | "timeout" | "rise" | "fall")
+}
+
 #[derive(Default)]
 pub struct Annotations {
     pub allow: PrefixList,

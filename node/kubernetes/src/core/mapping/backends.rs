@@ -11,7 +11,7 @@ use holdfast_schema::config::{
 use holdfast_schema::flow::Protocol;
 use holdfast_schema::session::ForwardingMode;
 
-use super::{Inputs, Members, has_family, subset};
+use super::{Inputs, Members, direct, has_family, subset};
 use crate::core::notice::{Notice, Reason};
 use crate::core::objects::{Endpoint, Family, Node};
 use crate::core::scope::shorten;
@@ -22,13 +22,14 @@ use crate::core::scope::shorten;
 /// a better backend passes its health check. The switch is left to the directors, because the controller does not see
 /// the moment at which a check passes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum State {
+pub(super) enum State {
     Ready,
     /// The node is about to be deleted, or its network is unavailable.
     LastResort,
     /// The pods are terminating, but still serving.
     Terminating,
-    /// The node has no serving pod. If a pod starts there, the health check detects it without the controller's help.
+    /// The node serves only if no pod passes its check. With the policy `Local`, it has no serving pod, and the health
+    /// check detects a new one without the controller's help.
     Spare,
     /// Only existing sessions continue.
     Draining,
@@ -67,7 +68,7 @@ impl State {
 }
 
 /// The state and the node of each pod.
-type Pods<'a> = BTreeMap<SocketAddr, (State, &'a str)>;
+pub(super) type Pods<'a> = BTreeMap<SocketAddr, (State, &'a str)>;
 
 /// Replaces the backends of all groups.
 pub fn fill(mut spec: ServiceSpec, inputs: &Inputs<'_>, warnings: &mut Vec<Notice>) -> ServiceSpec {
@@ -85,17 +86,43 @@ pub fn fill(mut spec: ServiceSpec, inputs: &Inputs<'_>, warnings: &mut Vec<Notic
             inputs.running.iter().flat_map(|spec| &spec.groups).find(|old| old.name == group.name);
         let known: BTreeSet<_> =
             running.iter().flat_map(|old| &old.backends).map(|backend| backend.address).collect();
+        let pods = pods(inputs, listener, family);
         let mut backends = match members {
-            Members::AllNodes => some_nodes(inputs, running, &address, warnings),
-            Members::NodesWithPods => nodes_with_pods(
-                inputs,
-                &pods(inputs, listener, family),
-                &group.health,
-                &address,
-                warnings,
-            ),
-            Members::Pods => routable_pods(inputs, listener, family, warnings),
+            Members::AllNodes
+                if !inputs.withheld.further_backends
+                    && direct::obstacle(inputs, listener, &pods).is_none() =>
+            {
+                let mut backends = pod_backends(inputs, listener, &pods);
+                backends.retain(|pod| pod.via.is_some());
+                backends.extend(some_nodes(inputs, running, &address, State::Spare));
+                backends
+            }
+            Members::AllNodes => {
+                let backends = some_nodes(inputs, running, &address, State::Ready);
+                let is_usable = |node: &Node| !node.is_excluded && address(node).is_some();
+                if !inputs.nodes.values().any(is_usable) {
+                    warnings.push(unusable("no node can receive traffic"));
+                }
+                backends
+            }
+            Members::NodesWithPods => {
+                nodes_with_pods(inputs, &pods, &group.health, &address, warnings)
+            }
+            Members::Pods => {
+                if pods.keys().any(|address| !inputs.permits(address.ip())) {
+                    let text = "pods outside the owner's `backend-subnets` receive no traffic; extend that list";
+                    warnings.push(Notice::new(Reason::Refused, text));
+                }
+                pod_backends(inputs, listener, &pods)
+            }
         };
+        // A pod keeps its direct connections after the listener has changed to another path.
+        let former = running.iter().flat_map(|old| &old.backends).filter(|old| {
+            old.via.is_some_and(|via| inputs.permits(via) && inputs.permits_via(old.address.ip()))
+                && pods.contains_key(&old.address)
+                && listener.transport() == Protocol::Tcp
+        });
+        backends.extend(former.map(|old| BackendSpec { draining: true, ..old.clone() }));
         // Omit a draining backend that is not in Holdfast yet, because it has no sessions to drain.
         backends.retain(|backend| !backend.draining || known.contains(&backend.address));
         // Keep the best backend for each address. After a machine is replaced, the old and the new Node may have the
@@ -117,7 +144,11 @@ pub fn fill(mut spec: ServiceSpec, inputs: &Inputs<'_>, warnings: &mut Vec<Notic
 
 /// The address family of a listener's backends, which is normally the VIP's family. If the nodes or the LIP pool lack
 /// that family, a full-NAT listener of a dual-stack Service uses the other family.
-fn backend_family(inputs: &Inputs<'_>, listener: &ListenerSpec, members: Members) -> Family {
+pub(super) fn backend_family(
+    inputs: &Inputs<'_>,
+    listener: &ListenerSpec,
+    members: Members,
+) -> Family {
     let own = Family::of(listener.vip);
     let is_reachable = |family: &Family| {
         has_family(&inputs.grant.lip_pool, *family)
@@ -140,7 +171,7 @@ pub fn serving_nodes<'a>(inputs: &Inputs<'a>) -> BTreeSet<&'a str> {
 
 /// The pods behind a listener. A named target port can have a different number in each EndpointSlice, and a pod may be
 /// in several slices.
-fn pods<'a>(inputs: &Inputs<'a>, listener: &ListenerSpec, family: Family) -> Pods<'a> {
+pub(super) fn pods<'a>(inputs: &Inputs<'a>, listener: &ListenerSpec, family: Family) -> Pods<'a> {
     let (protocol, mut pods) = (listener.protocol.to_string().to_uppercase(), Pods::new());
     let mut ports = inputs.service.spec.ports.iter();
     let Some(port) =
@@ -167,35 +198,28 @@ fn pods<'a>(inputs: &Inputs<'a>, listener: &ListenerSpec, family: Family) -> Pod
     pods
 }
 
-fn routable_pods(
-    inputs: &Inputs<'_>,
-    listener: &ListenerSpec,
-    family: Family,
-    warnings: &mut Vec<Notice>,
-) -> Vec<BackendSpec> {
-    let mut pods = pods(inputs, listener, family);
-    if pods.keys().any(|address| !inputs.permits(address.ip())) {
-        warnings.push(Notice::new(
-            Reason::Refused,
-            "pods outside the owner's `backend-subnets` receive no traffic; extend that list",
-        ));
-    }
+fn pod_backends(inputs: &Inputs<'_>, listener: &ListenerSpec, pods: &Pods<'_>) -> Vec<BackendSpec> {
     // Remove a draining pod from a UDP listener at once, so that its flows move to other pods, as they do with
     // kube-proxy.
-    pods.retain(|address, (state, _)| {
+    let used = pods.iter().filter(|(address, (state, _))| {
         inputs.permits(address.ip())
             && (*state, listener.transport()) != (State::Draining, Protocol::Udp)
     });
-    let name =
-        |address: SocketAddr| format!("pod-{}-{}", address.ip(), address.port()).replace(':', ".");
-    pods.into_iter().map(|(address, (state, _))| state.backend(&name(address), address)).collect()
+    let has_own_check = inputs.has_own_check();
+    let backend = |(address, (state, node)): (&SocketAddr, &(State, &str))| {
+        let name = format!("pod-{}-{}", address.ip(), address.port()).replace(':', ".");
+        let via = direct::next_hop(inputs, address.ip(), node).filter(|_| !has_own_check);
+        BackendSpec { via, ..state.backend(&name, *address) }
+    };
+    used.map(backend).collect()
 }
 
+/// The nodes for the policy `Cluster`, none of which is in a better state than `best`.
 fn some_nodes(
     inputs: &Inputs<'_>,
     running: Option<&GroupSpec>,
     address: &dyn Fn(&Node) -> Option<SocketAddr>,
-    warnings: &mut Vec<Notice>,
+    best: State,
 ) -> Vec<BackendSpec> {
     let (hosts, is_usable) = (serving_nodes(inputs), |node: &&Node| address(node).is_some());
     let names: BTreeSet<_> =
@@ -208,20 +232,14 @@ fn some_nodes(
         .filter(|(name, _)| !names.contains(name))
         .map(|(_, node)| node)
         .filter(is_usable);
-    let backend = |node| Some(State::of_node(node).backend(&node.name, address(node)?));
-    let mut backends: Vec<_> =
-        subset::choose(inputs, in_use, others, &hosts).into_iter().filter_map(backend).collect();
-    if backends.iter().all(|backend| backend.draining) {
-        warnings.push(unusable("no node can receive traffic"));
-    }
+    // At the limit on backends, further nodes would displace the pods that drain.
+    let are_few = best == State::Spare || inputs.withheld.further_backends && !inputs.is_crowded;
     // Drain all nodes if the Service has no serving pod. kube-proxy's check passes even without pods, so Holdfast would
     // otherwise report a healthy service that refuses every client.
-    if hosts.is_empty() {
-        for backend in backends.iter_mut() {
-            backend.draining = true;
-        }
-    }
-    backends
+    let best = if hosts.is_empty() { State::Draining } else { best };
+    let backend = |node| Some(State::of_node(node).max(best).backend(&node.name, address(node)?));
+    let chosen = subset::choose(inputs, in_use, others, &hosts, are_few);
+    chosen.into_iter().filter_map(backend).collect()
 }
 
 fn nodes_with_pods(

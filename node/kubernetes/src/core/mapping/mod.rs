@@ -5,12 +5,14 @@
 pub mod annotations;
 pub mod backends;
 pub mod detour;
+pub mod direct;
 pub mod settings;
 mod subset;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use self::annotations::{PERMITTED, PREFIX, is_timing};
 use self::detour::Detour;
 use holdfast_admin::{OwnerDocument, ServiceSpec};
 use holdfast_schema::config::ListenerSpec;
@@ -69,6 +71,19 @@ impl Inputs<'_> {
             && !contains(lip_pool, ip)
     }
 
+    /// Whether Holdfast accepts a next hop for a backend at this address.
+    fn permits_via(&self, ip: IpAddr) -> bool {
+        self.permits(ip) && contains(&self.grant.via_subnets, ip)
+    }
+
+    /// Whether annotations determine the contents of the health check, which a backend with a next hop would not get.
+    fn has_own_check(&self) -> bool {
+        let own = self.service.metadata.annotations.keys().filter_map(|k| k.strip_prefix(PREFIX));
+        let keys = own.chain(self.options.defaults.iter().map(|(key, _)| key.as_str()));
+        keys.filter(|key| PERMITTED.contains(key))
+            .any(|key| key.strip_prefix("health.").is_some_and(|key| !is_timing(key)))
+    }
+
     /// Chooses one of the node's addresses. Prefers the first, because by default kube-proxy's nftables mode serves
     /// node ports only on that address.
     fn address(&self, node: &Node, family: Family) -> Option<IpAddr> {
@@ -96,6 +111,7 @@ fn contains(prefixes: &[Prefix], ip: IpAddr) -> bool {
 /// The members of a group.
 #[derive(Clone, Copy, PartialEq)]
 enum Members {
+    /// Any nodes. They are only spares if [`direct`] finds a path to all pods.
     AllNodes,
     NodesWithPods,
     Pods,

@@ -18,6 +18,9 @@ use crate::core::objects::{Family, Port};
 /// The port of kube-proxy's own health endpoint.
 const KUBE_PROXY_PORT: u16 = 10_256;
 
+/// The time for which kube-proxy keeps an idle TCP connection.
+const KUBE_PROXY_IDLE_MS: u32 = 86_400_000;
+
 /// Returns the service without backends and without an origin. Wrong settings are left out, and added to `errors`.
 pub fn derive(
     inputs: &Inputs<'_>,
@@ -206,6 +209,10 @@ impl Path {
         let name = format!("{}-{number}-v{}", protocol.word(), if vip.is_ipv4() { 4 } else { 6 });
         let mut listener = ListenerSpec::new(&name, vip, number, protocol, &name);
         listener.mode = self.mode;
+        // With full NAT, the directors probe an idle connection instead of ending it.
+        if self.mode != FullNat && protocol == Protocol::Tcp {
+            listener.idle_timeout_ms = KUBE_PROXY_IDLE_MS;
+        }
         let options = &mut listener.options;
         // Copy the ranges of both address families. Filtering by family could leave an empty list, which would admit
         // every client.
@@ -234,8 +241,8 @@ fn default_check(
     // One success is enough, because Kubernetes has already applied the pods' readiness thresholds.
     let mut health = HealthSpec { rise: 1, fall: 2, ..Default::default() };
     let check = &mut health.check;
-    let is_timing = |key: &String| matches!(key.as_str(), "interval" | "timeout" | "rise" | "fall");
-    let is_plain = inputs.detour.has(Detour::PLAIN_CHECK) && given.health.keys().all(is_timing);
+    let is_plain = inputs.detour.has(Detour::PLAIN_CHECK)
+        && given.health.keys().all(|key| annotations::is_timing(key));
     let node_port = [port]
         .into_iter()
         .chain(&inputs.service.spec.ports)

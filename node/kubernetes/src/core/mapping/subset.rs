@@ -22,13 +22,15 @@ pub fn quota(inputs: &Inputs<'_>) -> usize {
 
 /// Returns the nodes that are already in use (`chosen`), and adds nodes from `others` if too few are in use. A node in
 /// use is removed only if the owner is close to its limit on backends, because removing a node ends its connections.
+/// With `are_few`, `MIN_NODES` suffice.
 pub fn choose<'n>(
     inputs: &Inputs<'_>,
     mut chosen: Vec<&'n Node>,
     others: impl Iterator<Item = &'n Node>,
     hosts: &BTreeSet<&str>,
+    are_few: bool,
 ) -> Vec<&'n Node> {
-    let size = quota(inputs).min(MAX_NODES);
+    let size = if are_few { MIN_NODES } else { quota(inputs).min(MAX_NODES) };
     let is_fit = |node: &Node| node.is_ready && !node.is_last_resort && !node.is_excluded;
     // Nodes with pods come first. The hash spreads the Services over the other nodes.
     let rank = |node: &&Node| {

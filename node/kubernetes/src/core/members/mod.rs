@@ -8,7 +8,7 @@ pub mod presence;
 pub mod ranges;
 pub mod selection;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use holdfast_schema::config::check_name;
@@ -18,7 +18,8 @@ use self::ranges::Pools;
 use super::objects::Node;
 use super::scope::shorten;
 
-const PENDING: &str = "the directors have not applied the address range yet; see their pods' logs";
+const PENDING: &str = "the directors have not applied the address range yet, which without BGP must lie in a subnet of the \
+                       nodes; see their pods' logs";
 const METRICS_PORT: u16 = 9_411;
 
 /// The desired members and pools of the Holdfast cluster.
@@ -27,15 +28,11 @@ const METRICS_PORT: u16 = 9_411;
 pub struct MemberList {
     /// The entries, by the name of the node.
     pub nodes: BTreeMap<String, Entry>,
-    /// The latest directors whose Node was deleted. Such a node must be cleaned if it returns.
-    pub deleted_nodes: VecDeque<String>,
     pub pools: Pools,
     /// Whether the listed nodes have formed their cluster.
     pub has_cluster: bool,
     /// Whether that cluster has no leader.
     pub lacks_majority: bool,
-    /// Whether the chart is being uninstalled.
-    pub is_closed: bool,
     /// The reason why the cluster does not have these pools, or cannot change.
     pub problem: Option<String>,
 }
@@ -82,7 +79,7 @@ impl MemberList {
             Some(PENDING.to_owned())
         } else if self.nodes.is_empty() {
             Some(format!(
-                "no node is free to run a director; a node must be ready, uncordoned and cleaned, match nodes.selector, and lack the label {}",
+                "no node is free to run a director; a node must be ready and uncordoned, match nodes.selector, and lack the label {}",
                 Node::EXCLUDED
             ))
         } else {

@@ -19,6 +19,10 @@ const START_TIME: Duration = Duration::from_secs(20);
 /// How long a node may be unready. Kubernetes has already waited for 40 s or more.
 const UNREADY_TIME: Duration = Duration::from_secs(10);
 
+/// How long a ready node that has lost its place is passed over. The pause doubles with each further failure.
+const FIRST_PAUSE: Duration = Duration::from_secs(30);
+const LONGEST_PAUSE: Duration = Duration::from_secs(3_600);
+
 /// What the local director reports.
 pub struct Report {
     pub name: String,
@@ -50,30 +54,60 @@ impl MemberList {
     }
 }
 
-/// For each node that is missed or unready, its mark and the time at which that was first seen.
+/// The nodes that lack their director, or have lacked it.
 #[derive(Default)]
-pub struct Absences(BTreeMap<String, (Option<u64>, Duration)>);
+pub struct Absences {
+    /// For each listed node that is missed or unready, its mark and the time at which that was first seen.
+    current: BTreeMap<String, (Option<u64>, Duration)>,
+    /// The ready nodes that have been overdue, and have not joined since.
+    failed: BTreeMap<String, Failure>,
+}
+
+struct Failure {
+    /// When the node was last listed and overdue.
+    at: Duration,
+    pause: Duration,
+    /// The data directory of the failed entry, which identifies the attempt.
+    folder: String,
+}
 
 impl Absences {
-    /// The listed nodes that have been without a director for too long.
+    /// The listed nodes that have been without a director for too long, and the nodes that recently lost their place so.
     pub fn overdue(
         &mut self,
         list: &MemberList,
         nodes: &Candidates,
         now: Duration,
     ) -> BTreeSet<String> {
-        let (earlier, mut overdue) = (std::mem::take(&mut self.0), BTreeSet::new());
+        let is_ready = |name: &String| nodes.get(name).is_some_and(|node| node.is_ready);
+        self.failed.retain(|name, _| {
+            let entry = list.nodes.get(name);
+            is_ready(name) && !entry.is_some_and(|entry| entry.is_member && entry.missed.is_none())
+        });
+        let paused = self.failed.iter().filter(|(name, failure)| {
+            !list.nodes.contains_key(*name) && now < failure.at + failure.pause
+        });
+        let mut overdue = BTreeSet::from_iter(paused.map(|(name, _)| name.clone()));
+        let earlier = std::mem::take(&mut self.current);
         for (name, entry) in &list.nodes {
-            let is_ready = nodes.get(name).is_some_and(|node| node.is_ready);
             let (mark, limit) = match entry.missed {
-                _ if !is_ready => (None, UNREADY_TIME),
+                _ if !is_ready(name) => (None, UNREADY_TIME),
                 Some(mark) if list.has_cluster => (Some(mark), RESTART_TIME),
                 Some(mark) => (Some(mark), START_TIME),
                 None => continue,
             };
             let since = earlier.get(name).filter(|(old, _)| *old == mark).map_or(now, |old| old.1);
-            self.0.insert(name.clone(), (mark, since));
-            overdue.extend((now >= since + limit).then(|| name.clone()));
+            self.current.insert(name.clone(), (mark, since));
+            if now >= since + limit {
+                overdue.insert(name.clone());
+                let pause = match self.failed.get(name) {
+                    Some(old) if old.folder == entry.folder => old.pause,
+                    Some(old) => LONGEST_PAUSE.min(2 * old.pause),
+                    None => FIRST_PAUSE,
+                };
+                let folder = entry.folder.clone();
+                self.failed.insert(name.clone(), Failure { at: now, pause, folder });
+            }
         }
         overdue
     }

@@ -10,19 +10,14 @@ use crate::core::options::Options;
 
 /// The label that the directors' DaemonSet selects. Its value names the installation.
 pub const DIRECTOR: &str = "holdfast.internal/director";
-/// The label of a node from which a director's remains are still to be removed.
-pub const FORMER_DIRECTOR: &str = "holdfast.internal/former-director";
-
-const MAX_DELETED_NODES: usize = 32;
 
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// Which of the two labels a node has.
+/// The state of the label [`DIRECTOR`] on a node.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Label {
     None,
     Director,
-    FormerDirector,
     /// A label of another installation.
     Foreign,
 }
@@ -45,11 +40,10 @@ pub type Candidates = BTreeMap<String, Candidate>;
 
 impl Candidate {
     pub fn new(mut node: Node, options: &Options, installation: &str) -> (String, Candidate) {
-        let label = match [DIRECTOR, FORMER_DIRECTOR].map(|key| node.labels.get(key)) {
-            [None, None] => Label::None,
-            values if values.iter().flatten().any(|value| *value != installation) => Label::Foreign,
-            [_, Some(_)] => Label::FormerDirector,
-            [Some(_), None] => Label::Director,
+        let label = match node.labels.get(DIRECTOR) {
+            None => Label::None,
+            Some(value) if value == installation => Label::Director,
+            Some(_) => Label::Foreign,
         };
         let is_windows = node.labels.get("kubernetes.io/os").is_some_and(|os| os != "linux");
         let (zone, is_tainted) = (node.labels.get(ZONE).cloned(), node.is_tainted);
@@ -88,7 +82,7 @@ impl MemberList {
     }
 
     /// Updates the entries, so that `count` nodes in as many zones as possible run directors. `overdue` has the nodes that
-    /// lack their director, and `new_folder` returns a random name.
+    /// lack their director or have recently lost their place for that reason, and `new_folder` returns a random name.
     pub fn select(
         &mut self,
         nodes: &Candidates,
@@ -111,11 +105,8 @@ impl MemberList {
                 Some((name.clone(), entry))
             }));
         }
-        self.deleted_nodes
-            .extend(self.nodes.keys().filter(|name| !nodes.contains_key(*name)).cloned());
-        self.deleted_nodes.drain(..self.deleted_nodes.len().saturating_sub(MAX_DELETED_NODES));
         self.nodes.retain(|name, entry| {
-            let Some(node) = nodes.get(name).filter(|_| !self.is_closed) else { return false };
+            let Some(node) = nodes.get(name) else { return false };
             (entry.address, entry.zone) =
                 (node.address.unwrap_or(entry.address), node.zone.clone());
             entry.pod_address = node.pod_address.or(entry.pod_address);
@@ -130,19 +121,16 @@ impl MemberList {
         if self.nodes.is_empty() {
             (self.has_cluster, self.problem) = (false, Some(PENDING.to_owned()));
             // The directors of an earlier list must have stopped before a new cluster claims their addresses.
-            let is_stopping = |node: &Candidate| {
-                node.is_ready && matches!(node.label, Label::Director | Label::FormerDirector)
-            };
-            if self.is_closed || nodes.values().any(is_stopping) {
+            if nodes.values().any(|node| node.is_ready && node.label == Label::Director) {
                 return;
             }
         }
         for name in overdue {
-            self.give_up(name, nodes);
+            self.give_up(name, nodes, overdue);
         }
         // The pool has one LIP more than `count`.
         while self.nodes.len() <= count
-            && let Some((name, node, address)) = self.best_addition(nodes)
+            && let Some((name, node, address)) = self.best_addition(nodes, overdue)
         {
             let is_steady = self.has_cluster
                 && self
@@ -181,8 +169,9 @@ impl MemberList {
         }
     }
 
-    /// Takes the place of a node without a director, if another node can have it or the other directors wait for it.
-    fn give_up(&mut self, name: &str, nodes: &Candidates) {
+    /// Takes the place of a node without a director, if another node can have it or the other directors wait for it. A
+    /// node that has never joined loses it in any case, because its unready pod would block every upgrade.
+    fn give_up(&mut self, name: &str, nodes: &Candidates, overdue: &BTreeSet<String>) {
         let Some(was_member) = self.nodes.get(name).map(|entry| entry.is_member) else { return };
         // The list must keep a running member, because only that member can continue the cluster.
         let continues = |(other, entry): (&String, &Entry)| {
@@ -195,7 +184,8 @@ impl MemberList {
         }
         if !self.has_cluster {
             self.nodes.remove(name);
-        } else if self.lacks_majority || self.best_addition(nodes).is_some() {
+        } else if !was_member || self.lacks_majority || self.best_addition(nodes, overdue).is_some()
+        {
             self.nodes.entry(name.to_owned()).and_modify(|entry| entry.state = State::Leaving);
         }
     }
@@ -203,6 +193,7 @@ impl MemberList {
     fn best_addition<'n>(
         &self,
         nodes: &'n Candidates,
+        overdue: &BTreeSet<String>,
     ) -> Option<(&'n String, &'n Candidate, IpAddr)> {
         let usable = nodes.iter().filter_map(|(name, node)| {
             let address = node.address?;
@@ -215,7 +206,7 @@ impl MemberList {
                 && !node.is_cordoned
                 && !node.is_excluded
                 && node.label == Label::None
-                && !self.deleted_nodes.contains(name);
+                && !overdue.contains(name);
             (is_free && self.nodes.iter().all(fits)).then_some((name, node, address))
         });
         usable.max_by_key(|(name, node, _)| {
@@ -223,17 +214,14 @@ impl MemberList {
         })
     }
 
-    /// The nodes whose label must change, with the new label. The pod that cleans a node removes [`FORMER_DIRECTOR`].
+    /// The nodes whose label must change, with the new label.
     pub fn label_changes<'n>(
         &self,
         nodes: &'n Candidates,
     ) -> impl Iterator<Item = (&'n String, Label)> {
         nodes.iter().filter_map(|(name, node)| match (node.label, self.nodes.contains_key(name)) {
             (Label::None, true) => Some((name, Label::Director)),
-            (Label::None, false) if self.deleted_nodes.contains(name) => {
-                Some((name, Label::FormerDirector))
-            }
-            (Label::Director, false) => Some((name, Label::FormerDirector)),
+            (Label::Director, false) => Some((name, Label::None)),
             _ => None,
         })
     }

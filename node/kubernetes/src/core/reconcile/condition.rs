@@ -60,19 +60,29 @@ pub fn obstacle(inputs: &Inputs<'_>, search: &Search, warnings: &[Notice]) -> Op
     Some(Notice::new(reason, &text))
 }
 
+/// What the condition of a served Service also reports.
+#[derive(Default)]
+pub struct Remarks<'a> {
+    pub warning: Option<&'a Notice>,
+    /// Why connections can end although their pod lives.
+    pub exposure: Option<String>,
+}
+
 /// Builds a Service's status condition. `obstacle` is the reason why the Service is not served, and takes precedence
-/// over `warning`. The code that sends the condition adds `lastTransitionTime`.
+/// over `remarks`. The code that sends the condition adds `lastTransitionTime`.
 pub fn build(
     service: &Service,
     kind: &str,
     obstacle: Option<&Notice>,
-    warning: Option<&Notice>,
+    remarks: Remarks<'_>,
 ) -> Value {
     let (reason, message) = obstacle
-        .or(warning)
+        .or(remarks.warning)
         .map_or(("Served".to_owned(), "every port has a healthy backend"), |notice| {
             (format!("{:?}", notice.reason), &notice.note)
         });
+    let exposure = remarks.exposure.filter(|_| obstacle.is_none());
+    let message = exposure.map_or(message.to_owned(), |text| format!("{message}; {text}"));
     let status = match obstacle.map(|notice| notice.reason) {
         None => "True",
         // Do not report "False" for a Service that has an address. The directors may still be forwarding even though

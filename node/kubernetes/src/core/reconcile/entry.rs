@@ -247,9 +247,13 @@ impl Entry {
         self.holdfast.finish(!is_decided, now);
         self.failure = None;
         match (change, outcome) {
-            (_, Outcome::Done(running)) => {
-                match &running {
-                    Some(new) => self.accept(new, now),
+            (_, Outcome::Done(mut running)) => {
+                match &mut running {
+                    Some(new) => {
+                        // Only a listing reports this field.
+                        new.fallback = self.running.as_mut().and_then(|old| old.fallback.take());
+                        self.accept(new, now);
+                    }
                     None => self.search = Search::default(),
                 }
                 (self.running, self.changed_at) = (running, Some(now));

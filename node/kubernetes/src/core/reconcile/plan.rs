@@ -6,11 +6,11 @@ use holdfast_admin::{OwnerDocument, ServiceChange, ServiceSpec};
 use holdfast_schema::config::CheckType;
 
 use super::action::{Change, Write};
-use super::condition;
+use super::condition::{self, Remarks};
 use super::entry::{Entry, Plan};
 use crate::core::addresses::Assignment;
 use crate::core::mapping::detour::Detour;
-use crate::core::mapping::{Inputs, Withheld, backends, ingress, settings};
+use crate::core::mapping::{Inputs, Withheld, backends, direct, ingress, settings};
 use crate::core::notice::{Notice, Reason};
 use crate::core::objects::{EndpointSlice, Family, Ingress, Node, Service};
 use crate::core::options::Options;
@@ -48,7 +48,7 @@ impl Situation<'_> {
         // Keep the address in the status. If Kubernetes was restored from a backup, the Service regains that address
         // once the operator has removed the old service.
         Plan {
-            write: self.status(service, None, warnings.first(), None),
+            write: self.status(service, None, warnings.first(), Remarks::default()),
             warnings,
             ..Plan::default()
         }
@@ -69,18 +69,9 @@ impl Situation<'_> {
         });
         let may_delete = status.is_none() || self.entry.write_failure.is_some();
         let finalizers = service
-            .filter(|s| may_delete && running.is_none() && self.scope.has_finalizer(s))
-            .map(|service| {
-                Write::Finalizers(
-                    service
-                        .metadata
-                        .finalizers
-                        .iter()
-                        .filter(|name| **name != self.scope.finalizer)
-                        .cloned()
-                        .collect(),
-                )
-            });
+            .filter(|_| may_delete && running.is_none())
+            .and_then(|service| self.scope.without_finalizer(service))
+            .map(Write::Finalizers);
         let change = running
             .filter(|_| may_delete)
             .map(|running| Change::Delete { generation: running.generation });
@@ -96,24 +87,20 @@ impl Situation<'_> {
         service: &Service,
         ingress: Option<Vec<Ingress>>,
         obstacle: Option<&Notice>,
-        warning: Option<&Notice>,
+        remarks: Remarks<'_>,
     ) -> Option<Write> {
         let kind = &self.scope.condition;
-        condition::write(
-            service,
-            ingress,
-            kind,
-            Some(condition::build(service, kind, obstacle, warning)),
-        )
+        let state = condition::build(service, kind, obstacle, remarks);
+        condition::write(service, ingress, kind, Some(state))
     }
 
     fn inputs<'s>(&'s self, service: &'s Service) -> Inputs<'s> {
         let Situation { options, grant, nodes, slices, entry, is_crowded, .. } = *self;
         let running = entry.running.as_ref().map(|running| &running.spec);
         // Without node ports and without a TCP port, no health check could show that the pods are unreachable. A new
-        // Service of this kind therefore sends its traffic through the nodes, instead of trying the pods directly
-        // first.
-        let is_uncheckable = service.spec.allocate_load_balancer_node_ports == Some(false)
+        // Service of this kind therefore sends its traffic to the nodes, unless the pods can have next hops.
+        let is_uncheckable = grant.via_subnets.is_empty()
+            && service.spec.allocate_load_balancer_node_ports == Some(false)
             && service.spec.ports.iter().all(|p| p.protocol != "TCP");
         let detour = entry
             .search
@@ -152,8 +139,9 @@ impl Situation<'_> {
                 .failure()
                 .or_else(|| condition::obstacle(&inputs, &entry.search, &plan.warnings));
             plan.is_served = plan.obstacle.is_none() && status == service.ingress();
-            plan.write =
-                self.status(service, Some(status), plan.obstacle.as_ref(), plan.warnings.first());
+            let exposure = direct::exposure(&Inputs { withheld: plan.withheld, ..inputs }, running);
+            let remarks = Remarks { warning: plan.warnings.first(), exposure };
+            plan.write = self.status(service, Some(status), plan.obstacle.as_ref(), remarks);
             plan.warnings.extend(service.published().into_iter().find_map(|old| {
                 let new = Family::of(old).first(&running.vips).filter(|new| *new != old && !entry.claim.requested.contains(new))?;
                 let text = format!("the address changes from {old} to {new}; update DNS, or request {old} to return to it or to see what prevents that");
@@ -173,14 +161,18 @@ impl Situation<'_> {
                 service,
                 entry.assignment.has_stale_status.then(Vec::new),
                 plan.obstacle.as_ref(),
-                None,
+                Remarks::default(),
             );
             plan.warnings.extend(service.published().first().filter(|_| entry.assignment.has_stale_status).map(|old| {
 Notice::new(Reason::AddressChanged, &format!("the Service is removed from {old}, because another service has that address"))
 }));
         }
 
-        if !self.scope.has_finalizer(service) && (next.is_some() || entry.running.is_some()) {
+        if !self.scope.uses_finalizer {
+            plan.write =
+                self.scope.without_finalizer(service).map(Write::Finalizers).or(plan.write);
+        } else if !self.scope.has_finalizer(service) && (next.is_some() || entry.running.is_some())
+        {
             let finalizers = service.metadata.finalizers.iter().chain([&self.scope.finalizer]);
             plan.write = Some(Write::Finalizers(finalizers.cloned().collect()));
             // Add the finalizer before allocating a new address. The finalizer guarantees that the address is released
@@ -304,7 +296,7 @@ pub fn without_directors(scope: &Scope, service: &Service, reason: &str) -> Plan
     let warnings = vec![unavailable(reason)];
     let state = scope
         .serves(service)
-        .then(|| condition::build(service, &scope.condition, warnings.first(), None));
+        .then(|| condition::build(service, &scope.condition, warnings.first(), Remarks::default()));
     Plan {
         write: condition::write(service, None, &scope.condition, state),
         warnings,

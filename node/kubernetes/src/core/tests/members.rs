@@ -74,7 +74,6 @@ impl Cluster {
             (node.label, node.folder) =
                 (label, self.list.nodes.get(name).map(|entry| entry.folder.clone()));
         }
-        self.list.deleted_nodes.retain(|node| !self.nodes.contains_key(node));
         let sign = |state| match state {
             State::Serving => "",
             State::Cordoned => "?",
@@ -183,17 +182,12 @@ fn unsuitable_nodes_are_not_selected() {
 }
 
 #[test]
-fn returning_node_is_cleaned_first() {
+fn returning_node_gets_a_new_folder() {
     let mut cluster = Cluster::of("a1 a2 a3", 2);
     let old = cluster.list.nodes["a1"].folder.clone();
     cluster.nodes.remove("a1");
     assert_eq!(cluster.select(2), "a2 a3");
     cluster.add("a1");
-    assert_eq!(
-        (cluster.select(3), cluster.node("a1").label),
-        ("a2 a3".to_owned(), Label::FormerDirector)
-    );
-    cluster.node("a1").label = Label::None;
     assert_eq!(cluster.select(3), "a1 a2 a3");
     assert_ne!(cluster.list.nodes["a1"].folder, old);
 }
@@ -208,7 +202,7 @@ fn excluded_node_leaves_through_its_cluster() {
     assert_eq!(cluster.select(1), "a1! a2");
     cluster.report("a2", Some("a2"), "a2");
     assert_eq!(cluster.select(1), "a2");
-    assert_eq!(cluster.node("a1").label, Label::FormerDirector);
+    assert_eq!(cluster.node("a1").label, Label::None);
 }
 
 #[test]
@@ -234,13 +228,7 @@ fn new_range_is_a_problem_until_applied() {
 fn new_cluster_waits_for_unknown_directors() {
     let mut cluster = Cluster::of("a1 a2", 1);
     (cluster.list, cluster.node("a1").folder) = (MemberList::default(), None);
-    assert_eq!([cluster.select(1), cluster.select(1)], ["", ""]);
-    cluster.node("a1").label = Label::None;
-    assert_eq!(cluster.select(1), "a1");
-    cluster.list.is_closed = true;
-    assert_eq!(cluster.select(1), "");
-    cluster.node("a1").label = Label::None;
-    assert_eq!(cluster.select(1), "");
+    assert_eq!([cluster.select(1), cluster.select(1)], ["", "a1"]);
 }
 
 #[test]
@@ -303,4 +291,17 @@ fn bad_node_does_not_prevent_the_founding() {
     cluster.report("a2", None, "");
     cluster.report("a3", None, "");
     assert_eq!(cluster.select(3), "a2 a3");
+}
+
+#[test]
+fn node_that_never_joins_is_tried_less_and_less_often() {
+    let mut cluster = Cluster::of("a1 a2", 3);
+    cluster.add("a3");
+    for pause in [30, 60, 120] {
+        assert_eq!(cluster.select(3), "a1 a2 a3");
+        assert_eq!(cluster.select_after(60, 3), "a1 a2 a3!");
+        cluster.report("a1", Some("a1"), "a1 a2");
+        assert_eq!(cluster.select_after(pause - 1, 3), "a1 a2");
+        cluster.now += Duration::from_secs(1);
+    }
 }

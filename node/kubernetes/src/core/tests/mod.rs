@@ -2,6 +2,7 @@
 
 mod addresses;
 mod backends;
+mod direct;
 mod explanations;
 mod faults;
 mod lifecycle;

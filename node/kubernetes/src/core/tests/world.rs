@@ -70,6 +70,7 @@ impl World {
             max_listeners: 500,
             max_backends: Some(10_000),
             backend_subnets: Vec::new(),
+            via_subnets: Vec::new(),
             draining_vips: Vec::new(),
             lip_pool: prefixes("198.51.100.0/24 2001:db8:2::/120"),
             subnets: prefixes("10.0.0.0/24 fd00::/64"),
@@ -400,6 +401,7 @@ impl World {
             vips,
             spec,
             problem: None,
+            fallback: None,
         })
     }
 
