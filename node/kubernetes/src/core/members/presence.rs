@@ -45,7 +45,9 @@ impl MemberList {
             let name = shorten(node);
             let is_up = report.members.get(&name);
             if name == report.name {
-                (entry.missed, entry.is_member) = (None, is_member);
+                entry.is_member = is_member;
+                // A director that has lost its data cannot restore the majority, and cannot join without one.
+                entry.missed.take_if(|_| is_member || !self.lacks_majority);
             } else if judges && is_up != Some(&true) {
                 entry.missed.get_or_insert(mark);
             }

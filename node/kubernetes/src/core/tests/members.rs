@@ -305,3 +305,14 @@ fn node_that_never_joins_is_tried_less_and_less_often() {
         cluster.now += Duration::from_secs(1);
     }
 }
+
+#[test]
+fn emptied_majority_is_given_up_for_the_last_member() {
+    let mut cluster = Cluster::of("a1 a2 a3", 3);
+    for expected in ["a1 a2 a3", "a1 a2! a3!"] {
+        cluster.report("a1", None, "a1 -a2 -a3");
+        cluster.report("a2", None, "");
+        cluster.report("a3", None, "");
+        assert_eq!(cluster.select_after(40, 3), expected);
+    }
+}
