@@ -285,7 +285,12 @@ pub fn interrupted_uninstall_is_undone(bed: &Testbed) -> Result<()> {
         (2..=3).try_for_each(|n| check_machine(bed, n))
     })?;
     bed.helm("upgrade holdfast ./chart/ --reuse-values")?;
-    wait_for_directors(bed, "n1 n2 n3")?;
+    // The emptied nodes lose their places, so the free node may get one.
+    eventually("three directors have settled", DEADLINE, || {
+        let cluster = cluster(bed)?;
+        ensure!(cluster.nodes.len() == 3 && cluster.settled, "{:?}", cluster.unsettled);
+        Ok(())
+    })?;
     ensure!(service.wait_until_served()? == address, "the address has changed");
     Ok(())
 }
