@@ -181,20 +181,21 @@ impl Selector<'_> {
         );
         let path = format!("/api/v1/namespaces/{namespace}/pods?labelSelector={selector}");
         let pods = self.api.get(&path).await?;
-        // The pod of a node that is down outlasts its grace period. Times in this format sort like text.
+        let nodes = Watch::list_all(&self.api, Kind::Node).await?.0.into_iter();
+        let nodes: Candidates = nodes.filter_map(|n| self.candidate(n, installation)).collect();
+        // The pod of a node that is down never ends. Times in this format sort like text.
         let is_running = |pod: &&Value| {
+            let node = pod["spec"]["nodeName"].as_str().and_then(|name| nodes.get(name));
+            let is_director = pod["spec"]["hostNetwork"] == true;
             let deadline = pod["metadata"]["deletionTimestamp"].as_str();
-            deadline.is_none() || deadline > timestamp().as_str()
+            (!is_director || node.is_some_and(|node| node.is_ready))
+                && (deadline.is_none() || deadline > timestamp().as_str())
         };
         if let Some(pod) = pods["items"].as_array().into_iter().flatten().find(is_running) {
             return Err(Error::other(format!("pod {} is stopping", pod["metadata"]["name"])));
         }
-        for node in Watch::list_all(&self.api, Kind::Node).await?.0 {
-            if let Some((name, node)) = self.candidate(node, installation)
-                && node.label == Label::Director
-            {
-                self.label(&name, None, None).await?;
-            }
+        for (name, _) in nodes.iter().filter(|(_, node)| node.label == Label::Director) {
+            self.label(name, None, None).await?;
         }
         Ok(())
     }
