@@ -71,6 +71,7 @@ release|rpm|rpmbuild|builds the RPM packages
 test|rpmlint|rpmlint|checks the RPM packages in the tests
 test|lintian|lintian|checks the Debian packages in the tests
 test|runc|runc|runs the container image in the tests
+test|containernetworking-plugins|/usr/lib/cni/bridge|connects the pods in the tests with Kubernetes
 test|umoci|umoci|unpacks the container image in the tests
 test|jq|jq|reads the manifests of the container image in the tests
 image|ca-certificates|/etc/ssl/certs/ca-certificates.crt|provides the default CAs of TLS clients

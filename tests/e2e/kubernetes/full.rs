@@ -128,3 +128,8 @@ fn directors_run_on_nodes_with_bgp_and_nftables() -> Result<()> {
 fn directors_run_on_nodes_with_bgp_and_iptables() -> Result<()> {
     check_on_nodes(Network::Bgp, "iptables", "auto")
 }
+
+#[test]
+fn directors_avoid_an_unsuitable_node() -> Result<()> {
+    on_nodes::check_unequal_nodes()
+}

@@ -17,13 +17,8 @@ use super::traffic;
 
 const DEADLINE: Duration = Duration::from_secs(180);
 
-/// Installs the chart, runs the cases in order, and uninstalls the chart. `hook` is the directors' `xdp-mode`.
-pub fn check(
-    network: Network,
-    proxy_mode: &str,
-    hook: &str,
-    cases: &[super::testbed::Case],
-) -> Result<()> {
+/// Starts Kubernetes, and writes the chart's values. `hook` is the directors' `xdp-mode`.
+fn prepare(network: Network, proxy_mode: &str, hook: &str) -> Result<Testbed> {
     let bed = Testbed::without_directors(network, 4, proxy_mode)?;
     for node in bed.lab.backends.iter().filter(|_| hook == "native") {
         let switch = bed.lab.switch.as_deref().context("the lab has no switch")?;
@@ -50,6 +45,37 @@ pub fn check(
         json!({ "image": { "repository": "holdfast" }, "directors": directors, "replicas": 1 })
             .to_string(),
     )?;
+    Ok(bed)
+}
+
+/// Installs the chart on nodes of which the first lacks the subnet of the IPv6 range.
+pub fn check_unequal_nodes() -> Result<()> {
+    let bed = prepare(Network::Lan, "nftables", "auto")?;
+    ip(
+        &bed.lab,
+        &bed.lab.backends[0].netns,
+        &format!("address flush dev {DATA_INTERFACE} to ::/0 scope global"),
+    )?;
+    bed.with_kubelets(|| bed.run(1, cases![unsuitable_node_serves_its_pod_without_a_director]));
+    bed.finish_on_nodes()
+}
+
+fn unsuitable_node_serves_its_pod_without_a_director(bed: &Testbed) -> Result<()> {
+    bed.helm("install holdfast ./chart/ --values values.json")?;
+    wait_for_directors(bed, "n2 n3 n4")?;
+    eventually("the node is clean", DEADLINE, || check_clean(bed, 1))?;
+    let _pod = bed.pod("unequal", 1)?;
+    bed.service("unequal", Policy::Cluster)?.wait_until_served().map(drop)
+}
+
+/// Installs the chart, runs the cases in order, and uninstalls the chart.
+pub fn check(
+    network: Network,
+    proxy_mode: &str,
+    hook: &str,
+    cases: &[super::testbed::Case],
+) -> Result<()> {
+    let bed = prepare(network, proxy_mode, hook)?;
     bed.with_kubelets(|| {
         bed.run(1, cases![chart_forms_cluster]);
         bed.run(

@@ -8,6 +8,7 @@ use holdfast_tests::prelude::*;
 
 use super::api::Api;
 use super::client::Client;
+use super::overlay;
 use super::process::{Process, command, ip};
 
 /// The address of the lab's first client, which runs the control plane.
@@ -16,13 +17,20 @@ const ADDRESS: &str = "10.72.1.2";
 pub struct ControlPlane {
     pub api: Api,
     pub netns: String,
+    /// Whether the pods are in an [`overlay`] network. Otherwise they are routed.
+    pub has_overlay: bool,
     api_server: Mutex<Option<Process>>,
     processes: Vec<Process>,
 }
 
 impl ControlPlane {
     /// Starts a cluster whose nodes `n1`, `n2`, ... are the lab's backends.
-    pub fn start(lab: &Lab, nodes: u32, proxy_mode: &str) -> Result<ControlPlane> {
+    pub fn start(
+        lab: &Lab,
+        nodes: u32,
+        proxy_mode: &str,
+        has_overlay: bool,
+    ) -> Result<ControlPlane> {
         let netns = lab.client().to_owned();
         let server = Certified::self_signed(ADDRESS);
         let api = Api::new(&netns, format!("{ADDRESS}:6443").parse()?, server.der.clone())?;
@@ -36,8 +44,13 @@ impl ControlPlane {
         etcd.wait_until(|| {
             Client::new(&netns).get("127.0.0.1:2379".parse()?, "/health").map(drop)
         })?;
-        let mut plane =
-            ControlPlane { api, netns, api_server: Mutex::default(), processes: vec![etcd] };
+        let mut plane = ControlPlane {
+            api,
+            netns,
+            has_overlay,
+            api_server: Mutex::default(),
+            processes: vec![etcd],
+        };
         plane.write_kubeconfig(lab)?;
         plane.start_api_server(lab)?;
 
@@ -50,7 +63,8 @@ impl ControlPlane {
         let mut manager =
             Process::start(lab, program, command(lab, &plane.netns, program, arguments))?;
         for number in 1..=nodes {
-            route_pods(lab, number, nodes)?;
+            let connect = if has_overlay { overlay::connect_node } else { route_pods };
+            connect(lab, number, nodes)?;
             plane.add_node(lab, number, proxy_mode)?;
         }
         manager.wait_until(|| {

@@ -6,6 +6,7 @@ mod container;
 mod control_plane;
 mod controller;
 mod kubelet;
+mod overlay;
 mod pod;
 mod process;
 mod service;
@@ -92,7 +93,7 @@ impl Testbed {
             kubelets: Default::default(),
             next_pod: AtomicU32::new(2),
             failed: Mutex::default(),
-            plane: ControlPlane::start(&lab, nodes, proxy_mode)?,
+            plane: ControlPlane::start(&lab, nodes, proxy_mode, option == "--no-cluster")?,
             lab,
         })
     }

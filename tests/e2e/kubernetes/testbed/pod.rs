@@ -12,7 +12,7 @@ use tokio::runtime::Runtime;
 
 use super::control_plane::machine;
 use super::process::ip;
-use super::{Client, Testbed};
+use super::{Client, Testbed, overlay};
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 /// The TCP port `http` and the UDP port `echo` of every pod.
@@ -69,6 +69,11 @@ impl Testbed {
         let netns = format!("hf-{}-b{}", self.lab.run, 1000 + number);
         holdfast_tests::netns::ip(&format!("netns add {netns}"));
         let (four, six) = (format!("10.244.{node}.{number}"), format!("fd00:244:{node}::{number}"));
+        if self.plane.has_overlay {
+            let addresses = [four, six];
+            overlay::connect_pod(&self.lab, node, &netns, &addresses)?;
+            return Ok((netns, addresses));
+        }
         let (link, gateway) = (format!("pod{number}"), format!("10.244.{node}.1"));
         let outside = format!(
             "link add {link} up type veth peer name eth0 netns {netns}
