@@ -6,6 +6,7 @@ use holdfast_schema::config::{Fields, HealthSpec, Keys, ListenerSpec, Settings, 
 use holdfast_schema::prefix::{Prefix, PrefixList};
 
 use super::Inputs;
+use super::detour::Detour;
 use crate::core::addresses::claim;
 use crate::core::objects::Service;
 
@@ -110,6 +111,10 @@ impl Annotations {
                 .filter(|_| inputs.withheld.annotations)
                 .map(|(key, _)| key.as_str()),
         );
+        // The controller has derived a plain check itself, so it is no annotation's previous value.
+        if inputs.detour.has(Detour::PLAIN_CHECK) && !inputs.has_own_check() {
+            wrong.retain(|key| key.strip_prefix("health.").is_none_or(is_timing));
+        }
         if let Some(running) = inputs.running {
             wrong
                 .into_iter()

@@ -236,7 +236,8 @@ impl Entry {
         };
         (self.is_trying, self.list_at) =
             (false, (result.is_ok() && !is_probe).then(|| now + CHECK_DELAY).or(self.list_at));
-        self.search.record(detour, result, now);
+        let current = self.running.as_ref().map_or_default(|running| Detour::of(&running.spec));
+        self.search.record(detour, current, result, now);
     }
 
     pub fn finish_change(&mut self, change: Change, outcome: Outcome, now: Instant) {

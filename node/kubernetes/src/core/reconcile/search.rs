@@ -21,6 +21,9 @@ pub struct Search {
     /// The result of the last dry run that probed the node ports. A failed probe is repeated.
     pub probe: Option<Result<(), String>>,
     pub next_round: Option<Instant>,
+    /// A path that has passed after the current one failed. The backends may merely have become ready in between, so it is
+    /// chosen only if the current path fails again.
+    unconfirmed: Option<Detour>,
     tried: Vec<Detour>,
     rounds: u32,
 }
@@ -33,7 +36,7 @@ impl Search {
     /// Records the problem that the directors report, if any. Returns whether the Service needs a new plan.
     pub fn observe(&mut self, problem: Option<ServiceProblem>) -> bool {
         if self.problem().is_some() != problem.is_some() || !self.is_current && problem.is_some() {
-            (self.rounds, self.next_round) = (0, None);
+            (self.rounds, self.next_round, self.unconfirmed) = (0, None, None);
             self.probe.take_if(|result| result.is_ok());
         }
         let is_new = !self.is_current || self.observed.as_ref() != Some(&problem);
@@ -73,7 +76,13 @@ impl Search {
 
     /// Records the result of a dry run. The pause between rounds of dry runs starts at 2 s and doubles. It is capped at
     /// 16 s for probes of the node ports, and otherwise at 256 s.
-    pub fn record(&mut self, detour: Detour, result: Result<(), String>, now: Instant) {
+    pub fn record(
+        &mut self,
+        detour: Detour,
+        current: Detour,
+        result: Result<(), String>,
+        now: Instant,
+    ) {
         if self.next_round.is_none() {
             (self.tried, self.rounds) =
                 (Vec::new(), (self.rounds + 1).min(if self.is_probe(detour) { 4 } else { 8 }));
@@ -82,9 +91,16 @@ impl Search {
         self.tried.push(detour);
         if self.is_probe(detour) {
             self.probe = Some(result);
-        } else if result.is_ok() {
+            return;
+        }
+        let has_failed = self.problem().is_some_and(|problem| problem.listener.is_some());
+        let unconfirmed = self.unconfirmed.take();
+        if result.is_ok() && detour != current && has_failed {
+            self.unconfirmed = Some(detour);
+            self.tried = Detour::all().filter(|other| *other != current).collect();
+        } else if let Some(chosen) = result.is_ok().then_some(detour).or(unconfirmed) {
             self.probe = None;
-            (self.chosen, self.tried) = (Some(detour), Detour::all().collect());
+            (self.chosen, self.tried) = (Some(chosen), Detour::all().collect());
         }
     }
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::world::{World, local, scope};
 use crate::core::notice::Reason::{self, AddressAssigned, PathChanged, Recovered};
 use crate::core::objects::Kind;
-use crate::core::reconcile::action::{Action, Write};
+use crate::core::reconcile::action::{Action, Change, Write};
 
 #[test]
 fn lasting_obstacles_and_their_end_are_reported() {
@@ -123,4 +123,34 @@ fn wrong_target_port_is_found_without_clients() {
         (&*world.condition(), world.spec().groups[0].health.check.kind),
         ("True Served", CheckType::Http)
     );
+}
+
+#[test]
+fn nodes_that_recover_during_the_search_keep_their_path() {
+    let mut world = World::with(local());
+    world.works = |_| false;
+    world.hangs = |_, action| match action {
+        Action::Holdfast(Change::Try(change)) => change.spec.origin.contains("via="),
+        _ => false,
+    };
+    world.pods("n1");
+    world.list_services();
+    assert_eq!(world.hanging.len(), 1, "the default path has failed its dry run");
+    world.works = |_| true;
+    world.resume();
+    world.wait(60);
+    assert_eq!((&*world.condition(), world.reasons()), ("True Served", vec![AddressAssigned]));
+}
+
+#[test]
+fn misspelt_annotation_keeps_the_plain_check() {
+    let mut world = World::new();
+    world.works = |spec| spec.groups[0].health.check.kind == CheckType::Tcp;
+    world.pods("n1");
+    world.create("web", local());
+    world.wait(5);
+    let before = world.spec().clone();
+    assert!((world.works)(&before));
+    world.annotate("health.prot", "80");
+    assert_eq!(world.spec(), &before);
 }
