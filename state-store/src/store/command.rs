@@ -26,6 +26,8 @@ use crate::raft::Input;
 
 /// Timeout of one attempt to reach a leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The lowest rate at which a working cluster transfers, stores and applies a command.
+const BYTES_PER_S: usize = 1 << 20;
 /// Pause between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long `issue_token` waits until the new join slot (the cluster's record of the token) is applied locally.
@@ -39,6 +41,12 @@ pub(super) fn new_request() -> RequestId {
 
 pub(super) fn unix_time() -> Duration {
     SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
+}
+
+/// The time that a command of this size adds to each timeout. An attempt that ends too early is not cancelled, so its
+/// retry would add a second copy to the log, and wait behind the first.
+fn time_for(bytes: usize) -> Duration {
+    Duration::from_secs((bytes / BYTES_PER_S) as u64)
 }
 
 /// Whether a heartbeat recently arrived from `director`. If `incarnation` (a boot count) is given, the heartbeat must
@@ -62,7 +70,7 @@ pub(super) enum Attempt {
 
 impl Store {
     /// Proposes a command to the control group: finds the leader, forwards the command, and retries with the same
-    /// request ID. A refusal is returned as `Ok(ControlOutcome::Refused)`.
+    /// request ID. A refusal is returned as `Ok(ControlOutcome::Refused)`. A large command extends the deadline.
     pub async fn control(
         &self,
         command: ControlCommand,
@@ -80,8 +88,9 @@ impl Store {
         deadline: Duration,
     ) -> BoxFuture<'_, Result<ControlOutcome, StoreError>> {
         Box::pin(async move {
-            let until = Instant::now() + deadline;
             let proposal = Proposal { request, command, incarnation };
+            let extra = time_for(codec::encoded_len(&proposal));
+            let until = Instant::now() + deadline + extra;
             let mut cause = "the control group has no leader".to_owned();
             let mut hint = None;
             let mut round = 0;
@@ -89,7 +98,7 @@ impl Store {
                 let member = self.member()?;
                 let left = until.saturating_duration_since(Instant::now());
                 if left.is_zero() {
-                    let deadline_ms = deadline.as_millis() as u64;
+                    let deadline_ms = (deadline + extra).as_millis() as u64;
                     let operation = "the control command".to_owned();
                     return Err(StoreError::Deadline { operation, deadline_ms, cause });
                 }
@@ -109,7 +118,7 @@ impl Store {
                     }
                 } else if let Some(leader) = leader.filter(|l| *l != member.me) {
                     let forwarded = Request::Control(Box::new(proposal.clone()));
-                    match self.request(&member, leader, &forwarded, attempt).await {
+                    match self.request(&member, leader, &forwarded, attempt + extra).await {
                         Ok(Response::Outcome(outcome)) => {
                             self.wait_until_applied(&outcome).await;
                             return Ok(outcome);
@@ -203,7 +212,9 @@ impl Store {
         }
         let entry = ControlEntry::Command(Box::new(proposal));
         let (reply, answer) = oneshot::channel();
-        let input = Input::Propose(Address::CONTROL, codec::encode(&entry), reply);
+        let entry = codec::encode(&entry);
+        let timeout = timeout + time_for(entry.len());
+        let input = Input::Propose(Address::CONTROL, entry, reply);
         if !member.control.handle.send(input) {
             return Attempt::Unknown("the control group's driver is busy".to_owned());
         }
