@@ -81,6 +81,17 @@ impl NoticeRing<'_> {
         self.len() < NOTICES as u64 && self.0[DEADLINE].load(Ordering::Relaxed) > now_ms
     }
 
+    /// Makes the ring appear to hold `count` further notices, which must be skipped before the next one is taken.
+    #[cfg(test)]
+    pub(super) fn pad(&self, count: usize) {
+        self.0[WRITTEN].fetch_add(count as u64, Ordering::Release);
+    }
+
+    #[cfg(test)]
+    pub(super) fn skip(&self, count: usize) {
+        self.0[TAKEN].fetch_add(count as u64, Ordering::Release);
+    }
+
     /// Writes a notice as the program does. The ring must have room.
     pub(super) fn write(&self, Notice { slot, offer: (mss, window) }: Notice) {
         let written = self.0[WRITTEN].load(Ordering::Relaxed);

@@ -200,6 +200,8 @@ struct Director {
     is_tc: bool,
     visits: usize,
     registered: Vec<Slot>,
+    /// The cells at the start of each notice ring that only take up room.
+    padding: usize,
 }
 
 impl Director {
@@ -222,11 +224,16 @@ impl Director {
         let worker = table.register_worker();
         let config = CoreConfig::for_workers(SESSIONS, 1);
         let core = Core::new(table, worker, config, 1, Arc::default());
-        Director { core, tables, now_ns, program: None, is_tc, visits: 0, registered: Vec::new() }
+        let registered = Vec::new();
+        Director { core, tables, now_ns, program: None, is_tc, visits: 0, registered, padding: 0 }
     }
 
     /// Reads all notices, and then leaves room for `room` further ones in each ring.
     fn read_notices(&mut self, room: usize) {
+        for ring in self.core.table().fast_lane().iter().flat_map(|lane| lane.notice_rings(0)) {
+            ring.skip(self.padding);
+        }
+        self.padding = NOTICES - room;
         while self.core.collect_notices(&self.tables, self.now_ns, 0) {}
         self.core.take_young(|slot| {
             self.registered.push(slot);
@@ -234,7 +241,7 @@ impl Director {
         });
         for ring in self.core.table().fast_lane().iter().flat_map(|lane| lane.notice_rings(0)) {
             ring.accept(self.now_ns / 1_000_000 + HOUR_MS);
-            (room..NOTICES).for_each(|_| ring.write(Notice { slot: SESSIONS, offer: (0, 0) }));
+            ring.pad(self.padding);
         }
     }
 
