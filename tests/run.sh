@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs `make test`. Each stage prints its name and duration. A stage ends at its first error. The later stages still run,
 # and the run then fails.
-# STAGES="fmt clippy" runs only those stages, one after the other. docs/internals/test-suite.md lists them.
+# STAGES="fmt clippy" runs only those stages, one after the other. docs/internals/testing.md#stages lists them.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 CARGO=${CARGO:-cargo}
@@ -216,11 +216,18 @@ simulate() {
     "$TARGET_DIR/lab/holdfast-simulate" soak --seeds "$@"
 }
 
+test_simulation() {
+    HOLDFAST_SUDO='' tests/cargo.sh test -p holdfast-simulation --tests --no-fail-fast -- "${TIMED[@]}" "$@" |
+        record_times | hide_passed
+}
+
 stage_simulation() {
-    HOLDFAST_SUDO='' tests/cargo.sh test -p holdfast-simulation --tests --no-fail-fast -- "${TIMED[@]}" |
-        record_times | hide_passed || fail_later
+    test_simulation --skip controls:: || fail_later
     simulate 100 --marks
 }
+
+# Shows that the simulation notices the absence of each protection.
+stage_controls() { test_simulation controls::; }
 
 # These seeds must reach all but the rarest coverage points. `make soak` runs more.
 stage_seeds() { simulate 300 --marks; }
@@ -304,8 +311,8 @@ else
     # The simulation alone fills the idle time of the tests that measure stalls, and does not use the disk.
     start_in_background simulation
     run exclusive
-    start_in_background compile clippy docs
-    run parallel deb unit lab
+    start_in_background compile clippy deb
+    run parallel unit lab
     finish_background
 fi
 summarise
