@@ -19,6 +19,8 @@ fn replace_daemon(director: &Director, daemon: Option<Background>) -> Result<Bac
 }
 
 /// If a service manager keeps the routes and the XDP program, connections continue while no daemon runs.
+///
+/// Invariant: A cluster's only director forwards established connections while its daemon is down.
 #[test]
 fn connection_continues_while_no_daemon_runs() -> Result<()> {
     continues_while_no_daemon_runs(Lab::serving(1, 1, 1, &[])?, &["program", "routes", "sessions"])
@@ -72,6 +74,8 @@ fn continues_while_no_daemon_runs(lab: Lab, stored: &[&str]) -> Result<()> {
 
 /// After a stop, the next daemon can load sessions only from the store. A stopping daemon must therefore write its
 /// young sessions to the store first.
+///
+/// Invariant: A cluster's only director stores its young sessions before it stops.
 #[test]
 fn unreplicated_sessions_survive_daemon_restart() -> Result<()> {
     /// The number of UDP flows. There are too many for all of them to reach the store by chance while the daemon stops.

@@ -1,4 +1,8 @@
 //! Tests that bad input to a running cluster causes a clear error, changes nothing, and leaves the daemons running.
+//!
+//! Invariant: An operation that would break the quorum, stop the last serving director or end live sessions is refused
+//! unless forced. The refusal shows the calculation behind it. Also checked by `last_serving_director_cannot_drain`,
+//! `removal_needs_a_live_majority_of_old_voters` and `sole_voter_is_removed_only_after_its_vote_moves`.
 
 use std::fs;
 use std::net::IpAddr;

@@ -1,5 +1,7 @@
 //! Tests the Prometheus consoles and Grafana dashboards in `deploy/` against a real Prometheus. Every query must find
 //! data. Each of these must be shown in red: a listener without healthy backends, a failed director, and firing alerts.
+//!
+//! Invariant: Every query in the shipped dashboards returns data.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

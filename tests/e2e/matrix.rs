@@ -28,6 +28,8 @@ const FAULTS: [StepName; 9] = [
 const MODES: [&str; 8] =
     ["full-nat", "dnat", "dsr-l2", "dsr-ipip", "dsr-gre", "dsr-gue", "toa", "proxy-v2"];
 
+/// Invariant: Planned changes and single faults lose no protected connection of any age. Also checked by
+/// `single_fault_permits_no_loss_at_any_age`.
 #[test]
 fn connections_survive_faults_within_bounds() -> Result<()> {
     // Lower `--young`, because a busy machine cannot open the default number of connections within three seconds.

@@ -123,6 +123,7 @@ impl Network<'_> {
     }
 }
 
+/// Invariant: `status` reports network faults within 15 s, and reports none during a drain or undrain.
 #[test]
 fn network_faults_are_reported_with_cause_and_remedy() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &["--families=both"])?;

@@ -32,6 +32,7 @@ impl Prometheus {
     }
 }
 
+/// Invariant: The reported counters agree with what clients observe.
 #[test]
 fn scraped_counters_match_client_traffic() -> Result<()> {
     let lab = Lab::serving(3, 1, 1, &["--prometheus"])?;

@@ -33,6 +33,8 @@ fn shell_pid(line: &str, word: &str) -> Option<u32> {
     rest.split(':').next()?.parse().ok()
 }
 
+/// Invariant: Connections survive the failure of their director. Also checked by
+/// `connections_survive_faults_within_bounds`.
 #[test]
 fn ssh_curl_and_iperf3_survive_director_crash() -> Result<()> {
     let lab = Lab::serving(3, 2, 1, &["--sysctls=rhel"])?;

@@ -56,6 +56,7 @@ fn quarantined_lip_is_known_but_opens_no_sessions() {
     assert_eq!(tables.lips().len(), 4);
 }
 
+/// Invariant: The same configuration revision and health version produce the same forwarding tables.
 #[test]
 fn directors_compute_same_backend_choices_and_table_hash() {
     let state = cluster(&[1, 2, 3]);

@@ -35,6 +35,8 @@ fn with_ip_bytes(packet: &Packet, changes: &[(usize, u8)]) -> Vec<u8> {
     bytes
 }
 
+/// Invariant: A dropped packet is counted under exactly one reason. Also checked by
+/// `arbitrary_input_is_counted_exactly_once`.
 #[test]
 fn each_malformation_has_its_drop_reason() {
     let tcp = syn(1000);

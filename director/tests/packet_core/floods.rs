@@ -2,6 +2,8 @@
 //!
 //! A packet without a session is parked (held in memory) while the director queries other directors for the session.
 //! Queries are rate-limited. A `Lab` holds one director's packet-processing core and tables, in memory and without I/O.
+//!
+//! Invariant: A flood of new sessions or unknown packets delays no known session.
 
 use std::net::SocketAddrV4;
 

@@ -2,6 +2,8 @@
 //! numbers.
 //!
 //! A `Lab` holds one director's packet-processing core and tables, in memory and without I/O.
+//!
+//! Invariant: Segments with forged sequence numbers end no connection, except for some forged SYNs.
 
 use std::net::SocketAddrV4;
 

@@ -1,5 +1,8 @@
 //! Tests connections whose sequence numbers start just below the wrap-around and that carry more than 4 GiB in each
 //! direction.
+//!
+//! Invariant: A connection can carry any number of bytes. Also checked by `tests/e2e/long_upload.rs` and
+//! `chaos/simulation/tests/simulation/wraps.rs`.
 
 use holdfast_schema::config::{ClientAddress, ListenerOptions};
 use holdfast_schema::flow::Protocol;

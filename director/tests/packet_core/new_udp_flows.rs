@@ -2,6 +2,8 @@
 //! director, so a director asks the others for the flow's session (a query) before it chooses a backend.
 //!
 //! A `Lab` holds one director's packet-processing core and tables, in memory and without I/O.
+//!
+//! Invariant: A new UDP flow is served regardless of the result of its query, except for a failed fetch.
 
 use std::net::SocketAddrV4;
 

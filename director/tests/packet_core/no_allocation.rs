@@ -244,6 +244,7 @@ impl Bench {
     }
 }
 
+/// Invariant: The packet path does not allocate. Also checked by every test in `director/tests/packet_core/admission`.
 #[test]
 fn the_packet_path_allocates_nothing() {
     let mut bench = Bench::new();

@@ -134,6 +134,8 @@ proptest! {
     /// The input is any sequence of packets, delays, and answers from other directors to queries about unknown
     /// sessions. Nothing may panic, every packet must be counted exactly once (the lab checks the counters after each
     /// step), and a valid checksum must stay valid.
+    ///
+    /// Invariant: The packet path does not panic on any input. Also checked by the fuzz targets.
     #[test]
     fn arbitrary_input_is_counted_exactly_once(steps in vec(step(), 1..60)) {
         let mut lab = Lab::new();

@@ -4,6 +4,10 @@
 //! An incarnation distinguishes successive sessions with the same addresses and ports. A parked packet is held in
 //! memory, usually while the director queries other directors for the packet's session. A probe is an empty ACK from
 //! the director, to which the backend replies with its current sequence numbers.
+//!
+//! Invariant: A stale session record is not used for a later connection whose session is on another director. Silent
+//! peers never cause a director to stop forwarding. Also checked by `later_session_is_found_at_any_round_trip` and
+//! `stale_record_does_not_capture_new_connection_on_same_port`.
 
 use std::net::SocketAddrV4;
 

@@ -285,6 +285,10 @@ fn data_after_a_reopening_syn_uses_the_new_session() {
     assert_eq!(out[1], (Verdict::Transmit, data.forwarded(new_local, new_backend).bytes()));
 }
 
+/// Invariant: On every director, a session's packets go to its original backend, regardless of the scheduler, weights,
+/// health and draining. The exceptions are forced removal and the rules for leaving a backend, also for UDP. Also
+/// checked by `sessions_of_a_removed_backend_become_unknown`, `changing_scheduler_or_weight_moves_no_session`,
+/// `remote_records_of_removed_backend_are_rejected`, `slot_is_not_reused_while_a_worker_holds_it` and the loom models.
 #[test]
 fn sessions_keep_their_backend_when_the_tables_change() {
     let mut lab = Lab::new();

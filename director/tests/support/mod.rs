@@ -373,6 +373,9 @@ impl Lab {
 
     /// Asserts that every packet is counted, both in total and per listener and backend, and that the shared copy of
     /// the counters equals the core's own counters.
+    ///
+    /// Invariant: A packet is counted for one listener and one backend, whether the fast lane or a worker forwards it.
+    /// Also checked by `xdp_program_matches_its_model`.
     #[track_caller]
     pub fn check_counters(&self) {
         let counters = self.core.counters();

@@ -3,6 +3,9 @@
 //!
 //! The guard is the process that withdraws a director's routes when its daemon crashes or hangs. The guard does so by
 //! closing the TUN device that carries the routes, which is called a *release*.
+//!
+//! Invariant: The routes of a dead or hung daemon are withdrawn. Also checked by the lab steps `kill-daemon` and
+//! `hang-daemon`.
 
 use std::io::{BufRead, BufReader, Lines, Write};
 use std::path::Path;

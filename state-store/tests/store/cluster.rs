@@ -69,6 +69,9 @@ async fn calls_and_broadcasts_reach_the_other_nodes() {
     lab.until("broadcast received", || a.echo.messages.lock().contains(&(b.id(), vec![5]))).await;
 }
 
+/// Invariant: A session that the store has acknowledged survives the loss of any minority of its shard's voters. Also
+/// checked by `a_killed_process_keeps_what_it_applied`, `failed_voter_does_not_shrink_group_to_one_voter` and
+/// `crash_loses_no_acknowledged_entry_or_vote`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_leader_is_replaced_and_learner_promoted() {
     let mut lab = Lab::new(4).await;

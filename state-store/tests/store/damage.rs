@@ -3,6 +3,9 @@
 //! The control log is the log of the Raft group that stores membership and configuration. A director whose control log
 //! is damaged gives up its vote and rejoins that group as a new replica. A number called the seat distinguishes a
 //! director's successive replicas; the first replica has seat 0.
+//!
+//! Invariant: A director that has lost part of its control log stops voting under its old replica ID, and resumes under
+//! a new one. Also checked by `replica_missing_acknowledged_entries_halts`.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;

@@ -1,5 +1,9 @@
 //! Tests the recovery of a control group that has permanently lost its majority, and the return of directors that were
 //! declared lost. A survivor is a director that was not lost.
+//!
+//! Invariant: A control group that has permanently lost its majority can be recovered from one survivor. A crash during
+//! recovery leaves either the old or the new state, and abandoned directors are rejected. Also checked by
+//! `crash_during_recovery_leaves_old_or_new_generation` and `tests/e2e/recovery.rs`.
 
 use std::collections::BTreeMap;
 

@@ -41,6 +41,10 @@ fn has_authority(owner: &Owner) -> bool {
     owner.store.young_stats().is_some_and(|(_, witness)| witness.authority)
 }
 
+/// Invariant: A young session survives the failure of its director. Also checked by
+/// `joiners_become_witnesses_and_receive_young_sessions`, `lost_registrations_are_resent`,
+/// `open_sessions_of_lost_owner_are_proposed_until_stored`, `copy_of_silent_owner_lasts_for_the_idle_timeout` and
+/// `closed_copies_never_displace_open_ones`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_young_session_outlives_its_director() {
     let mut lab = Lab::new(4).await;
@@ -91,6 +95,8 @@ async fn duplicate_registration_adopts_the_first_session() {
     assert!(matches!(verdict, Verdict::Found(r) if r.incarnation == first.incarnation));
 }
 
+/// Invariant: A handshake completes even if SYN, retransmitted SYN and ACK reach three directors. Also checked by
+/// `without_ack_in_query_a_handshake_across_three_directors_times_out`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn third_director_finds_the_duplicate_that_the_client_acknowledges() {
     let lab = Lab::new(3).await;

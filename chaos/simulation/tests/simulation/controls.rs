@@ -146,6 +146,9 @@ fn without_format_check_older_directors_receive_unreadable_messages() {
 /// The protection is the removal of an old session from the fast lane. The fast lane also checks sequence numbers,
 /// which would hide most of the failures, so the run without the protection disables that check too. A first run
 /// disables only the check, and no seed may fail in that run.
+///
+/// Invariant: The fast lane holds only eligible sessions. The simulation runs with the fast lane, and this control
+/// shows that it detects a violation.
 #[test]
 fn without_fast_lane_removal_old_session_captures_next_connection() {
     let plan = |seed| Plan::scheduled(seed, 3, 150, 2_000..8_000);
@@ -245,6 +248,9 @@ fn without_failure_domains_a_rack_takes_a_whole_shard_with_it() {
 
 /// Director 1 loses power twice while the other directors cannot elect a leader. It then opens new sessions on its LIP,
 /// unaware of the older sessions on that LIP that the other directors still forward.
+///
+/// Invariant: No client receives another client's data. A director allocates only local ports that it knows to be free.
+/// `Rule::OwnData` checks this in every run.
 #[test]
 fn without_port_ledger_clients_receive_foreign_data() {
     // Without the port ledger, at least one run must violate `OwnData`. The other runs may stop before that, because

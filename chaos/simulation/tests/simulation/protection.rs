@@ -1,4 +1,11 @@
 //! Tests that connections of any age survive one failure, because new sessions wait for their second copy.
+//!
+//! Invariant: Once a client has connected, its session has a second copy, unless it was reported as unprotected. The
+//! connection is lost only with all copies. `Rule::SecondCopy` and the permitted losses check this. Also checked by
+//! `without_commits_clients_connect_before_the_second_copy`.
+//!
+//! Invariant: A session is unprotected only for lack of a usable peer, by the operator's choice, or in a flood.
+//! `Rule::Justified` and `Rule::SecondCopy` check this.
 
 use holdfast_schema::config::{Scheduler, SessionCopies, SynCookies};
 use holdfast_schema::protection::SecondCopy;

@@ -402,6 +402,7 @@ fn compare(hook: &str) {
     }
 }
 
+/// Invariant: A connection has the same packets, session and counts with and without the fast lane.
 #[test]
 fn xdp_program_forwards_connections_like_the_packet_core() {
     if privileged() {

@@ -230,6 +230,7 @@ fn compare(packets: u32, frame_bytes: u32, is_tc: bool) {
     );
 }
 
+/// Invariant: Given the same flow entries, the XDP program, its model and the workers treat every packet identically.
 #[test]
 fn xdp_program_matches_its_model() {
     if privileged() {

@@ -254,6 +254,7 @@ mod tests {
         assert!(remove(Side::Backend));
     }
 
+    /// Invariant: The packet path does not block. Also checked by `packets_wait_and_retry_under_lock_contention`.
     #[test]
     fn locked_shard_returns_busy_to_workers() {
         let (slab, index) = (Slab::new(4), Index::new(4, RandomState::new()));

@@ -121,6 +121,10 @@ fn closed_dsr_session_stays_until_its_slot_is_needed() {
     assert_eq!(bench.table.sessions(), bench.table.stats().capacity / 2 - 1);
 }
 
+/// Invariant: Forwarding does not depend on Raft having a leader. Also checked by
+/// `only_new_udp_flows_expire_during_an_outage`, `survivor_keeps_probing_clients_without_a_leader`,
+/// `shard_without_quorum_does_not_affect_others`, `cluster_commits_nothing_until_majority_returns`,
+/// `only_long_quorum_loss_lowers_vip_preference` and the faults `blocked-links` and `kill-all`.
 #[test]
 fn without_quorum_only_closed_sessions_expire() {
     let mut bench = Bench::new();

@@ -1,4 +1,7 @@
 //! Tests the recovery of sessions from the memory of a director's previous process.
+//!
+//! Invariant: Sessions that only one director has survive a restart of its daemon. Also checked by all simulation seeds
+//! that preserve the daemon's memory and the fault `kill-all`.
 
 use holdfast_schema::bucket::{BucketKey, ShardId, ShardSet, ShardTable};
 use holdfast_schema::copies::CopyTable;

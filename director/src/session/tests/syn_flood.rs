@@ -40,6 +40,7 @@ fn flood(table: &SessionTable, sessions: u32, ports: impl Fn(u32) -> u32) -> (u3
     lost
 }
 
+/// Invariant: A SYN flood does not lock out a client that answers in time.
 #[test]
 fn real_clients_survive_a_syn_flood() {
     let table = SessionTable::seeded(4 * HALF_OPEN, HALF_OPEN, ME, 1, 1);

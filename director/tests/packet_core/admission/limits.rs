@@ -143,6 +143,7 @@ fn limits_count_other_directors() {
     }
 }
 
+/// Invariant: A limit never refuses a session that moves to another director.
 #[test]
 fn failover_is_never_refused() {
     for (kind, limit) in all_kinds().flat_map(|kind| all_limits().map(move |limit| (kind, limit))) {
@@ -155,6 +156,9 @@ fn failover_is_never_refused() {
     }
 }
 
+/// Invariant: A SYN flood uses up no limit on open sessions, evicts no persistence binding, and leaves query budget for
+/// failovers. Also checked by `flood_of_forged_sources_evicts_no_client` and
+/// `syn_flood_leaves_query_budget_for_failovers`.
 #[test]
 fn syn_flood_uses_up_no_connection_limit() {
     for (mode, limit) in MODES.into_iter().flat_map(|mode| OPEN_LIMITS.map(|limit| (mode, limit))) {

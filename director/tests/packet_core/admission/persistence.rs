@@ -37,6 +37,8 @@ fn bound_client_is_served_when_all_weights_are_zero() {
     assert_eq!(director.open(client(2, 2_000)), Err(DropReason::NoBackend));
 }
 
+/// Invariant: Simultaneous first connections of a client with persistence reach one backend. Also checked by
+/// `directors_agree_without_arbiter`.
 #[test]
 fn simultaneous_first_connections_reach_one_backend() {
     for kind in all_kinds() {

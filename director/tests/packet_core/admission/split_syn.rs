@@ -1,5 +1,7 @@
 //! Tests that a SYN which is retransmitted to another director reaches the same backend, in the modes without full NAT.
 //! To *place* a SYN is to choose its backend.
+//!
+//! Invariant: Without full NAT, a SYN that is retransmitted to another director reaches the same backend.
 
 use super::director::*;
 

@@ -5,6 +5,10 @@
 //! which session is in use, because it acknowledges the initial sequence number (ISN) of one of the backends.
 //!
 //! A query asks other directors for a packet's session. The packet is parked (held in memory) in the meantime.
+//!
+//! Invariant: Of two duplicate sessions, one remains, and no packet goes to the other session's backend. Also checked
+//! by `duplicate_registration_adopts_the_first_session`, `later_duplicate_loses_unless_established` and
+//! `duplicate_resolution_is_independent_of_comparison_order`.
 
 mod backend_probes;
 

@@ -3,6 +3,9 @@
 //!
 //! The director passes the client's address either in a PROXY header at the start of the stream or in a TCP option of
 //! kind 254, called TOA.
+//!
+//! Invariant: A client cannot forge its address. For a PROXY header, this holds only if the backend is a proxy that
+//! requires the MAC, or sends no SYN cookies.
 
 mod backend;
 mod earlier_cookie;

@@ -210,6 +210,8 @@ fn acks_that_the_director_loses_start_no_cookies() {
     }
 }
 
+/// Invariant: A director's own backlog is no evidence of a SYN flood, and hides none. Also checked by
+/// `queued_acks_are_no_flood` and `lost_frames_are_no_flood_and_hide_none`.
 #[test]
 fn unclaimed_cookie_completes_exactly_one_handshake() {
     for (has_room, forged) in [(false, 0), (true, 0), (false, 1_500), (true, 1_500)] {

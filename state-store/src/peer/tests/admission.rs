@@ -1,5 +1,7 @@
 //! Tests which peers may connect, and that a refused peer is sent the reason for the refusal. An *identity* is a
 //! director's private key and certificate.
+//!
+//! Invariant: An unauthenticated peer cannot change any state. Also checked by `used_join_token_is_refused`.
 
 use std::sync::atomic::Ordering;
 

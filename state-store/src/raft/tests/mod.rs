@@ -121,6 +121,9 @@ fn check_disk_stall(of_leader: bool) {
     assert_eq!((terms(&world), world.leader()), (before, Some(leader)));
 }
 
+/// Invariant: A stalled disk is not mistaken for a dead director. A director with a failed disk gives up the leadership
+/// of its groups. Also checked by `stalled_follower_disk_causes_no_election` and
+/// `leader_with_hung_disk_transfers_leadership`.
 #[test]
 fn stalled_leader_disk_causes_no_election() {
     check_disk_stall(true);
@@ -280,6 +283,9 @@ fn sole_voter_campaigns_only_after_pending_writes() {
 }
 
 /// Stalls and restarts five replicas at random, while the voters change.
+///
+/// Invariant: Replicas of a group never diverge and never vote twice in a term, despite disk and network faults. Also
+/// checked by `commit_index_is_written_with_each_entry` and `simulated_replicas_agree_under_random_faults`.
 #[test]
 fn replicas_agree_under_random_faults() {
     for seed in 0..4 {

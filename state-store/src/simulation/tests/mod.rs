@@ -63,6 +63,8 @@ fn wipe_repeatedly(seed: u64, new_replica: bool) {
     }
 }
 
+/// Invariant: A replica that has lost its state rejoins with a new ID. Also checked by
+/// `wiped_replica_reusing_its_id_is_detected`.
 #[test]
 fn wiped_replica_rejoins_with_new_id() {
     (0..5).for_each(|seed| wipe_repeatedly(seed, true));

@@ -388,6 +388,8 @@ mod tests {
         assert_eq!(link.resolver.tracked(), [(key(1), Some([1; 6]))].into());
     }
 
+    /// Invariant: Forged on-link sources evict no backend or gateway, and cannot fill the kernel's neighbour table.
+    /// Also checked by `forged_sources_leave_neighbours_and_kernel_table_intact`.
     #[test]
     fn forged_sources_evict_nothing_and_stay_bounded() {
         let mut link = Link::with(1..=15);

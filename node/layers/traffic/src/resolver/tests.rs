@@ -299,6 +299,14 @@ fn syn_is_not_denied_while_a_serving_director_is_down() {
     assert_eq!(site.run(query(Syn(1))), [(0, DENIED)]);
 }
 
+/// Invariant: A live connection is never reset because a director lacks its session, unless that session stays
+/// unreachable. Also checked by `session_is_unreachable_only_in_a_lasting_failure`,
+/// `packet_from_active_endpoint_is_forwarded_and_cancels_expiry`,
+/// `ack_before_first_probe_is_forwarded_and_cancels_expiry`,
+/// `expiring_session_found_by_query_is_handled_like_a_local_one`,
+/// `silence_proves_nothing_while_a_member_is_down_or_the_quorum_is_lost`, `inconclusive_answer_never_causes_a_reset`,
+/// `single_denial_causes_no_reset`, `query_finds_session_on_any_director_and_denial_needs_all_answers`,
+/// `witness_denies_only_when_fully_synced` and `synced_witness_has_every_open_session`.
 #[test]
 fn reset_needs_the_answer_of_every_director() {
     let mut site = site([(0, ABSENT), (0, ABSENT), (0, ABSENT), (90, has(session(1)))]);

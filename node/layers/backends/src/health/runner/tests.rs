@@ -77,6 +77,7 @@ async fn checks_send_proxy_header_after_listener_enables_proxy_v2() {
     eventually("the check passes", || runner.local()[&WEB].healthy == Some(true)).await;
 }
 
+/// Invariant: Unresponsive backends do not delay the health checks of other groups.
 #[tokio::test]
 async fn unresponsive_backends_do_not_delay_others() {
     let count = pace::MAX_UNHEALTHY_CHECKS + 100;

@@ -131,6 +131,7 @@ fn join_announces_lips_then_vips_then_ends_planned_change() {
     assert!(world.inputs.planned.is_empty());
 }
 
+/// Invariant: A director that is not ready does not attract traffic. Also checked by `join_waits_for_its_preparation`.
 #[test]
 fn unmet_precondition_prevents_announcement() {
     type Fault = fn(&mut Inputs);
@@ -635,6 +636,10 @@ mod any_order {
 
         /// For any sequence of events, VIPs reach the normal level only after preparing for a planned change. Once
         /// all faults are cleared, the director reaches the state that its operator has set.
+        ///
+        /// Invariant: A drain never raises the preference of a route. It withdraws nothing while no other director
+        /// serves, or while the other directors lack some of the draining director's sessions. Also checked by
+        /// `drain_keeps_routes_while_no_other_director_serves` and `drain_blocks_on_unreplicated_sessions`.
         #[test]
         fn director_converges_to_requested_state(events in proptest::collection::vec(event(), 0..40)) {
             let mut world = World::new(MemberState::Active);
