@@ -1,4 +1,8 @@
 //! Appends lines to a file for each listener and hour, and deletes old files.
+//!
+//! A file has a path such as `/var/log/holdfast-proxy/web/2026-03-01T09.log`. Files expire even if their listener has
+//! been removed, but renamed files are not deleted. When space runs out and only the current hour is left, lines are
+//! dropped. During an upgrade of a proxy, two processes append to a file, so lines can be out of order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions};

@@ -1,4 +1,7 @@
 //! Formats the values of a line. Every line is printable ASCII, whatever the client has sent.
+//!
+//! A client thus cannot forge a line. Every other byte is written as `\u00XX` in JSON and as `\xXX` in the combined
+//! format. A value that is cut ends in `...`. JSON has times such as `2026-03-01T09:05:07.042Z`.
 
 use std::io::Write;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,7 @@
 //! Passes lines from the threads that format them to a thread that writes them.
+//!
+//! Each destination has a queue of 16 MiB, which is flushed every 50 ms. Queued lines are lost if the process is
+//! killed. If the queue is full or a write fails, whole lines are dropped and counted. Logging resumes by itself.
 
 use std::collections::BTreeMap;
 use std::io;

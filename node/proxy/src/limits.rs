@@ -1,4 +1,16 @@
 //! Defines the limits on the resources that clients and backends can use. docs/reference/http.md lists them for operators.
+//!
+//! Some consequences are too rare for that page:
+//!
+//! - Beyond `--max-connections`, 256 further connections receive status 503, and the rest are closed.
+//! - An HTTP/2 client that cancels too many requests before their response receives GOAWAY, and its connection is
+//!   closed 1 s later. A stalled HTTP/2 stream does not delay the others.
+//! - A thread compresses up to 128 responses at once, and sends further responses uncompressed.
+//! - `header-timeout` also limits the wait for the HTTP/2 preface, and counts from the first byte of each header. If
+//!   the client has sent no request, its connection closes without a response.
+//! - `connect-timeout` includes the exchange of HTTP/2 settings.
+//! - During a drain, an idle HTTP/1.1 connection stays open so that an active client learns of the drain from its next
+//!   response. A client that sends a request just as the connection closes must repeat it, as after `idle-timeout`.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! Verifies passwords against a file in the format of `htpasswd`.
+//!
+//! A proxy caches correct passwords until the file changes, and verifies uncached passwords on at most half of its
+//! processors.
 
 use std::collections::BTreeMap;
 

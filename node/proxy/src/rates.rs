@@ -4,6 +4,14 @@
 //! available again. Each request postpones that time by one interval, which is called a *charge*. Every proxy applies
 //! the charges of all proxies, even beyond the burst. A client may exceed its limit while charges are in transit
 //! between proxies, but it then has to wait correspondingly longer.
+//!
+//! The proxies exchange their charges through a director every 50 ms. Each further proxy that a client uses allows one
+//! extra burst, plus 50 ms worth of requests, but the client's average rate stays at the limit. When the relaying
+//! director fails, up to a second of charges is not exchanged. Counts are reset when a proxy restarts, a limit changes,
+//! or a rule without a name changes its position.
+//!
+//! A proxy tracks 262,144 clients in 6 MiB, and evicts those furthest from their limit. It shares the charges of about
+//! 100,000 clients a second, and limits further clients only locally.
 
 use std::collections::HashMap;
 use std::time::Duration;

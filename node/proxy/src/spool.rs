@@ -1,4 +1,7 @@
 //! Stores long request bodies in files that have no name, so that not even a crash leaves one behind.
+//!
+//! The files together stay within `--buffer-limit`, and leave 1 GiB of the disk free, or a tenth of a disk below 10
+//! GiB.
 
 use std::fs::File;
 use std::io::{self, Write};

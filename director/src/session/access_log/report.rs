@@ -1,4 +1,12 @@
 //! Describes an ended session.
+//!
+//! Byte counts are not replicated, so a report has only the bytes that its director has forwarded, and is marked
+//! `partial` if the session has moved. The same holds after the daemon's restart, and for a session that was open when
+//! the log was turned on. All other fields cover the whole session.
+//!
+//! A director that crashes loses the lines of its last 60 ms. If the other directors had not learned of those closes,
+//! they report the sessions later, as `partial`. A crash, a restart or a partition can therefore rarely cause a second
+//! line, which has the same client and `start`. A session that is lost with its director has no line.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::cluster::{BackendId, ListenerId};

@@ -1,4 +1,7 @@
 //! Holds what this director knows of a logged session in addition to its record. Nothing here is replicated.
+//!
+//! The tallies take 24 bytes for each of `max-sessions`. They are allocated when the first listener has a log, and stay
+//! until the next restart. A logged IPv4 session takes as much room in the fast lane as an IPv6 session.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::Ordering::Relaxed;

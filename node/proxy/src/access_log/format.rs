@@ -1,4 +1,11 @@
 //! Formats the line of a request.
+//!
+//! A URI is cut after 4,096 bytes, `referer` and `user_agent` after 1,024, `error_detail` after 512, and other text
+//! after 255. In the combined format, the user is the third field.
+//!
+//! The fields of a request that could not be read are absent. In HTTP/1, `error_detail` then has the parser's message
+//! and up to 200 bytes of the first line. `stream_rejected` marks an HTTP/2 request that was malformed or exceeded a
+//! limit: the client received a reset, and the line has status 400.
 
 use holdfast_access_log::{Line, MAX_NAME_BYTES, Record};
 

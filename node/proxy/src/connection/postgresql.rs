@@ -1,4 +1,8 @@
 //! Handles the messages that a PostgreSQL client sends before, or instead of, a TLS handshake.
+//!
+//! With `alpn = "postgresql"`, the proxy answers the request for TLS, and passes an unencrypted cancel request to up to
+//! 16 backends. Newer clients encrypt their cancel requests, which then go to only one backend. Channel binding works
+//! only if the server itself terminates TLS.
 
 use bytes::{Buf, Bytes};
 use futures_util::future::join_all;

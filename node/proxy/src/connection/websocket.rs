@@ -1,4 +1,6 @@
 //! Sends a Close frame when a drain ends a WebSocket, so that its endpoints see an orderly end (RFC 6455 section 5.5.1).
+//!
+//! The client receives no Close frame if the proxy is partway through forwarding a frame from the backend.
 
 use std::io;
 use std::pin::Pin;

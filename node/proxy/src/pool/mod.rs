@@ -1,5 +1,11 @@
 //! Keeps connections to backends for reuse. Each thread has a pool that its clients share. A client whose connection
 //! is authenticated has a *private* pool instead.
+//!
+//! NTLM, Negotiate and Kerberos authenticate a connection, not a request. Once a request or a challenge names one of
+//! these schemes, the client's connection keeps its backend. Its private pool is closed together with that connection.
+//!
+//! A thread keeps up to 256 idle connections to each backend, for at most `backend-keep-alive`. If the backend sends
+//! `Keep-Alive: timeout=N`, the limit is at most N - 1 seconds, or half of N if that is longer.
 
 mod connect;
 mod http2;

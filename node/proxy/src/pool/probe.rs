@@ -1,4 +1,7 @@
 //! Probes a backend after a failed request, until a probe or a request succeeds.
+//!
+//! A probe uses the group's TLS settings. It succeeds if the backend sends an HTTP/2 SETTINGS frame, or any response to
+//! `OPTIONS *`.
 
 use holdfast_common::tls::backend_failure;
 use holdfast_schema::config::BackendProtocol;

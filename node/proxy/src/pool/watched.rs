@@ -2,6 +2,8 @@
 //! the backend's remaining data has been read.
 //!
 //! `TCP_USER_TIMEOUT` is unsuitable, because it also ends the connection of a live backend that pauses reading.
+//!
+//! A backend does not count as vanished merely because it is slow, has stopped reading or is unhealthy.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::os::fd::AsRawFd;

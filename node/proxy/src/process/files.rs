@@ -1,4 +1,7 @@
 //! Reads and writes the files of the state directory.
+//!
+//! `identity.json` contains the proxy's private key, and `state.bin` its last configuration, encrypted. If `state.bin`
+//! is damaged, the proxy waits for a director.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

@@ -1,4 +1,8 @@
 //! Numbers the processes of a proxy, so that an old process knows how many have started after it.
+//!
+//! Up to three old processes wait for their connections without a deadline. A further upgrade gives the oldest
+//! `--drain-timeout` to finish. The new process's counters start at zero, but the limits on connections and backends
+//! count the load of all processes.
 
 use std::path::{Path, PathBuf};
 

@@ -1,4 +1,8 @@
 //! Serves the status port: `/healthz`, `/livez` and `/metrics`.
+//!
+//! `/healthz` returns 200, or 503 before the first configuration and while the proxy stops. Its body names the state.
+//! `/livez` differs only in returning 200 during a stop. The port has no authentication, and keeps at most 64
+//! connections, each for at most 10 s.
 
 use std::sync::Arc;
 use std::time::Duration;

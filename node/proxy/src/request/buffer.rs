@@ -1,5 +1,8 @@
 //! Receives a whole request body before a backend is chosen. A slow client then occupies no backend, and a server that
 //! cannot read chunks receives the body's length.
+//!
+//! With `request-body = "buffered"`, a body that announces more than 1 MiB is still streamed, so that the server sees a
+//! large upload at once and can refuse or resume it. Trailers of a buffered body are dropped.
 
 use std::future::poll_fn;
 use std::task::Poll;

@@ -1,4 +1,11 @@
 //! Requests the approval of an authentication server.
+//!
+//! The server receives the client's headers and those that the proxy owns. The headers that describe the request show
+//! it before any rewrite or edit. Paths with `%2F` or `;` are passed as they are, because applications use them. A
+//! `public` rule exempts a path only if it matches every reading of that path.
+//!
+//! If `forward-auth-headers` names `Authorization` or `Cookie`, the server still receives the client's value of that
+//! header. The proxy removes the value after the approval.
 
 use std::rc::Rc;
 

@@ -1,4 +1,11 @@
 //! Sends a request to a backend, and retries it if that is safe.
+//!
+//! A request that was not sent yet, or that an HTTP/2 backend has refused unprocessed, is always retried, on up to
+//! eight further connections after GOAWAY. An idempotent request that is lost before the response is retried on a new
+//! connection if the old one came from the pool, and at one other backend.
+//!
+//! `Expect: 100-continue` of an HTTP/1.1 client reaches an HTTP/1.1 backend, which can thus reject the request before
+//! the body is sent.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

@@ -1,4 +1,9 @@
 //! Rejects ambiguous requests and responses, which enable request smuggling (RFC 9112 sections 3 and 6).
+//!
+//! Two lengths, or a length together with `Transfer-Encoding`, receive status 400. After an error in the framing, the
+//! proxy closes the connection. One case is not rejected: a pipelined request with both a length and
+//! `Transfer-Encoding` may be forwarded without the length, as the last request of its connection. RFC 9112 permits
+//! this.
 
 use std::net::{Ipv6Addr, SocketAddr};
 

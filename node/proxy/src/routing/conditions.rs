@@ -1,4 +1,7 @@
 //! Tests a request against the conditions of one rule.
+//!
+//! Query parameters are decoded before they are compared, and regular expressions match bytes. Conditions never see an
+//! owned header, such as the user's groups after a login.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;

@@ -3,6 +3,8 @@
 //! The cookie has an entry for each group that the client has used, most recent first, so that the rules of a listener
 //! do not overwrite each other's choice. An entry consists of the tags of the group and the backend, the time of its
 //! expiry, and a MAC. With `cookie = "application"`, the entries and a `~` precede the application's value.
+//!
+//! One cookie holds the client's backends in up to eight groups.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,8 @@
 //! Rewrites the URLs in the header of a WebDAV request (RFC 4918 sections 10.3 and 10.4).
+//!
+//! `Destination` and `If` may have up to 256 URLs. Each must name the request's host. It must also match a rule that
+//! has a `rewrite`, and the same groups, request headers and restrictions as the request's own rule. Otherwise the
+//! request receives status 403, unless its method is `GET`, `HEAD` or `POST`.
 
 use http::header::HOST;
 use http::{HeaderMap, HeaderName, HeaderValue};

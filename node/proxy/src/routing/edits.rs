@@ -1,4 +1,7 @@
 //! Sets and removes the headers that a listener or a rule names.
+//!
+//! An edit of a request also removes the named field from the trailers, and removes the variants of its name that
+//! differ only in punctuation.
 
 use std::borrow::Cow;
 use std::sync::Arc;

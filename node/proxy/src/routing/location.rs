@@ -1,5 +1,8 @@
 //! Corrects a redirect that leads to the backend's own port. Web servers write their port into redirects, but clients
 //! cannot reach that port at the site's name.
+//!
+//! If a `Location` names the request's host with the backend's port, it gets the scheme and port that the client has
+//! used. A redirect that changes only the port, or that leads to another listener, is left alone.
 
 use std::net::SocketAddr;
 

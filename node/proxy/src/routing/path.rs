@@ -2,6 +2,8 @@
 //!
 //! A path is forwarded as the client sent it, and servers differ in how they normalize `..`, `//`, `%2F`, `\` and `;`.
 //! Each possible normalization is a *reading*. A path is accepted only if all of its readings are treated alike.
+//!
+//! A path is ambiguous, and receives status 400, if it has more than 64 readings or if they total more than 64 KiB.
 
 use std::borrow::Cow;
 

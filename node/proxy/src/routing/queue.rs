@@ -2,6 +2,10 @@
 //!
 //! Requests that can use the same backends form a *class*. Each class has its own line, so that the clients of a full
 //! backend do not delay those of the others.
+//!
+//! If a client leaves, its waiting request is removed, unless the client's close is behind a long body that is not
+//! buffered. Its request to an HTTP/1 backend keeps its slot until the response begins, because the backend keeps
+//! working.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;

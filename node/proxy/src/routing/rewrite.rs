@@ -1,4 +1,11 @@
 //! Replaces the prefix of a request's path, and changes it back in the response.
+//!
+//! With `path-prefix = "/api"` and `rewrite = "/v2"`, the backend receives `/api/users` as `/v2/users`. `path-start`
+//! works like `path-prefix` if it ends in `/`.
+//!
+//! In a response, the `Path` of cookies and the URLs in `Location`, `Content-Location`, `Refresh` and `Link` are
+//! corrected. If a URL names the backend, it gets the scheme and host that the client requested. Bodies, `__Host-`
+//! cookies, URLs of other hosts and paths that already have the public prefix are not changed.
 
 use holdfast_schema::config::{RuleSpec, Template, Variable};
 use http::header::{CONTENT_LOCATION, LINK, LOCATION, REFRESH, SET_COOKIE};

@@ -1,4 +1,10 @@
 //! Finds the real client behind the proxies that a listener trusts.
+//!
+//! The client's address may have a port. The trusted header and `X-Forwarded-Proto` are accepted from no other source,
+//! and rule conditions do not see the list items that the client supplied. A proxy that quotes a client's text in
+//! `Forwarded` must escape each quotation mark and backslash in that text.
+//!
+//! On a listener with `trusted-proxies`, the proxies enforce `allow` and `deny` instead of the directors.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -3,6 +3,9 @@
 //!
 //! A failed request only makes the proxy start probing. The backend is marked as unusable if the probes fail too. If
 //! failed requests sufficed, a client could disable a backend by requesting a path or host that the backend refuses.
+//!
+//! The proxy probes every 2 s, and two failed probes make the backend unusable. That state ends when a probe or a
+//! request succeeds. It does not change the backend's health.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,4 +1,6 @@
 //! Expands the variables in headers, redirects and rewrites.
+//!
+//! In redirects and rewrites, `{url}`, `{user}` and `{certificate-subject}` are percent-encoded.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;

@@ -1,4 +1,7 @@
 //! Terminates TLS for an `https` or `tls` listener.
+//!
+//! A `tls` listener with `alpn` refuses clients that offer only other protocols. Clients that sent no server name are
+//! exempt from status 421.
 
 use std::io;
 use std::net::IpAddr;

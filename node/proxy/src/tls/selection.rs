@@ -1,5 +1,11 @@
 //! Selects one of a listener's certificates, based on the requested server name, the client's algorithms and the
 //! certificates' validity periods.
+//!
+//! A chain outside its validity period is used only if no other chain matches. Among equal matches, ECDSA is preferred
+//! to RSA, and then the certificate that is listed first.
+//!
+//! If a new certificate is not yet valid by a proxy's clock, that proxy keeps presenting the replaced certificate. A
+//! restart or an upgrade of the proxy discards the replaced certificate.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;

@@ -4,6 +4,9 @@
 //! cluster's secret, the listener, the listener's CA, the hour and the salt. Each key thus encrypts one ticket, and
 //! proxies need not coordinate nonces. The listener and the CA are included because a resumed session skips the check of
 //! the client's certificate.
+//!
+//! A session can therefore be resumed only on the same listener with the same `client-ca`. With `client-ca`, sessions
+//! also end at 00:00 UTC, so that each client's certificate is verified daily.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

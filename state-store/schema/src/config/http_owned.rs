@@ -1,5 +1,13 @@
 //! Decides which request headers the proxy owns. The proxy removes these headers from each request that arrives from a
 //! client.
+//!
+//! A login, `client`, `allow` or `deny` restricts a rule, and the headers that it sets are then owned if less
+//! restricted rules use the same group. A rule that requires an exact `header`, `cookie` or `query` value also counts
+//! as restricted, unless a condition tests the header that the rule sets.
+//!
+//! Setting one of these headers does not make it owned, and applies only when the request is sent to the backend:
+//! `Authorization`, `Proxy-Authorization`, `Cookie`, `Host`, `Origin`, `Referer`, `User-Agent`, `Cache-Control`,
+//! `Range`, `Accept`, `Accept-*`, `Content-*`, `If-*` and `Sec-*`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

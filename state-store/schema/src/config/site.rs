@@ -1,4 +1,9 @@
 //! Declares the keys of a site.
+//!
+//! Each port has its own sites, and the order of their creation does not matter. Only the selected site's rules and
+//! settings apply, so only the clients of a site with `client-ca` are asked for a certificate. The declared listener's
+//! rules and `group` apply only to names that have no site, such as the VIP's address. That listener is added with its
+//! first site and removed with the last.
 
 use std::net::SocketAddr;
 

@@ -1,5 +1,8 @@
 //! Evaluates the proxies' reports of backends that they cannot use. Such a backend may still pass the directors' health
 //! checks, because those checks take a different network path, and verify certificates only if they have a `ca`.
+//!
+//! A proxy reports at most 500 unusable backends. `holdfast status --check-services` also fails if it reaches that
+//! limit.
 
 use std::collections::BTreeMap;
 

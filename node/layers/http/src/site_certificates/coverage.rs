@@ -1,5 +1,10 @@
 //! Finds the host names that the stored certificates do not cover, now or after a change. This module
 //! does no I/O.
+//!
+//! A replacement loses a name if the new certificate lacks it, and no other unexpired certificate of the listener
+//! covers it. If the old certificate has an RSA key, only other RSA certificates count. A change of a listener's
+//! `certificates` may drop a name if it also removes that site's rules. An ACME certificate counts only once it is
+//! issued.
 
 use std::collections::BTreeSet;
 

@@ -3,6 +3,11 @@
 //!
 //! Before a director proposes a sealed secret, it makes the other directors store the key. A director that finds a
 //! secret whose key it lacks requests the key from the other directors.
+//!
+//! A private key is stored only after enough directors have the storage key on disk: at least two, and at least as many
+//! as form a majority of the voters. One copy suffices in a cluster of one director. It also suffices in a pair whose
+//! other director was declared down after the storage key was created. If every member has lost the storage key, the
+//! leader replaces the proxies' secret.
 
 use std::sync::Arc;
 use std::time::Duration;

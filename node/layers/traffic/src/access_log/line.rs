@@ -1,4 +1,7 @@
 //! Formats the line of an ended session.
+//!
+//! The duration is exact to the millisecond. In the combined format, the request is `- - TCP` or `- - UDP`, the status
+//! is absent, and the size is `bytes_sent`.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,7 @@
 //! Decides which director is the source of the configuration, and which messages to accept. No I/O and no clock.
+//!
+//! A proxy switches to another director if its source disconnects, lags or is silent for a second. It never returns to
+//! an older configuration.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,5 +1,9 @@
 //! Shuts the process down gracefully. The process stays connected to the configuration feed until its last client
 //! connection has closed. Backend health thus stays current, and the cluster can count the remaining connections.
+//!
+//! A removed proxy deletes its key and configuration, and exits. An offline proxy does so when it next reaches a
+//! director. The cluster's last proxy never learns of a removal that it has missed, because the directors then stop
+//! listening for proxies.
 
 use std::time::Duration;
 

@@ -2,7 +2,28 @@
 //!
 //! `peers.txt` records the outcomes of nginx and haproxy. Where they agree, Holdfast must have the same outcome.
 //! `holdfast.txt` records Holdfast's outcome for the exceptions, and for cases in which nginx and haproxy disagree. See
-//! docs/reference/http-comparison.md for the reasons and for the commands to run.
+//! docs/reference/http.md for the reasons for the exceptions.
+//!
+//! Each row in `rows` scripts a client and a backend, and runs with every applicable combination of HTTP versions and
+//! TLS. The test needs root. To match Holdfast, nginx and haproxy are configured to stream bodies, pool connections and
+//! abort abandoned requests (haproxy's `option abortonclose`). nginx reaches HTTP/2 backends with `grpc_pass`.
+//!
+//! `make test` compares Holdfast with the recorded outcomes, which `make test-peers` verifies. To record new or changed
+//! rows, select them by a part of their name:
+//!
+//! ```sh
+//! HOLDFAST_ROWS="early response" HOLDFAST_WRITE_PEERS=1 make test-peers
+//! ```
+//!
+//! # Where nginx and haproxy disagree
+//!
+//! | situation | nginx | haproxy | Holdfast |
+//! |---|---|---|---|
+//! | A connection to a backend is refused, or is not ready in time. | 502, or 504 | 503, or a reset | 502 |
+//! | A client stalls within a request's body. | closes | 504 | 408 |
+//! | A backend stalls within a request's body. | 504, or a reset | mostly a reset | 504 |
+//! | A backend sends 102 or 103 to an HTTP/1.1 or HTTP/2 client. | takes it as final, or 502 | forwards it | drops it |
+//! | A response ends before the request's body does. | aborts the request | forwards the rest | aborts the request |
 
 mod access_log;
 mod cell;

@@ -1,5 +1,8 @@
 //! Obtains and renews certificates with ACME (RFC 8555). Only the control group's leader contacts the CA, and it works
 //! on one order at a time. The proxies answer HTTP-01 challenges, and [`dns`] publishes DNS-01 challenges.
+//!
+//! Each order has a new P-256 key. The cluster keeps up to 32 accounts that no certificate uses, because CAs limit new
+//! accounts.
 
 mod advice;
 mod client;

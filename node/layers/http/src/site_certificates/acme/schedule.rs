@@ -1,4 +1,7 @@
 //! Decides which certificate is ordered next, and when a certificate is renewed or a failed order is repeated.
+//!
+//! The leader queries a certificate's renewal window at least daily. After a failure, it honours a CA's `Retry-After`
+//! of up to a week.
 
 use std::ops::Range;
 

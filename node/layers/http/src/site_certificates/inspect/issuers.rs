@@ -1,4 +1,7 @@
 //! Completes a server's chain with the intermediate certificates that the cluster already stores.
+//!
+//! These include the intermediates of the chain that is being replaced. A certificate that remains without its issuer
+//! causes a warning, unless that issuer is a root that was stored with `--ca`.
 
 use holdfast_admin::{Finding, FindingKind};
 use holdfast_schema::cluster::{Certificates, Chain};

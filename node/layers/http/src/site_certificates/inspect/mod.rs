@@ -1,5 +1,11 @@
 //! Validates the files that an operator uploads, and extracts the facts that are stored with a certificate. Only the
 //! re-encoded certificates and key are stored, never the text around them.
+//!
+//! A chain has up to 10 certificates, and may omit the root. A key is in PKCS#8, PKCS#1 or SEC1 form. From a CA file,
+//! only the currently valid certificates are stored.
+//!
+//! The files are plain PEM. The command and the console convert other forms first, so the API never receives a
+//! passphrase.
 
 pub mod issuers;
 mod key;

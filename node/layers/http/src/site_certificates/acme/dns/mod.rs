@@ -1,5 +1,8 @@
 //! Publishes and removes the TXT records of the DNS-01 challenge (RFC 8555, section 8.4), with dynamic updates
 //! (RFC 2136) or with a program.
+//!
+//! A record is a TXT value at `_acme-challenge.DOMAIN`, or at the target if that name is a CNAME. Wildcard CNAME
+//! records are ignored. A new leader repeats the calls of the program, which must therefore be idempotent.
 
 pub mod key_file;
 mod server;
