@@ -6,6 +6,22 @@
 //! verified client also displaces the binding that has been *idle*, that is, without a session, for the longest time.
 //!
 //! Times are `CLOCK_MONOTONIC` in milliseconds.
+//!
+//! A binding must have been idle for at least 30 s before it is displaced. Clients of UDP and direct server return
+//! cannot be verified, so their bindings displace only tentative ones.
+//!
+//! A client's first packet waits for one round trip between directors, so that simultaneous first connections reach one
+//! backend. If that round trip times out, a hash of the client's address selects the backend. Partitioned directors may
+//! choose different backends for a new client, and one binding wins when they reconnect. After the client's last
+//! session, a binding lasts for `persistence` plus at most an eighth of that time.
+//!
+//! Listeners that share a table may use different groups. Each then takes the backend of its own group that has the
+//! bound server's IP address, or else chooses one by a hash of the client's address. With full NAT, a director uses the
+//! same LIP for all connections of a persistent client, as long as that LIP has free ports.
+//!
+//! When a client gets another backend, its UDP flows follow within a quarter of `idle-timeout`. A draining backend does
+//! not keep a client for sessions that begin over one `persistence` after the drain, because a client with overlapping
+//! connections could otherwise keep the backend for ever.
 #![forbid(unsafe_code)]
 
 #[cfg(test)]

@@ -7,6 +7,16 @@
 //! the daemon reviews the counts, adjusts the threshold, and ends the defence if the flood is over.
 //!
 //! A handshake is no evidence of a flood if the director itself may hold or have lost its ACK ([`Unread`]).
+//!
+//! If a listener has no defence and all half-open slots are in use, new sessions replace old half-open ones. A client
+//! must then complete its handshake before the flood refills the slots, which takes about 1.5 s at 10,000 SYNs per
+//! second and a `max-sessions` of 65,536. With the defence, a client whose ACK is lost is probed for 15 s, and its
+//! first data can complete the handshake for at least 27 s.
+//!
+//! Other floods are limited elsewhere. By default, queries that find no session are limited to 500 a second for each
+//! kind of packet (100 for fragments), and packets that look like retransmissions may cause 2,000 more. During a flood
+//! of UDP flows, a young flow gets a new session if it moves to a director other than its witnesses. A flow that has
+//! moved loses datagrams while the queries to its session's replicas time out.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};

@@ -1,4 +1,8 @@
 //! Learns the MSS and window of a listener's backends, which limit the values advertised with SYN cookies.
+//!
+//! A client receives the smallest MSS seen from the listener's backends, for an MTU of at most 1,500. Until every
+//! backend has answered this director, a first request above 1 KiB takes another round trip. The client's own MSS is
+//! rounded down to 1,460, 1,380, 1,200 or 536 (IPv6: 1,440, 1,420, 1,340 or 1,220), and a smaller MSS is rounded up.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64};

@@ -3,6 +3,14 @@
 //! An *access list* is both lists of one listener. A *filter* maps the ports of one VIP to their access lists. Both are
 //! immutable and have an ID that is unique in the process, by which the XDP program's maps refer to them. A rebuild of
 //! the tables reuses the lists and filters that have not changed.
+//!
+//! Only prefixes of the VIP's address family match, so an `allow` list without such a prefix admits no client. Each
+//! director switches lists atomically, and enforces them from its first packet after a restart. A denied client's
+//! packets are dropped, while the backend's packets still reach it. `holdfast_listener_denied_packets_total` omits
+//! non-initial fragments, which have no port.
+//!
+//! Each change rewrites the whole list in the kernel. It also scans the sessions, and removes those of denied clients
+//! from the fast lane.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;

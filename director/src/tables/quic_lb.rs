@@ -2,6 +2,10 @@
 //!
 //! The connection ID begins with a byte whose upper three bits are the configuration's ID. The server ID and a nonce
 //! follow, either plain or encrypted together.
+//!
+//! A listener has one QUIC-LB configuration, and a flow's first datagram selects the backend for the whole flow. The
+//! named backend is not used if it is past its drain deadline, or if it is unhealthy while another backend is
+//! available. In these cases, or if the connection ID names no backend, the flow is scheduled with `maglev`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,15 @@
 //! Decides which listeners have UDP requests that need no session (docs/internals/requests.md).
+//!
+//! A request to such a listener still gets a session in these cases:
+//!
+//! - The datagram is a fragment or no ordinary request, or its backend is in the other address family.
+//! - No port is free, or the fast lane is closed.
+//! - A capture may match the request, or the routers send the director's LIPs to another director.
+//!
+//! Each request counts as an opened session. Its reply is accepted for 10 s, and leaves through the router that
+//! delivered the request. Only the request's director can forward the reply. With `dns` and `ntp`, a port is free at
+//! once for a request with another identifier, so unanswered requests cannot use up the ports. Other UDP flows to the
+//! same port number of any backend keep half of the local ports.
 
 use holdfast_schema::config::{REQUEST_PORTS, UdpRequests};
 use holdfast_schema::flow::{Addr, Protocol};

@@ -11,6 +11,15 @@
 //! | `client` | optional; runs for as long as the client exists |
 //! | `request` | prints the name of the server that answers. Every call must depend on the same server. |
 //! | `verify` | optional; checks the page's other claims |
+//!
+//! The next table gives the time from a server's power loss until its real client is served, in one run on two cores.
+//! Holdfast has the default timing of checks. nginx gives up on a server after three failures of one second each, and
+//! cannot notice a silent one.
+//!
+//! | balancer | syslog | DNS | RADIUS | WireGuard | mail | NFS |
+//! |---|---|---|---|---|---|---|
+//! | Holdfast | 11.5 s | 9.6 s | 9.5 s | 16.0 s | 1.3 s | 9.3 s |
+//! | nginx | over 30 s | 7.2 s | 7.1 s | over 30 s | 1.3 s | 2.3 s |
 
 use std::net::IpAddr;
 use std::process::Command;

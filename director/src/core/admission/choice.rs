@@ -1,4 +1,28 @@
 //! Implements the schedulers, which choose the backend for a new session among the eligible backends of a group.
+//!
+//! - `maglev` needs no shared state.
+//! - With `round-robin`, each director keeps its own position in the rotation. With equal weights, the numbers of
+//!   sessions given to two backends therefore differ by at most one per director. With unequal weights, the turns are
+//!   interleaved, so a heavy backend does not receive its share in one burst.
+//! - `least-connections` counts a backend's open sessions and handshakes in the whole cluster, from all listeners. The
+//!   counts have the delay and accuracy of connection limits, so several directors may choose the same backend at once.
+//!   One choice compares at most 256 backends.
+//! - `first` uses the backends of the serving tier in the order of the cluster file, and then the discovered backends
+//!   by name. A backend without `max-connections` takes all remaining sessions. If the first 256 backends are full, the
+//!   others are used in no particular order.
+//!
+//! A router may send a SYN and its retransmission to different directors. Unless a hash decides, they could choose
+//! different backends. With full NAT, a witness normally reports the first session before the second SYN is forwarded.
+//! In the other modes, a director queries the others before it chooses. It also does so for a new UDP flow, unless the
+//! listener has `replicate-after = "never"` or `udp-replies`. These queries may use half of `asks-per-second`.
+//!
+//! TCP without full NAT falls back to the hash beyond that rate, if a query is not answered in time, and while a
+//! director is down. That director might still be forwarding behind a partition, and both sides must choose the same
+//! backend. A connection can fail if its SYN reaches two directors and only one of them falls back. `first` never falls
+//! back.
+//!
+//! With direct server return, a client may reuse the port of a replicated session that has just closed. The new
+//! connection then usually keeps that session's backend, and `holdfast explain` shows this choice as a repeated SYN.
 
 use std::cmp::Ordering;
 

@@ -5,6 +5,10 @@
 //! handshakes can therefore all be admitted. Handshakes beyond the limit wait, as they do when a server's accept queue
 //! is full. The director holds the client's ACK and eventually drops it. The client repeats the ACK when the backend
 //! retransmits its SYN-ACK.
+//!
+//! A SYN with data (TCP Fast Open) is not retried, and a SYN from the port of an open session waits for the health
+//! check. Only the director that opened the session retries, because only it knows that the backend has not answered.
+//! For retries after a reset, each director keeps its last 16,384 SYNs.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::Scheduler;

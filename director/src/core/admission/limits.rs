@@ -1,5 +1,20 @@
 //! Applies a listener's limits on open and new sessions. The limits apply only when a connection is opened, so they
 //! never affect a session that this director takes over from another director.
+//!
+//! Besides the delay of the directors' reports, these effects make the counts inexact:
+//!
+//! - A closed connection that was replicated can count for about half a second longer.
+//! - While a connection is being replicated, a director whose replica lags can miss it.
+//! - With more directors than session copies, the sessions of a director that fails or returns can be missed or counted
+//!   twice until they are recounted.
+//! - With direct server return, a connection is open until the client's FIN, unless it stays half-closed.
+//! - With `dnat`, if replies pass through a different director than the client's packets, a connection's start or end
+//!   may go uncounted until its session is replicated.
+//! - Clients share 524,288 counters, so a client can be refused below its limit if both of its counters have busy
+//!   clients.
+//!
+//! Packets that wait at a limit use at most a quarter of the waiting room, and one client's packets at most a
+//! sixteenth. Further packets are dropped at once.
 
 use holdfast_schema::cluster::ListenerId;
 use holdfast_schema::flow::{Addr, Protocol};

@@ -1,5 +1,11 @@
 //! Drops flood packets while the worker cannot keep up. Otherwise the receive ring would fill, and the packets of real
 //! connections would be delayed or lost too.
+//!
+//! A worker is overloaded if its receive rings have not been empty for 25 ms. A SYN flood must have lasted two seconds
+//! before the worker acts. With full NAT, the flood then counts as heavy until it ends. A UDP listener's datagrams are
+//! dropped once its flows are tentative, which also affects an existing flow that has moved to a director without its
+//! shard. A director remembers about as many dropped flows as it has half-open slots, so in a fast flood it can forget
+//! a client's attempt and drop the retry too.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 

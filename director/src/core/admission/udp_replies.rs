@@ -2,6 +2,15 @@
 //!
 //! An ended flow is a closed session, which still forwards late replies and their fragments. A socket's successive flows
 //! use the same local port. Otherwise a busy socket would fill its port class with closed sessions.
+//!
+//! Late or additional replies reach the client for about five seconds after the flow's last packet, or for one second
+//! if its slot or port is needed. A flow with a lost reply lasts until `idle-timeout`, or for 30 s if it has had no
+//! reply. So does a flow whose replies pass through another director than its requests. Without `udp-replies`, a flow
+//! lasts until `idle-timeout` with or without replies. A single unanswered datagram may be forged, however, so its flow
+//! ends after 30 s during a flood, or if over a quarter of the session table is in use.
+//!
+//! Workers forward the datagrams of a listener with `udp-replies`, because the fast lane does not count replies. With
+//! `udp-replies = 1` and no limits, the fast lane forwards the reply to a single request.
 
 use holdfast_schema::flow::FlowKey;
 

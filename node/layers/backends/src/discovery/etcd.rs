@@ -1,4 +1,6 @@
 //! Reads the backends under a key prefix in etcd, through the JSON gateway of etcd's v3 API.
+//!
+//! The leader polls up to 20,000 keys, and tries the next endpoint after a failure or 3 s.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -3,6 +3,10 @@
 //!
 //! A backend *flaps* each time it changes from healthy to unhealthy. A backend that flaps repeatedly is *held*
 //! unhealthy for a while, even if the reports say that it has recovered.
+//!
+//! While the control group has no leader, each director follows its own checks after 2.5 s, or at once if no election
+//! is possible. A director that seems to have lost its network keeps the last result instead. With BGP, a director
+//! assumes this loss if backends have checks, but none passes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

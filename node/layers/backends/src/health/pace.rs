@@ -1,5 +1,8 @@
 //! Computes the limits on the rate and concurrency of health checks. A *group* is a set of backends that share a health
 //! check. This module does no I/O.
+//!
+//! Beyond the limit on concurrent checks of a group's unhealthy backends, recoveries are detected later. The time that
+//! a program waits for a free slot does not count towards `timeout`.
 
 use holdfast_schema::config::limits;
 

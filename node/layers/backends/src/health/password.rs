@@ -1,4 +1,12 @@
 //! Reads the password files of health checks.
+//!
+//! A file is read for each check, and has one line of UTF-8. Symbolic links are followed. Root must own the folder and
+//! the file, because the daemon lacks `CAP_DAC_OVERRIDE`. A director without a valid file runs the check without
+//! logging in, so a backend returns to service only if some director has the file.
+//!
+//! If a check fails after a login, it shows the server's error code but not its text, which could repeat the password.
+//! `holdfast config check` warns if Redis would receive a password unverified, and `holdfast status` names the groups
+//! that have `unverified-password`.
 
 use std::fs::File;
 use std::io::{self, Read};

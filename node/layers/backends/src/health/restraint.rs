@@ -1,5 +1,14 @@
 //! Decides when a check must not open a connection, because another connection would harm the server. This module does
 //! no I/O.
+//!
+//! After MySQL or PostgreSQL rejects a login, the director checks without the account for a while. The first pause
+//! lasts 1 minute, the second 4 minutes, and each later pause 16 minutes. Three failed TLS handshakes with MySQL cause
+//! the same pauses, during which the check fails.
+//!
+//! A server that delays a failed login keeps the connection's slot even if the client disconnects. A director therefore
+//! waits up to 64 minutes for a slow login, and meanwhile reports the previous result. It uses at most two slots,
+//! unless the delay is longer than the wait. A check without an account passes during the delay, but still detects a
+//! server that exits.
 
 use std::time::Duration;
 

@@ -2,6 +2,13 @@
 //!
 //! Silence passes only if it can have no other cause than an open port. A host that is off is silent too, and so is a host
 //! that has used up its allowance of ICMP errors.
+//!
+//! - A check begins with a ping, unless the host has just answered one. A host that has answered pings before must
+//!   answer this one, or else accept or refuse a TCP connection to the same port. Each has half of `timeout`.
+//! - If the host never answers pings, the check fails when the director's kernel or a router reports the host as
+//!   unreachable. Each director waits for such late errors for up to 256 backends.
+//! - After an ICMP error, a director checks that host's ports in turn, and waits 1.1 s after each further error. If
+//!   many ports close together, each therefore takes longer to fail.
 
 use std::time::Duration;
 

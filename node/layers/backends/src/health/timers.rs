@@ -3,6 +3,8 @@
 //! last published version, and so does each director while there is no leader. This module does no I/O.
 //!
 //! A backend is *available* if it is healthy, not draining and has a weight above 0.
+//!
+//! A new leader restarts a running failback delay.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,17 @@
 //!
 //! A *former writer* is an active backend that a promoted server has replaced. It may lack confirmed writes, so it is
 //! *fenced*: it has no sessions until it is promoted again, or until an operator has drained it.
+//!
+//! A check with `writable` logs in, and reports a role, which is the field `role` in the JSON output of `holdfast
+//! backend list`:
+//!
+//! - `writer`: the server accepts writes.
+//! - `standby`: PostgreSQL is in recovery or has `default_transaction_read_only`. MySQL has `read_only`,
+//!   `innodb_read_only` or a global `transaction_read_only`. Redis is a read-only replica.
+//! - `down`: the check fails. Redis also fails if it is out of memory or lacks replicas.
+//! - `unknown`: the check cannot log in, or may not send the password itself. The last result stays.
+//!
+//! A check recognises a restart by a refused connection, or by the connection IDs of MySQL and of Redis 6 and later.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,6 +6,21 @@
 //! *lease* while a majority has *granted* the claim. A director grants a claim only after all its grants for other
 //! backends of the group have expired or were released. Any two majorities share a director, so all valid leases of a
 //! group name the same backend, whatever the leaders select.
+//!
+//! A selection is stored before it is used, so it survives a crash of all directors, `take-over` and a recovery. After
+//! all directors restart, the active backend is replaced unless it passes a check within `fall` times `interval`, plus
+//! `timeout`. If the active backend becomes unavailable, its sessions continue until another backend is available.
+//!
+//! For at least 100 ms during a change, no director forwards to either backend. The former backend's connections are
+//! then reset at both ends: at their next packet, or within about two seconds if they are idle. With direct server
+//! return, only the clients are reset.
+//!
+//! Without a lease, a director drops the group's packets but keeps its sessions. A director that is cut off from the
+//! majority gives up its VIPs and LIPs, so its connections continue on the other directors. A restarted director does
+//! not count towards the majority for 3.5 s.
+//!
+//! With two directors and no tie-breaker, every new lease needs both directors. A director that stops in an orderly way
+//! releases its lease, so the other director can change the active backend alone until either daemon next starts.
 
 mod grantor;
 mod lessee;

@@ -2,6 +2,14 @@
 //!
 //! Each query builds a new resolver. It therefore uses the current `resolv.conf` and hosts file, and has no cache that
 //! could outlast the source's `interval`.
+//!
+//! A name is resolved again when its shortest TTL expires, but no sooner than after 1 s. If only some lookups fail, the
+//! other results take effect. An answer with several addresses of one family may be incomplete, so an address vanishes
+//! only after it is missing from three consecutive answers of this kind, one second apart. If a server returns random
+//! subsets, that takes up to 100 answers. These rules also apply to SRV records.
+//!
+//! If an SRV weight exceeds 1,000, or 0 occurs beside other weights, the weights of that priority are scaled to the
+//! range from 1 to 1,000. If all weights are 0, the source's `weight` applies.
 
 mod servers;
 #[cfg(test)]

@@ -4,6 +4,13 @@
 //! A backend is *listed* while its source returns it. Afterwards it has *vanished*, and drains. If the source lists
 //! nothing at all, it may be wrong, so its backends are only *unlisted*: they come after the backups, and vanish when they
 //! become unhealthy or `remove-after` has passed.
+//!
+//! If no director saw a connection close, the removal of its vanished backend waits until the client answers a probe or
+//! the session times out.
+//!
+//! These results are *left out*: invalid values, duplicates, addresses that would be invalid for a declared backend,
+//! and new addresses while the cluster has 10,000 backends. If a configuration change makes a discovered backend
+//! invalid, that backend is drained.
 
 #[cfg(test)]
 pub(super) mod tests;

@@ -2,6 +2,11 @@
 //!
 //! A check over TCP has two *forms*: one with a PROXY protocol header and one without. For a backend that may expect
 //! the header, a check that fails in one form is repeated in the other form.
+//!
+//! The header precedes TLS. A check is not repeated if a MySQL or PostgreSQL server understood the first attempt.
+//!
+//! In a list of checks, each check has the whole `timeout`. From the second check on, the reason for a failure names
+//! the check's position.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;

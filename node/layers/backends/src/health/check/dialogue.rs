@@ -1,4 +1,9 @@
 //! Compiles the requests and conditions of a check, and compares replies with them. This module does no I/O.
+//!
+//! A TCP reply is read until all `expect` conditions match, or a `reject` condition matches. Later bytes count towards
+//! the next reply. A silent server fails, even if the only condition is `reject`. A UDP check examines the first reply.
+//! An HTTP body of more than 1 MiB fails, unless `expect` is the only condition and is found in the first 1 MiB.
+//! Regular expressions match bytes, and have no look-around or backreferences.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,4 +1,8 @@
 //! Checks a Redis server with `PING`.
+//!
+//! The reply must be `PONG`, so a server fails while it is loading its data, or if it has lost its primary and serves
+//! no stale data. Without a password, `NOAUTH` and `NOPERM` also pass, and `holdfast status` then warns. A check with a
+//! password logs in with `AUTH`.
 
 use holdfast_schema::config::HealthCheck;
 

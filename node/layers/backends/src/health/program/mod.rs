@@ -2,6 +2,14 @@
 //!
 //! The daemon does not fork, because copying its page tables would stall its threads. It starts its own executable with
 //! posix_spawn instead. That process, the [`launcher`], gives up its privileges and then executes the program.
+//!
+//! Symbolic links in the folder are followed, and a folder or program to which every user can write is refused. A
+//! program has no inherited descriptors, and no supplementary groups if the daemon runs as root. It may write 1 MiB of
+//! output, and open 1,024 files. Its process group is killed at `timeout` or when the program exits, but a process that
+//! leaves the group survives.
+//!
+//! A director that lacks the program, the `check-user` account or a required capability does not report on the backend,
+//! so the other directors decide.
 
 pub mod launcher;
 

@@ -2,6 +2,13 @@
 //!
 //! Such a failure may be due to the director's own path, or to a check that the servers permit only for the directors. It
 //! therefore counts only if another backend of the group has passed in the meantime.
+//!
+//! A backend that the director reaches through its own kernel fails without that condition. Only a check of the
+//! clients' address and port is repeated, so an admin port or a check's account need not accept the LIPs.
+//!
+//! The check runs every 10 s, and at `interval` while a result is about to change. It pauses while the director is
+//! drained, isolated or not announced. A UDP request is repeated only if it has at most 1,200 bytes, and a reply of
+//! 1,200 bytes or more need not meet the conditions.
 
 use crate::health::failure::Failure;
 

@@ -8,6 +8,10 @@
 //! The backend's reply is addressed to one of this director's LIPs, which all directors announce. If the reply does not
 //! arrive here, this director asks the others whether they received it. Replies can be lost while routes change, so a
 //! result counts only if the announcements have been stable for a while.
+//!
+//! The check at a VIP pauses for ten seconds after announcements change, so a backend behind a new VIP may receive
+//! clients before it has been checked there. A director that has no LIP of the VIP's address family skips that check.
+//! Each director has at most 1,023 checks from a LIP in progress, and skips further ones.
 
 pub mod evidence;
 pub mod from_lip;

@@ -2,6 +2,14 @@
 //!
 //! The server blocks a host after `max_connect_errors` consecutive incomplete handshakes, but does not count a refused
 //! login as incomplete. The check therefore completes a login, even if only the greeting decides the result.
+//!
+//! Without an account, the greeting is enough. The check then attempts a login as `holdfast`, and the server may log
+//! each refusal. Checks of a frozen server still leave handshakes incomplete, and only an accepted login resets the
+//! server's count. With an account, the server must accept the login and a statement.
+//!
+//! With `ca`, the check also supports `caching_sha2_password`, `sha256_password` and the methods that receive the
+//! password itself. TLS is used if the server offers it, and is required with `starttls`. A server that demands TLS
+//! passes without an account, and with an account if the check has `password-file` or `starttls`.
 
 mod login;
 mod packet;

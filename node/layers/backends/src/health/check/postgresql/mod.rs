@@ -1,6 +1,11 @@
 //! Checks a PostgreSQL server. The check needs no password to detect a server that is starting up or shutting down,
 //! because the server reports those states before authentication. Only after the login does the server report that all
 //! unreserved connection slots are taken.
+//!
+//! A check without a password passes if the server requests a password or rejects `user`. With `ca`, the check also
+//! supports the methods `password`, LDAP and PAM. The password is not normalised with SASLprep. TLS is used if the
+//! server offers it and admits the user with it, and is required with `starttls`. A server that demands TLS passes
+//! without an account, and with an account if the check has `password-file` or `starttls`.
 
 mod scram;
 
