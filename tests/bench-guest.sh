@@ -5,6 +5,10 @@
 #
 # The guest is emulated, and its clock advances by one nanosecond for each instruction. The results are therefore
 # numbers of instructions. They ignore cache misses, and are not comparable with times on a real processor.
+#
+# The guest has one processor, so the counts include generating and receiving the packet. They are medians of five
+# rounds with 1,000 IPv4 flows, and their ranges are within 1 %. The guest rates kernel NAT below the bare XDP program,
+# unlike a real processor, so it does not predict which forwarder is faster.
 set -euo pipefail
 program=$1 image=$2
 work=$(mktemp -d)

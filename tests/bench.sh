@@ -6,6 +6,20 @@
 #
 # HOLDFAST_BIN_DIR selects the programs that run in the labs. ROUNDS=MIN-MAX limits the rounds of the parts that repeat
 # until their ranges are narrow.
+#
+# tests/support/src/rounds.rs defines the ranges. The comparisons repeat until both ends are within a tenth of the
+# median.
+#
+# These files describe the methods:
+#
+# - balancers, connections, floods, stall, takeover: tests/examples/peers, and the examples of the other names there
+# - sessions: tests/examples/session_cost
+# - http: node/proxy/examples/http_bench
+# - core, packets: core_bench.rs, new_session_bench.rs and lab_rate in director/examples
+# - xdp: director/src/fast_lane/tests/speed.rs
+# - ipvs: tests/bench-guest.sh
+# - replication: the example replicate_bench
+# - failover: chaos/src/scenario/failover
 set -euo pipefail
 cd "$(dirname "$0")/.."
 CARGO=${CARGO:-cargo}

@@ -1,5 +1,10 @@
 //! Runs a cluster with the largest permitted configuration: 1,000 listeners and 10,000 backends. The test checks that
 //! the cluster applies it and keeps forwarding. A benchmark limits the cost of an idle cluster.
+//!
+//! The manual's figure for an idle daemon covers five seconds, and is 1.2 times its use with the lab's few listeners.
+//! The time of a change is the median of 21, from the start of `holdfast backend set --weight` until all three
+//! directors use the new weight. Only that item is replicated, but each director builds new forwarding tables that list
+//! all backends.
 
 use std::fmt::Write;
 use std::time::{Duration, Instant};

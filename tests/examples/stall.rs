@@ -5,6 +5,12 @@
 //! ```
 //!
 //! Each measurement runs the demo's step `kill-daemon`, and takes the 99th percentile of the stalls from its report.
+//!
+//! The manual's figures are medians of three runs.
+//!
+//! The stalls in `docs/concepts/protection.md` are from `make demo` and `make chaos`, with a release build and a
+//! `guard-timeout` of 150 or 200 ms. After a crash, the traffic moves within 100 ms. A lost packet costs a
+//! retransmission, 0.2 s or more, but loss is rare if only the daemon fails. Stalls with several routers can be longer.
 
 use std::process::Command;
 use std::time::Duration;

@@ -2,6 +2,9 @@
 //!
 //! Every check that tolerates a loss (an *exemption*) refers to that loss's row in the table. After fixing a known
 //! fault, delete the row: the compiler then lists the exemptions to remove.
+//!
+//! A test fails beyond a row's limit. To a budget, the test adds room for two bad runs. Limits other than shares and
+//! budgets confine the loss to a time and a place.
 #![forbid(unsafe_code)]
 
 #[cfg(test)]

@@ -3,6 +3,17 @@
 //! Simulated clusters have few sessions, so most of their traffic consists of Raft heartbeats and polls. Each cluster
 //! therefore runs twice, with different numbers of sessions. Subtracting one run from the other removes the fixed
 //! traffic and gives the bytes per session.
+//!
+//! `holdfast-simulate scale` printed these figures for the average director and each session of the cluster. Bytes are
+//! those sent and received, and include the overhead of Raft entries with one session each.
+//!
+//! ```text
+//! directors  copies  share (largest)  records  against 3  bytes  against 3  other bytes a second
+//! 3          3       100 %            4.94                3,140             79,000
+//! 8          5       67 (69) %        2.93     0.59       2,309  0.74       126,000
+//! 8          3       45 (49) %        2.15     0.44       1,318  0.42       126,000
+//! 32         3       12 (16) %        0.59     0.12       350    0.11       185,000
+//! ```
 
 use holdfast_schema::config::SessionCopies;
 

@@ -1,4 +1,9 @@
 //! Selects how a lab's machines are connected, and places the VIPs and LIPs accordingly.
+//!
+//! The stalls in `docs/concepts/performance.md` were measured with the profile `lab` on two shared cores. Full NAT ran
+//! with IPv4 and IPv6, and `dsr-tunnel` with IPv4. Router failures, uplink failures and planned changes lost no
+//! established connection, and a lost director caused the same stall as with one router. BFD needs 300 ms to detect
+//! silence. The figures for `two-sites` include a round trip of 60 ms through a distant director.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,4 +1,15 @@
 //! Summarises the protection of connections for `status` and the console.
+//!
+//! The summary covers every open connection. A session that began unprotected counts as such until it is replicated,
+//! even if a witness receives it sooner.
+//!
+//! Directors cannot keep a copy for each forged packet, so a flood gives these reasons within about a second:
+//!
+//! - `syn_flood`: a listener's SYNs get cookies, or are forwarded by hash without a session. With cookies, `connect()`
+//!   returns before a session exists.
+//! - `flood`: new sessions do not wait for a witness, because they are tentative or too many are half-open. A UDP flood
+//!   does not affect TCP. With full NAT, SYNs that no backend answers do not count.
+//! - `copies_evicted`: a witness evicts its oldest half-open copies, which may use a quarter of `max-young-sessions`.
 
 use holdfast_admin::ClusterStatus;
 use holdfast_schema::cluster::name_list;

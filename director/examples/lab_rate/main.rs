@@ -13,6 +13,11 @@
 //!
 //! One CPU runs the sender and the sink. A second CPU runs the forwarder and all the kernel work that the forwarder
 //! causes. The second CPU's time is the figure to compare.
+//!
+//! The benchmark links Holdfast's packet path instead of running the daemon. It also pairs the bare XDP program with
+//! itself to show the noise. The bare `AF_XDP` forwarder only swaps the MAC addresses too, on the same rings as a
+//! worker. The manual's figures are from five pairs of 0.5 s. With many flows, a flow entry is rarely in the
+//! processor's cache, so the lookup takes longer.
 
 mod bench;
 mod setups;

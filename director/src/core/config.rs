@@ -1,4 +1,7 @@
 //! Defines the limits of one worker's packet core.
+//!
+//! Each second, a director sends at most 1,000 "time exceeded" and 10,000 "packet too big" errors (1,000 for each /24
+//! or /56).
 
 use ahash::RandomState;
 

@@ -4,6 +4,9 @@
 //! packets. Preemption gives a single packet the lowest latency. Under load, preemption causes small batches and many
 //! context switches, so the worker waits for its time slice instead. On an idle CPU the worker runs at once, with or
 //! without moderation.
+//!
+//! By default, moderation applies between 20,000 and 200,000 packets per second. Workers with a real-time policy
+//! (`chrt`) always preempt.
 
 /// The length of the window over which the load is measured before each decision.
 const WINDOW_NS: u64 = 100_000_000;

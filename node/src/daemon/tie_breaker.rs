@@ -1,4 +1,9 @@
 //! Runs the daemon as a tie-breaker, which votes in the control group of a pair and grants leases for active backends.
+//!
+//! Directors refuse its other requests, such as for the storage key. Raft does not tolerate lying members, so a
+//! compromised tie-breaker can still forge entries. A tie-breaker that joined before format 12 restarts once at the
+//! switch, and removes the unencrypted secrets from its directory. An earlier copy of that directory decrypts what it
+//! receives later.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::process::CommandExt;

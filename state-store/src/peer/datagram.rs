@@ -3,6 +3,10 @@
 //! Each control connection has a *channel*, which works in both directions. Its keys are exported from the connection's
 //! TLS session, and it uses the connection's addresses, so it also passes through NAT. Two members normally have two
 //! channels, and either one suffices while the other connection is replaced.
+//!
+//! The datagrams carry the second copies of new sessions, their acknowledgements and the probes of peers, on QUIC's
+//! port. The keys end with their connection, and therefore with a member's removal. A member that relays a datagram
+//! cannot read it.
 
 use std::io;
 use std::net::SocketAddr;

@@ -2,6 +2,16 @@
 //! each shard's leader then changes its group ([`crate::membership`]).
 //!
 //! A replica moves only to a director that suits the shard strictly better, so the placement converges.
+//!
+//! A move therefore needs a leader in the control group and in the shard. A shard whose majority is in one failure
+//! domain is reported, but neither fails `holdfast status --check` nor blocks an upgrade.
+//!
+//! While some shards have no majority, their replicas cannot move. A director keeps its route preference if it reaches
+//! the control leader and the leaders of most shards, and otherwise lowers it.
+//!
+//! While no replica of a shard responds, `holdfast session` and `holdfast explain` report that sessions may be missing.
+//! Vanished backends of a discovery source and LIPs that await release are kept, because they may still have sessions.
+//! Connection limits and metrics omit a session of that shard if its forwarding director is down too.
 
 mod groups;
 #[cfg(test)]

@@ -1,4 +1,25 @@
 //! Stores a replicated session compactly, because these records account for much of a daemon's memory.
+//!
+//! The memory bound in `docs/concepts/sizing.md` includes this record. For each of `max-sessions`, it counts at most:
+//!
+//! - 300 bytes for the session table with the copies as a witness, reserved at startup and resident when first used;
+//! - 280 bytes for the fast lane, allocated at startup;
+//! - 64 bytes for the workers' caches of sessions (32 with one worker), resident when first used;
+//! - 280 bytes for the replica in a session group (about 160 for IPv4, and 240 with an IPv6 address);
+//! - 250 bytes for snapshots, while a director fetches the sessions.
+//!
+//! With 64 session groups, its fixed parts are at most the following. The log entries, the records of ended sessions
+//! and the queues of changes are limited for each group.
+//!
+//! - About 80 MiB for the program and counters, plus 512 KiB per possible processor and per worker, and 16 KiB for each
+//!   pair of the two.
+//! - 640 MiB for the database's memtables and cache and for recent log entries, when all groups are busy.
+//! - 1,600 MiB for records of ended sessions, when replicated sessions end at a high rate.
+//! - 4,400 MiB for queues of changes and writes, which are nearly empty unless the disk or a leader stalls.
+//! - 144 MiB of queues and QUIC windows for each peer, which are nearly empty unless that peer stalls.
+//!
+//! Directors that are partitioned from each other can each fill their own table. The session groups then briefly hold
+//! more than `max-sessions`, and each additional session takes a replica's memory.
 
 use holdfast_schema::cluster::{BackendId, DirectorId, ListenerId};
 use holdfast_schema::flow::{Addr, FlowKey, Protocol};

@@ -1,6 +1,8 @@
 //! Renews this director's certificate. The CA's key is part of the state of the control group, a Raft group that is
 //! replicated to every director. Each director therefore signs its own new certificate, without needing a leader, a
 //! quorum or an operator.
+//!
+//! Directors authenticate each other by the public keys in the member list, and ignore validity dates.
 
 use std::sync::Weak;
 use std::time::{Duration, SystemTime};

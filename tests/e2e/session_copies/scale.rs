@@ -1,5 +1,12 @@
 //! Measures how sessions are spread over the directors. Also measures a failover in which the surviving directors must
 //! query for many sessions.
+//!
+//! With eight directors and 8,000 sessions, the largest share was 67 % with 5 copies and 46 % with 3.
+//!
+//! In the failover, 20,000 UDP flows each send one datagram a second through six directors with 3 copies, and one
+//! director is killed. About half of the flows move, and cause about 6,200 fetches. In a run on two cores (Intel Xeon
+//! at 2.0 GHz), no flow or datagram was lost. The 99th percentile of the flows' longest round trips was 11 ms and the
+//! maximum 20 ms, by the kernel's timestamps. The load saturates two cores, so the client sends up to 2 s late.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};

@@ -2,6 +2,16 @@
 //!
 //! Each round has new labs, because an overload leaves unfinished sessions behind. Kernel NAT without conntrackd cannot
 //! take part: while any conntrackd runs, the kernel reports the connections of every namespace, which halves its speed.
+//!
+//! The balancer's programs and received packets have one core, so the machine must be idle. Its standby shares the
+//! other core with the clients and backends, which are a small BPF program that retransmits like TCP. The rate rises by
+//! a tenth every second until the balancer falls behind twice in succession. The capacity is the highest *goodput*: the
+//! connections that receive their reply in a second. The overload follows for three seconds, of which the first is not
+//! counted.
+//!
+//! In the manual's run, kernel NAT with conntrackd completed 5,600 connections a second. In three of the six rounds,
+//! the endpoints offered only 3.4 to 3.7 times the capacity as the overload, because they share their core with the
+//! standby.
 
 use std::process::Command;
 use std::time::{Duration, Instant};

@@ -2,6 +2,17 @@
 //!
 //! Everything runs on one processor, and the balancers alternate in short slices, so that changes of the processor's
 //! speed affect them alike. Work that follows a slice, such as the expiry of sessions, is missed.
+//!
+//! Each connection carries one HTTP request, and a response with a body of 100 bytes. The cost is the scheduler's exact
+//! run time of the client, the server and the programs of all the balancer's machines, including the packet processing
+//! that they trigger. If the benchmark warns that a balancer saturates the processor, that balancer's figure is too
+//! low.
+//!
+//! - `cost` compares the time above plain routing with that of haproxy in TCP mode. The difference between two
+//!   identical kernel NATs shows the error.
+//! - In `http`, each director's machine also runs a proxy. The proxies and nginx have one thread each, reuse their
+//!   connections to the backends, and set three `X-Forwarded` fields. In the manual's run, a connection took 450 µs in
+//!   all, including its client and its backend.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

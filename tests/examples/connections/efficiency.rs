@@ -1,6 +1,27 @@
 //! Compares the connections or queries that balancers complete in the same CPU time, at one fixed rate.
 //!
 //! The balancers alternate in short slices, and only their own CPU time counts, so the machine need not be idle.
+//!
+//! The method needs a kernel with BTF. It uses the same cores and endpoints as `capacity`, and all programs have a
+//! worker's priority. The result is the peer's CPU time divided by Holdfast's in the same round, so more is better.
+//!
+//! A balancer's CPU time is the run time of its programs plus the time in which the kernel receives its packets
+//! (`meter.bpf.c`). It omits hardware interrupts, and work between the slices such as the expiry of sessions and of the
+//! kernel's connections. The standby's time is printed separately, and is not part of the ratio.
+//!
+//! A slice counts if it completes 95 to 102 % of its load. If a balancer never keeps up, its row has no figure; choose
+//! a lower rate with `--rate`. Compare only results of the same rate, because a worker's batches grow with the rate.
+//!
+//! - Each DNS query goes to port 53 from a new address and port, with a random ID and one question. It counts when a
+//!   reply repeats both. Replies have no records, and queries are not retransmitted.
+//! - Stateless nftables only sets one backend's MAC address, and forwards the frame from the ingress hook.
+//! - For 30 s after a change of the configuration, each SYN without full NAT also waits for a query, which costs more
+//!   CPU time. `dsr` begins after that time.
+//! - In `log`, the 70 ms after each slice count too, because the lines are written in batches. The kernel's later
+//!   writing of the file to the disk does not count.
+//!
+//! The manual's ratios are from 16 to 61 rounds each. In that run, a DNS query took 5.3 µs on the holder's machine, a
+//! TCP connection 26 µs, and a connection with `dsr-l2` 21 µs. The standby's programs took another 0.6, 12 and 11 µs.
 
 use std::time::Duration;
 

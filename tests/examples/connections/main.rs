@@ -2,6 +2,18 @@
 //! offloads have their defaults.
 //!
 //! After an interrupted run, `holdfast-chaos lab down --stale` removes the labs.
+//!
+//! The pair has full NAT, one worker and 16 backends. Listeners have their default settings, and backends have no
+//! health checks. `visits` reads the daemon's metrics at 2,000 connections a second. At that rate, most SYNs wait for
+//! their second copy alone, and that round trip needs four wake-ups. The benchmark warns if the pair has opened more
+//! than 1 % of its sessions without a second copy.
+//!
+//! Stop any conntrackd on the machine first, because it halves the speed of kernel NAT. After `make bench`, root can
+//! run single methods, and add another build of Holdfast to the same rounds:
+//!
+//! ```text
+//! HOLDFAST_BIN_DIR=target/release target/release/examples/connections --only dns,http --other /path/to/other/programs
+//! ```
 
 mod bpf;
 mod capacity;

@@ -7,6 +7,8 @@
 //!
 //! By default, one thread sends as fast as it can. The floods alternate between `syn-cookies = "auto"` and `"always"`.
 //! Each flood targets a new listener, so that `auto` must detect every flood from scratch.
+//!
+//! Half of the real clients have a round trip of 200 ms. The manual's figures are medians of three floods of 10 s.
 
 mod distant;
 

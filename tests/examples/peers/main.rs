@@ -16,6 +16,9 @@
 //! The rounds continue until the ranges of Holdfast's ratios to the kernel's NAT are narrow.
 //!
 //! After an interrupted run, `holdfast-chaos lab down --stale` removes the lab.
+//!
+//! The machines are network namespaces with veth devices, and with the default offloads Holdfast forwards at tc. The
+//! manual's figures are from five rounds of three seconds.
 
 mod balancer;
 mod setups;

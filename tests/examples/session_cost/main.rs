@@ -12,6 +12,10 @@
 //!
 //! `--seconds` replaces these durations. The programs are taken from `HOLDFAST_BIN_DIR`, and `--other` adds a second
 //! build to the same rounds. After an interrupted run, `holdfast-chaos lab down --stale` removes the lab.
+//!
+//! A daemon's CPU time includes its time in the kernel, where veth devices also charge it for delivering its packets.
+//! Eight directors saturate two cores, and then need 1.6 times as much for a session as three. Idle sessions need no
+//! visits, but their groups are not quiescent, which causes most of the cost of holding them.
 
 mod flows;
 mod measure;

@@ -1,5 +1,26 @@
 //! Compares the failover of Holdfast in LAN mode with that of keepalived and nftables NAT. Every measurement has a new
 //! lab with two balancer machines and the same traffic. The fault hits the machine that answers for the VIP.
+//!
+//! The lab has three backends and one VIP. A client on the LAN and a client behind the gateway open 280 TCP connections
+//! (`traffic.rs`), and each cell sums three rounds. A connection is lost if it is reset, or silent for ten seconds. Its
+//! *stall* is the longest delay of its data. TCP retransmits after about 210, 420, 860 and 1,700 ms, so stalls cluster
+//! at these values. A hang has nearly the same results as a kill. The link of a lost machine stays up.
+//!
+//! Holdfast uses full NAT and its default timeouts. keepalived moves the VIP together with the source address of its
+//! NAT rule, so backends see the same peer after a failover. Its priorities are 250 and 249, which minimizes the
+//! backup's wait, and connection tracking accepts connections in mid-stream. After `SIGTERM`, the backup takes over
+//! without waiting for three intervals. The backup's state depends on the setup:
+//!
+//! - By default it has none, and a connection survives if it happens to get the same backend and port.
+//! - The tuned setup hashes the client's address and port. A connection survives if the client sends first and keeps
+//!   its port.
+//! - conntrackd copies every connection into the backup's kernel. With an interval of 50 ms, keepalived then recovers
+//!   from the loss of a machine as quickly as Holdfast, because both move the VIP before the first retransmission.
+//!
+//! When keepalived is killed or hangs, the kernel keeps forwarding until the backup announces the VIP, so there is
+//! little stall. The old master then still answers ARP for the VIP, which this measurement does not count against it.
+//! Without tracking scripts, keepalived loses its connections in several link failures (`single.rs`). IPVS and its
+//! synchronization daemon are not measured.
 
 mod failure;
 pub mod single;

@@ -3,6 +3,15 @@
 //! A cookie stays valid for up to a minute, and every copy of the client's first segments carries it. A director
 //! therefore *claims* a cookie from the other directors before it opens a session. Only the first claim is granted.
 //! Until the first session [commits](super::commit) the cookie, another session can still take it over.
+//!
+//! A replayed cookie thus opens no second connection, provided that no director handles over 30,000 claims a second.
+//! The keys of cookies are derived from the CA's key every 30 s, and are never stored or sent. A correctly guessed
+//! cookie with the addresses and ports of an open connection would end that connection. Each worker therefore checks
+//! only 100 such guesses a second from each /24 or /56.
+//!
+//! The session can get a local port on which the backend still has an earlier connection. In a pair, or while a
+//! director is down, about one in 4,096 such handshakes fails, because the director mistakes the earlier connection's
+//! ACK for part of the new connection.
 
 use holdfast_schema::session::ForwardingMode;
 

@@ -13,7 +13,16 @@
 //!   acknowledged the header, the client must acknowledge exactly the SYN-ACK. Also, the client may not send data after
 //!   the connection has ended.
 //!
-//! `docs/concepts/security.md` describes the attacks that remain possible with SYN cookies.
+//! If a SYN, reset or keep-alive might not belong to the connection, the director replaces it with an empty segment,
+//! which the backend answers with its sequence numbers. A backend's reset is accepted even if it is off by 1 MiB, so
+//! that a client cannot keep a session open after its connection has ended.
+//!
+//! One attack remains (`docs/concepts/security.md`). If a client overflows the listen queue, then for two minutes Linux
+//! opens a connection for any segment with a valid cookie. A director cannot distinguish such a segment from ordinary
+//! data. After its connection has ended at the backend, the client can thus open a new connection with a forged header,
+//! until the director sees the end of the old connection. That takes one round trip, or longer if replies pass through
+//! another director or the backend drops the connection silently. Refusing the numbers of the session's own handshake
+//! would not help, because the cookies of earlier sessions on the same local port are valid too.
 
 use holdfast_schema::session::SessionFlags;
 

@@ -4,6 +4,10 @@
 //! Therefore the option is removed from all client segments of all full-NAT listeners. On a `toa` listener the
 //! director then adds its own option to each client segment until the backend has acknowledged data, because any of
 //! these segments may be the one that completes the handshake.
+//!
+//! Segments with malformed options are dropped, and so are fragments that could overwrite options. The option kinds of
+//! other TOA implementations, such as 200, are not removed. The agent accepts the option only from a LIP, only in the
+//! segment that completes the handshake, and never on a connection to a VIP.
 
 use holdfast_schema::flow::FlowKey;
 

@@ -1,4 +1,7 @@
 //! Measures the XDP program's time per packet. `tests/bench.sh` runs this measurement.
+//!
+//! The program runs under `BPF_PROG_TEST_RUN`, with sessions in random order. The time to generate a packet is
+//! excluded.
 
 use std::os::fd::{AsFd, OwnedFd};
 

@@ -1,5 +1,23 @@
 //! Compares the CPU time and the memory of `holdfast-proxy` with those of nginx and haproxy, on the loopback interface.
-//! docs/concepts/performance.md states the conditions.
+//!
+//! After `make bench`, `target/release/examples/http_bench` runs this comparison alone, in about three minutes. The
+//! conditions are the same for the three programs:
+//!
+//! - Each has one thread on one core. The load generator and the backend, an nginx, share another core.
+//! - Every connection begins with a PROXY header. The proxy sets `X-Forwarded-For`, `X-Forwarded-Proto` and
+//!   `X-Forwarded-Host`, reuses its HTTP/1.1 connections to the backend, and writes no access log.
+//! - Small responses have 100 bytes. A failed request ends the benchmark.
+//! - The client offers only TLS 1.3 with X25519 and AES-128-GCM, and never resumes a session. The certificate has a
+//!   P-256 key. nginx and haproxy use OpenSSL 3.0.
+//! - nginx has eight buffers of 64 KiB for a response and no temporary files. haproxy has its default buffers.
+//!
+//! The CPU time includes the time in the kernel, and is the median of five rounds. In the order of the manual's rows,
+//! nginx needed 26, 39, 30, 523, 1,359 and 713 µs. With 1,000 rules, an HTTP/1.1 request took 1.04 (0.94 to 1.13) of
+//! the time with one rule. Link-time optimisation makes no difference beyond the noise, so the build omits it.
+//!
+//! The memory is the growth of `VmRSS` for 5,000 HTTP/1.1 connections that have each completed one request. They open
+//! in a burst, whose buffers Holdfast keeps for 200 ms. The figures exclude the kernel's socket buffers, and the tables
+//! that nginx allocates at startup.
 
 mod client;
 #[allow(dead_code)]

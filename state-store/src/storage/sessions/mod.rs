@@ -1,4 +1,12 @@
 //! Opens the session database in memory if there is room, and continues on the disk if the memory fills up.
+//!
+//! The database needs as much free memory as its own size, so it never takes more than about half of its file system
+//! between compactions. A session group writes a checkpoint after 128 KiB of log plus 1 KiB for each of its sessions,
+//! but at most 8 MiB. It usually keeps the log since the previous checkpoint, and a leader keeps up to twice as much
+//! for a follower that lags. Obsolete records take further space until they are compacted.
+//!
+//! The figures in `docs/concepts/sizing.md` are from two cores. The writes are the sectors that the holder's ext4
+//! received in 30 s, and the sizes at 5,000 connections a second are from five minutes with 330,000 sessions.
 
 mod files;
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! Delays the end of an isolation, so that a flapping link moves the traffic once. Times are microseconds.
+//!
+//! An isolation ends 8 s after the last failure began, and at least 1 s after it ended. If the failure recurs at once,
+//! the 8 s grow to at most 64 s.
 
 /// The majority must have been reachable for this long.
 const STEADY_US: u64 = 1_000_000;

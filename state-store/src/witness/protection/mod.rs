@@ -2,6 +2,12 @@
 //!
 //! A director cannot distinguish its own isolation from the failure of all others. When it loses the majority of the
 //! voters, it therefore offers its traffic to them, pauses while the routes converge, and then serves what still arrives.
+//!
+//! A session goes to two witnesses if possible, and the faster one decides, so one dead witness causes no pause. New
+//! sessions wait for a peer as soon as it is available again, even while the isolation lasts. On a LAN, the wait for
+//! silent peers is shorter if their heartbeats have ceased too, and the pause is skipped if no other director could
+//! take the addresses. Flows that end with their reply do not wait. With `second-copy = "nearest"`, a director without
+//! a near peer waits for a distant one, so a site with only one director stays protected.
 
 mod majority;
 mod peer;

@@ -1,4 +1,10 @@
 //! Removes a machine whose disk is in the wrong hands, and replaces the secrets that the disk held.
+//!
+//! Only the key that hashes flows to shards and backends stays, because replacing it would move every session. It
+//! grants no access, but decrypts a tie-breaker's directory.
+//!
+//! The storage key encrypts with ChaCha20-Poly1305. Its secrets are safe if only the databases are copied, but a copy
+//! of the whole data directory includes that key.
 
 use std::time::Duration;
 

@@ -2,6 +2,10 @@
 //!
 //! A session keeps the header with which it opened, so the leader waits for the handshakes that were in progress. It
 //! does not wait for a director that is silent or lags, because clients could forge headers for as long as that lasts.
+//!
+//! Proxies then refuse the connections of a director that has missed the change. The MAC covers the addresses and
+//! ports, and neither clients nor backends receive it. A capture of the packets to a proxy contains MACs. Each remains
+//! valid, but only for the same addresses and ports.
 
 use holdfast_node_cluster::Node;
 use holdfast_node_os::clock::{TICK, mono_ms};
