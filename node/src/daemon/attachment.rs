@@ -1,5 +1,8 @@
 //! Derives a container's further data interfaces and its routers from the subnets of its machine, so that unequal
 //! machines can share one set of settings.
+//!
+//! A director uses the interfaces whose subnets contain a range or a router, and restarts when such an interface
+//! appears. It omits the routers in other subnets, so one list can name the routers of all racks.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,12 @@
 //! Decides which Kubernetes Services and Holdfast services belong to this controller, and derives their names.
+//!
+//! A service is named `NAMESPACE.NAME`, and a digest replaces the end of a name that exceeds 63 characters. Its origin
+//! records the class and the UID of the namespace `kube-system`, and a controller never changes or deletes a service of
+//! another class or cluster. An instance is not ready while a controller of another class holds its Lease.
+//!
+//! The finalizer is `holdfast.internal/load-balancer`, followed by a digest if the class is not the default. Directors
+//! on the nodes use none. After `--default-class` is removed, a Service without a class stays served until its type
+//! changes, or until its finalizer or, if it has none, its condition is removed.
 
 use holdfast_admin::ServiceDocument;
 use holdfast_schema::config::limits::NAME_CHARS;

@@ -2,6 +2,8 @@
 //!
 //! An uninstall deletes the pods' permissions before they stop, but so may a mistake. Only the deletion of the DaemonSet or
 //! of its namespace therefore counts. A watch still reports the former after the permissions have ended.
+//!
+//! The Leases of the controller and of the selector remain until the namespace is deleted.
 
 use std::cell::Cell;
 use std::convert::Infallible;

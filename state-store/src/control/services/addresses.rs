@@ -1,5 +1,8 @@
 //! Allocates the VIPs of a service. The allocation runs in the state machine of every replica, so two concurrent
 //! requests cannot be given the same free address.
+//!
+//! A request with a sharing key is refused if a service with the same key already uses one of its ports. Among the free
+//! addresses of the pool, those that end in 0 or 255 and those of services that still drain come last.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,5 +1,9 @@
 //! Validates owners' services, and checks that a configuration is compatible with them. Only the leader runs these
 //! checks.
+//!
+//! Services count towards the cluster's limits on listeners, groups and backends. Departed backends have a separate
+//! limit of the same size. A configuration that would break a service, for example by emptying `lip-pool`, is refused
+//! even if forced.
 
 use std::collections::HashSet;
 use std::net::IpAddr;

@@ -1,4 +1,9 @@
 //! Applies the commands that change the owners' services, and derives their running listeners and groups.
+//!
+//! A backend that its group no longer lists is shown as `departed@ADDRESS` until it has no sessions. All backends of a
+//! deleted service depart, and its new connections are rejected. Its established connections end before the
+//! `drain-deadline` if another service takes one of the ports. Only the last generation of a service is kept, so
+//! `config history` lists no earlier one.
 
 mod addresses;
 pub mod checks;

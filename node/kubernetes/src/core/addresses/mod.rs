@@ -6,6 +6,11 @@
 //!
 //! Within a step, older Services come first. A Service that changes its address holds the old address until both
 //! Holdfast and the Service's status have the new address.
+//!
+//! Automatic addresses come from the pools that list the Service's namespace, then from the named pools that are open
+//! to all namespaces, and then from the rest of the owner's pool. A Service keeps its address even if its pool is
+//! restricted later. Because of step 1, services that were lost in a recovery are re-created before any new address is
+//! allocated.
 
 pub mod claim;
 pub mod pool;

@@ -1,4 +1,11 @@
 //! Parses a Service's annotations. Also parses the Service fields that have an equivalent annotation.
+//!
+//! A key applies to the ports for which it has an effect, so `client-address` skips UDP ports. While any key is wrong,
+//! `deny` keeps its previous value if its annotation is missing.
+//!
+//! If Holdfast refuses a change, the controller leaves out new ports, changed annotations or further backends until the
+//! rest is accepted. With the annotations, it omits all values of `--default-annotation` except `deny`, and the Service
+//! gets a warning.
 
 use holdfast_admin::ServiceSpec;
 use holdfast_schema::config::keys::{HEALTH, LISTENER};

@@ -1,4 +1,18 @@
 //! Fills a service's groups with nodes or pods.
+//!
+//! Nodes and endpoints are treated as by Kubernetes' service controller and kube-proxy, except where noted:
+//!
+//! - A cordoned or unready node stays, and its health check decides.
+//! - A node with the exclusion label is drained instead of removed, unless the label's value is false.
+//! - A node that is being deleted or has the autoscaler's taint becomes a backup instead of being removed. A node that
+//!   reports `NetworkUnavailable` also becomes a backup, whereas Kubernetes keeps it.
+//! - An endpoint that is terminating and serving is used only if none is ready. When a Service's only pod moves, the
+//!   terminating pod therefore receives connections until the new node has passed a check.
+//! - Any other unready endpoint gets no new connections, and its UDP flows move.
+//!
+//! The state of a node does not affect pods that are backends themselves. Established connections stay for as long as
+//! their pod and node exist. The spare node ports find moved pods without the controller or a quorum, once the old
+//! addresses have stopped answering.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

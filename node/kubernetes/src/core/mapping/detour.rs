@@ -1,5 +1,15 @@
 //! Defines detours: alternatives to the default way of reaching and checking a Service's pods. They are stored in the
 //! service's `origin` field, so they survive a restart.
+//!
+//! If all backends fail their checks although pods are ready, the controller tests these alternatives:
+//!
+//! - The directors cannot reach the pods of a Service without node ports: `dsr-l2` to the nodes. If the owner can have
+//!   no next hops, a Service with only UDP ports uses `dsr-l2` from the start, because UDP checks cannot detect
+//!   unroutable pods.
+//! - The nodes' `InternalIP` is in a private network: each node's address in the directors' subnets.
+//!   `--node-address-type` overrides this choice.
+//! - kube-proxy's health port is closed, as with k3s, RKE2 and Cilium: the check connects to a TCP node port, or else
+//!   pings the node. It returns to the health port within five minutes after that port works again.
 
 use std::fmt;
 

@@ -1,5 +1,11 @@
 //! Chooses a subset of the nodes for each Service with the traffic policy `Cluster`, so that the total number of
 //! backends stays within the limit.
+//!
+//! Each listener has a *share* of the cluster's backend limit: nine tenths of the free capacity, divided by the owner's
+//! `max-listeners`. A listener without next hops uses as many nodes as its share allows, up to 32. If fewer than half
+//! of them are ready, further nodes are added. The excess nodes are removed only when the backend limit blocks a
+//! Service, and their connections then end at `drain-deadline`. With the policy `Local`, nodes without pods become
+//! backups only if all nodes fit into the share.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};

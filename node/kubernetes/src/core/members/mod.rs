@@ -3,6 +3,13 @@
 //! The *member list* is stored in a Secret. The *selector* fills it from the Nodes ([`selection`]), and labels the nodes
 //! for the directors' DaemonSet. The controller beside each director reports on it ([`presence`]), and copies the list to
 //! it. The directors then drain, remove and admit each other.
+//!
+//! The Secret is `holdfast-kubernetes-members` by default, and also holds the secret with which the directors join. A
+//! change of the range or of the count moves the LIPs.
+//!
+//! The directors' pods need the Pod Security level `privileged` for the host's network and for two host paths:
+//! `/var/lib/holdfast-node` has the data, and `/run/holdfast-memory` the session database. With BGP, BIRD opens its
+//! sessions itself, so it needs port 179 only for unnumbered routers.
 
 pub mod presence;
 pub mod ranges;

@@ -1,4 +1,9 @@
 //! Selects the nodes that run directors.
+//!
+//! The selection spreads the directors over the zones, and prefers nodes without taints. If a node is unready or lacks
+//! its director and no other node is free, its director stays a member, unless the others then lack a majority. The API
+//! server breaks that tie, and the node joins again after its return. The director of a deleted node is removed. The
+//! director of an excluded node is drained and removed, and cleans its node.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

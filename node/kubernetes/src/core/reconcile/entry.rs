@@ -1,4 +1,11 @@
 //! Tracks one Service: its requests in progress, its retries and its Events.
+//!
+//! kube-proxy applies changes up to a second late, so the controller waits before it publishes the address of a new
+//! Service with node ports. With `dsr-l2`, kube-proxy learns the address only from the Service's status, so a
+//! connection in the second after its publication can fail.
+//!
+//! A refused Service is submitted again when its owner's grant changes or another service releases something, and every
+//! 30 s. The node ports are probed after the ports or their health have changed.
 
 use std::time::{Duration, Instant};
 

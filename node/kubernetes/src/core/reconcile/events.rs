@@ -1,4 +1,6 @@
 //! Decides which Event to record next for one Service.
+//!
+//! A lasting warning is repeated as an Event series.
 
 use std::time::{Duration, Instant};
 
