@@ -1,4 +1,7 @@
 //! Divides the rules of HTTP listeners into sites, and judges whether each site serves.
+//!
+//! The rules stay on the listener if its hosts share a rate limit, or if copying their common rules into each site
+//! would more than double the rules.
 
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;

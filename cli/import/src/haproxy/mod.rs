@@ -1,6 +1,36 @@
 //! Reads haproxy.cfg.
 //!
 //! A proxy is a `frontend`, `backend` or `listen` section. It inherits the settings of a `defaults` section.
+//!
+//! Each item below has a setting of haproxy and its translation. docs/how-to/import.md lists the most common ones.
+//!
+//! - `frontend`, `bind` -> a listener for each address, with `port` or `ports`
+//! - `server` -> a backend
+//! - `server` with a host name, `server-template` -> a discovery source
+//! - `bind :::80` without `v6only` -> an IPv4 and an IPv6 listener
+//! - `balance first` -> `scheduler = "first"`; if a server has no `maxconn`, the server after it gets the next
+//!   `priority`
+//! - several `backup` servers without `option allbackups` -> `priority`
+//! - `on-marked-up shutdown-backup-sessions` with one primary -> `single-active`
+//! - `bind ... ssl crt` in TCP mode -> `protocol = "tls"`, `certificates`, `client-ca`, `alpn`
+//! - `accept-proxy` -> `trusted-header = "PROXY"`, `trusted-only`; `trusted-proxies` has the senders that
+//!   `tcp-request connection` admits
+//! - `stick on src`, `stick-table expire` -> `persistence`, `persistence-table`
+//! - `maxconn`, `rate-limit sessions` -> `max-connections`, `max-new-connections`
+//! - `tcp-request ... reject` on `conn_cur`, `conn_rate` -> `max-connections-per-client`,
+//!   `max-new-connections-per-client`
+//! - `send-proxy`, `send-proxy-v2` -> `client-address` `proxy-v1`, `proxy-v2`
+//! - `option tcplog`, or `option httplog` in TCP mode -> `access-log = "files"`
+//! - `on-marked-down shutdown-sessions` -> `reset-dead-after = 0`
+//! - `timeout client`, `server`, `tunnel` -> `idle-timeout`: the smaller of `client` and `server`, unless `tunnel` is
+//!   set
+//! - `check`, `inter`, `rise`, `fall`, `port`, `addr` -> `health`, `interval`, `rise`, `fall`, `port`, `address`
+//! - `option httpchk`, `http-check` -> health `type = "http"`, with `method`, `path`, `host`, `status`, `expect`
+//! - `option tcp-check` -> health `type = "tcp"`, with `send` and `expect`, or `steps`
+//! - `expect rstring`, `! string`, `! rstring` -> `expect-regex`, `reject`, `reject-regex`
+//! - `mysql-check`, `smtpchk` -> health `type` `mysql`, `smtp`
+//! - `pgsql-check`, `redis-check`, `ldap-check` -> health `type = "tcp"` with the same exchange as in haproxy, so that
+//!   the check still fails if the server refuses it
 
 mod access;
 mod binds;

@@ -1,5 +1,32 @@
 //! Translates the frontends that need Holdfast's proxies: those in HTTP mode, and those that choose a backend by the
 //! server name of a TLS connection.
+//!
+//! The settings of HTTP mode are translated as follows. Other conditions and actions get review rules.
+//!
+//! - `bind ... ssl crt`, `crt-store` -> `protocol = "https"`, `certificates`
+//! - `ssl-min-ver`, `ssl-max-ver`, `force-tlsv13`; `crt` of a server -> `tls-version`, `backend-tls-version`;
+//!   `backend-certificate`
+//! - `timeout queue`, or else `timeout connect` -> `queue-timeout`
+//! - `hdr(host)`, `hdr_end(host)`, `hdr_dom(host)`, `ssl_fc_sni` -> a site, or a rule's `host`
+//! - `hdr_beg(host)`, `hdr_sub(host)`, `hdr_reg(host)` -> `header = "Host ~ regex"`
+//! - `path`, `path_beg`, `path_reg` with literals after `^`, such as `^/(a|b)/` -> `path`, `path-prefix`, `path-start`
+//! - `path_end`, `path_sub`, any other `path_reg`, a path with `-i` -> `path-regex`
+//! - `method`, `hdr`, `req.fhdr`, `cook`, `url_param`, `src` -> `method`, `header`, `cookie`, `query`, `client`
+//! - `set-path` that prepends text to `path` or applies `regsub(^/a/,/b/)` to it, `replace-path ^/a/(.*) /b/\1` ->
+//!   `rewrite` with an empty `rewrite-corrects`
+//! - `set-src hdr(NAME) if { src ... }` as the first rule -> `trusted-proxies`, `trusted-header`
+//! - `%ID`, and the samples `src`, `src_port`, `dst_port`, `hdr(host)`, `path`, `pathq` and `ssl_c_der,base64` ->
+//!   variables
+//! - `http-request auth` on `http_auth` -> `basic-auth`
+//! - `deny` on `sc_http_req_rate`, with an unconditional `track-sc0 src` -> `requests-per-second` or `-minute`,
+//!   `request-burst`
+//! - `http-request deny`, `return`, `monitor-uri` -> `status`, `body`
+//! - `http-reuse never` -> `backend-keep-alive = 0`
+//! - `cookie ... insert`, `cookie ... prefix` -> `cookie` `insert`, `application`
+//! - `cookie ... attr SameSite=Lax` -> `cookie-same-site`
+//! - `timeout client`, `server`, `tunnel` -> `idle-timeout`: the longest of them, for each backend
+//! - `ssl`, `ca-file`, `verifyhost`, `proto h2` of a server -> `backend-tls`, `backend-ca`, `backend-server-name`,
+//!   `backend-protocol`
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,14 @@
 //! Reads IPVS rules: the output of `ipvsadm-save`, or a script of `ipvsadm` commands. The keepalived reader shares the
 //! translation of schedulers and forwarding methods.
+//!
+//! Each item below has a setting of IPVS and its translation. docs/how-to/import.md lists the most common ones.
+//!
+//! - virtual service (`-A`) -> a listener and a group
+//! - real server (`-a`) -> a backend
+//! - `--tun-type` -> `tunnel`
+//! - `-p`, `-M` -> `persistence` (6 minutes if `-p` has no value), `persistence-prefix`
+//! - `-w`, `-x` -> `weight`, the backend's `max-connections`
+//! - `--set` -> `idle-timeout`
 
 mod script;
 mod service;

@@ -1,4 +1,15 @@
 //! Reads keepalived.conf, including the dialect of DPVS.
+//!
+//! Each item below has a setting of keepalived and its translation. docs/how-to/import.md lists the most common ones.
+//!
+//! - `virtual_server_group` -> one listener for each VIP, with `ports`, and one group
+//! - `daddr_group_name`, `waddr_group_name` (DPVS) -> `deny`, `allow`
+//! - `uthreshold` -> the backend's `max-connections`
+//! - `delay_loop`, `connect_timeout` -> `interval`, `timeout`
+//! - `connect_ip`, `connect_port`, `virtualhost` -> the check's `address`, `port`, `host`
+//! - `status_code`, `digest`, a literal `regex` -> `status`, `digest`, `expect`
+//!
+//! The listeners of a `virtual_server_group` have separate persistence tables, but the ports of one VIP share a table.
 
 mod access;
 mod checks;

@@ -1,4 +1,40 @@
 //! Translates the servers of an `http` block. All servers with the same `listen` address become one service.
+//!
+//! The directives are translated as follows:
+//!
+//! - `listen ... ssl`, `ssl_certificate` -> `protocol = "https"`, `certificates`
+//! - `ssl_verify_client`, with one CA for all servers of an address; `ssl_crl` -> `client-ca`,
+//!   `client-certificate-optional`, a rule's `require-certificate`
+//! - `ssl_protocols`, `proxy_ssl_protocols`, `proxy_ssl_certificate` -> `tls-version`, `backend-tls-version`,
+//!   `backend-certificate`
+//! - `proxy_request_buffering`, or its default -> `request-body`
+//! - `max_conns`, `queue` -> `max-connections`, `queue-timeout`, `max-queued`
+//! - the default treatment of header names -> `keep-header-case`, `strict-header-names`
+//! - `server_name`, `if ($host = ...)` -> a site, or a rule's `host`
+//! - `server_name ~regex` or `www.*` -> `header = "Host ~ regex"`
+//! - no `http2` -> `alpn = "http/1.1"`
+//! - `location`, `location =`, `location ~` with literals after `^`, such as `^/(a|b)/` -> `path`; `path-prefix` if the
+//!   prefix ends with `/`, and otherwise `path-start`
+//! - any other `location ~` or `~*` -> `path-regex`
+//! - `limit_except ... { deny all; }` -> `method`, `status = 403`
+//! - a path in `proxy_pass`, `rewrite ^/a/(.*) /b/$1 break` -> `rewrite`
+//! - `proxy_redirect` or `proxy_cookie_path` that reverses that rewrite -> `rewrite-corrects`
+//! - `set_real_ip_from`, `real_ip_header`, the same in all servers of an address -> `trusted-proxies`,
+//!   `trusted-header`; `trusted-only` with `listen ... proxy_protocol`
+//! - `$remote_addr`, `$remote_port`, `$host`, `$request_uri`, `$request_id`, `$remote_user`, `$ssl_client_s_dn` ->
+//!   variables
+//! - `client_max_body_size`, or its default -> `max-body`
+//! - the strictest `limit_req` by address or header -> `requests-per-second` or `-minute`, `request-burst`,
+//!   `rate-header`
+//! - `auth_basic`, `auth_request` -> `basic-auth`, `forward-auth`; with `satisfy any`, the allowed clients get a rule
+//!   without a login
+//! - `auth_request_set` for a header that keeps its name; `error_page 401 URL` -> `forward-auth-headers`;
+//!   `forward-auth-login`
+//! - `error_page` with a file that has its own location -> `error-page`
+//! - `return`, a `rewrite` that redirects -> `redirect`, `status`, `body`
+//! - `allow`, `deny` -> a rule's lists, or the listener's lists if all locations have the same restrictions
+//! - `grpc_pass` -> `backend-protocol = "http2"`
+//! - `keepalive_timeout`, `proxy_read_timeout` -> `idle-timeout`: the longer of them
 
 use std::collections::{HashMap, HashSet};
 

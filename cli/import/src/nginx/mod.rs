@@ -1,4 +1,19 @@
 //! Reads the `stream` and `http` blocks of nginx.conf.
+//!
+//! Each item below has a setting of nginx and its translation. docs/how-to/import.md lists the most common ones.
+//!
+//! - `server` block, `listen` -> a listener for each address and protocol, with `port` or `ports`
+//! - `server` in an upstream -> a backend, or a discovery source for a host name
+//! - the port `$server_port` -> a backend without a port
+//! - `weight`, `backup`, `down`, `slow_start` -> `weight`, `backup`, `drain`, `slow-start`
+//! - `max_fails` -> the check's `fall`; no check with `max_fails=0` or a single server
+//! - `proxy_next_upstream`, `proxy_next_upstream_tries` -> `retries`, at most 3
+//! - `proxy_responses` -> `udp-replies`
+//! - `proxy_protocol on` -> `client-address = "proxy-v1"`
+//! - `access_log` in a stream -> `access-log`
+//! - `limit_conn` -> `max-connections-per-client` or `max-connections`
+//! - `listen ... ssl` in a stream -> `protocol = "tls"`, `certificates`, `client-ca`, `alpn`
+//! - `map $ssl_preread_server_name` -> `protocol = "tls"`, with a rule for each upstream's names
 
 mod access;
 mod conditions;
