@@ -6,6 +6,8 @@
 #
 # The options are passed to `cargo install`. `--target-dir FOLDER` keeps the build for the next run. To skip the
 # compilation of RocksDB, first run `eval "$(deploy/rocksdb.sh target)"`.
+#
+# This script compiles everything again, so no `make` target includes it.
 set -euo pipefail
 root=$(realpath "$(dirname "$0")/..")
 SUDO=${SUDO-$([ "$(id -u)" = 0 ] || echo sudo)}

@@ -2,6 +2,8 @@
 # Runs each fuzz target, or the named targets, under libFuzzer. New and failing inputs are written to target/fuzz/TARGET.
 #
 # Usage: tests/fuzz.sh SECONDS [TARGET...]
+#
+# No sanitizer is used. The log and the inputs are kept for the next run.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [[ ${1:-} =~ ^[1-9][0-9]*$ ]] || { echo "usage: tests/fuzz.sh SECONDS [TARGET...]" >&2; exit 2; }

@@ -1,5 +1,10 @@
 #!/usr/bin/env bash
 # tests/cargo.sh starts rustc through this script.
+#
+# The profile `lab` (Cargo.toml) compiles with overflow checks, and each dependency as one codegen unit, which
+# duplicates no inline functions. All tests share one variant of each crate. It includes the simulation's switches,
+# which are off by default. The daemon, the proxy and the lab use optimisation level 2, because at lower levels rustc
+# reuses generic functions from unoptimised dependencies.
 
 # Programs that link RocksDB wait while it is compiled in the background.
 if [[ "$*" = *"$ROCKSDB_LIB_DIR"* && ( -n "${CARGO_BIN_NAME:-}" || " $* " = *" --test "* ) ]]; then

@@ -3,6 +3,11 @@
 # the packages in TARGET_DIR/deb. Run as root.
 #
 # Usage: tests/ansible/run.sh TARGET_DIR
+#
+# The playbook runs over SSH against containers with systemd. It installs three directors, grows to five, replaces all
+# with three others, and upgrades those to the same programs with a higher package version. A PostgreSQL transaction and
+# 200 idle connections must survive, and each second run must change nothing. Ansible comes from PyPI, and the test
+# needs 4 GB of disk.
 set -euo pipefail
 target=$(realpath "${1:?usage: tests/ansible/run.sh TARGET_DIR}")
 tools=$target/tools/ansible

@@ -2,6 +2,9 @@
 //!
 //! schemathesis and the directors run in the lab's namespaces, which have no route to other networks. Generated
 //! addresses and URLs therefore reach nothing else.
+//!
+//! `make test-openapi` installs schemathesis from PyPI. Routes that would destroy the lab receive only requests that
+//! must be refused.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

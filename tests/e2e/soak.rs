@@ -1,5 +1,12 @@
 //! Runs steady traffic, edits and lasting faults on the README's pair for a long time. The resources of the director
 //! that never restarts must level off. A second test injects random faults.
+//!
+//! The soak lasts two hours (`HOLDFAST_SOAK_MINUTES`). The pair carries the simulation's four kinds of steady traffic
+//! at once, each at 750 connections or queries a second (`HOLDFAST_SOAK_RATE`). The VIP's holder is killed, cut off,
+//! drained or stopped for four minutes of every five.
+//!
+//! The second test runs `holdfast-chaos chaos --random 30` with BGP and on a LAN. That injects a seeded sequence of all
+//! repeatable faults, each as soon as every director reports protection, and fails if a session is left at the end.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};

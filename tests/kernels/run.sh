@@ -13,6 +13,15 @@
 #   compose    the compose file under the Docker engines of Debian 12 and 13
 #
 # The guests' disks stay in CACHE, and their logs in CACHE/logs. LIMIT is how long a run may take.
+#
+# All runs but `cards` use the kernel of Debian 12. In `cards`, one guest at a time runs a single director. Downloads
+# must survive a restart of the daemon, a `kill -9`, and the failure of a bond's active member. The run also fails if
+# the kernel rejects the fast lane. Such a guest takes several minutes on a dedicated processor. Its clock advances by
+# instruction count, so its timings do not indicate real performance.
+#
+# A CARD is `virtio-net`, `virtio-net-mq` (several queues, and offloads), or any QEMU model, such as `e1000e`, `vmxnet3`
+# or `igb`. The suffix `+trunk` uses three VLANs on a bond of two cards, `+native` selects native XDP, and `+jumbo` sets
+# an MTU of 9000.
 set -uo pipefail
 for name in $RUNS; do
     case $name in

@@ -25,6 +25,30 @@
 //! | flush | the replication of a draining director's sessions, regardless of their age |
 //! | fast lane | the XDP program's forwarding of established sessions without a worker |
 //! | guard | the process that withdraws a director's routes when its daemon crashes or hangs |
+//!
+//! The simulation replaces the shells, so it tests a decision only if that decision is made in a core. Build it
+//! separately, because cargo would otherwise compile the daemon with the simulation's features, which can disable
+//! protections.
+//!
+//! Simulated code must not read a real clock, use a thread's random number generator or depend on a hash map's order.
+//! Some seeds run twice to check this. Each kind of fault needs its own random stream, so that its draws do not change
+//! the other faults.
+//!
+//! # Limits of the model
+//!
+//! - It has no connection limits or slow start, and no file for a sole director's persistence entries.
+//! - Only schedules switch a backend's machine off. Each director learns of that after a fixed time, in place of a
+//!   health check.
+//! - Tie-breakers and `single-active` occur only in the members' lives, which have no traffic.
+//! - With traffic, only schedules change the lists of peers (`tests/simulation/lists.rs`). They remove directors, but
+//!   add none. An ignored test there runs 2,000 seeds.
+//! - Endpoints have no window scaling and no SACK. Transfers past 4 GiB send only the last segment of each window.
+//! - QUIC neither loses nor duplicates messages while a connection lasts. The datagrams of commits can be lost or
+//!   reordered. Only they are relayed around a broken link, through one other director.
+//! - `--mild` runs use only full NAT over IPv4.
+//! - An upgrade starts from the previous release's format, but runs the current code throughout.
+//! - Unless the servers speak first, directors treat every flood as heavy.
+//! - LAN mode has two or three directors, and its faults follow one another.
 #![forbid(unsafe_code)]
 
 pub mod budget;

@@ -2,6 +2,9 @@
 //!
 //! The bridge has a namespace of its own. The router keeps one interface for each machine, all of them on that
 //! bridge, so that the name of an interface still shows which director a route leads to.
+//!
+//! Traffic between directors bypasses the router, so the faults `one-way`, `cut-off`, `bad-links` and `blocked-links`
+//! are not available.
 
 use anyhow::{Context, Result};
 

@@ -2,6 +2,9 @@
 //!
 //! A flood cannot leave its lab. It is sent from the first client's namespace, only to that lab's VIPs, and from address
 //! ranges that are reserved for tests. Its rate and its duration are limited.
+//!
+//! `lab flood` sends `syn`, `ack`, `reset`, `fragment` or `udp` packets for at most 120 s. The router drops replies to
+//! the forged sources, `198.18.0.0/15` and `2001:2::/48`.
 
 use anyhow::{Result, ensure};
 

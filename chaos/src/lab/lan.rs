@@ -1,5 +1,9 @@
 //! Builds the topology of `--lan`: one bridge with the directors, backends, on-link clients and a gateway. The gateway
 //! has default settings, no BGP and no routes to VIPs. One more client is behind it.
+//!
+//! The bridge has the subnets `10.64.0.0/12` and `fd00:40::/28`, and the spare VIPs are `10.75.0.100` to `10.75.0.103`.
+//! In the bridge's namespace (`switch` in `lab.json`), `ip link set d2 master split` moves a machine to a second
+//! segment, and `master lan` moves it back.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 

@@ -1,4 +1,14 @@
 //! Creates a lab. The directors run the real Holdfast binaries and form a cluster.
+//!
+//! Each machine is one namespace with one veth pair. The router uses ECMP, and BFD at 100 ms x 3. Removing a lab kills
+//! all processes on its machines, including shells. The lab differs from a real installation in these ways:
+//!
+//! - The router uses `fib_multipath_hash_policy` 3 with `fib_multipath_hash_fields=0x37` (see `links.rs`).
+//! - The links keep their offloads, so no receiver verifies a checksum. The directors use tc, the default hook for
+//!   virtual links. `--hooks native` selects native XDP, and makes the far ends of the directors' links finish
+//!   checksums. The demo and the fault matrix mix both hooks.
+//! - Duplicate address detection and router discovery are off, and clients have a wider range of ports.
+//! - `max-sessions` is 65536, because the daemons share one machine's memory.
 
 pub mod backends;
 pub mod bird;

@@ -1,5 +1,8 @@
 //! Enrols and starts a `holdfast-proxy` on each director's machine. A proxy has the name of its director, and runs as
 //! an unprivileged user.
+//!
+//! Each proxy has one thread and `--drain-timeout 5s`. The certificate `lab` covers `lab.test`, `*.lab.test`, and the
+//! full-NAT and spare VIPs; curl trusts it in `lab shell`.
 
 use std::fs::Permissions;
 use std::net::{IpAddr, SocketAddr};

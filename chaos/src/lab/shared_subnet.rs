@@ -3,6 +3,8 @@
 //!
 //! In a lab without a bridge, each machine has only a link to the router. The router then acts as a switch for frames
 //! between directors and backends, including ARP and neighbour discovery.
+//!
+//! The subnet serves `dsr-l2`. A backend's address in it is the field `lan` in `lab.json`.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

@@ -1,4 +1,9 @@
 //! Implements the command `demo`.
+//!
+//! The demo has three directors behind two routers, three backends and a client that never reconnects. The client keeps
+//! 340 long-lived TCP connections and UDP flows, and adds verified downloads and short connections. It opens about
+//! 2,000 more connections in the three seconds before a crash, four in five of them through the director that will
+//! fail, and 20 more UDP flows.
 
 use std::path::Path;
 use std::process::ExitCode;

@@ -1,5 +1,16 @@
 //! Runs the fault matrix. Each fault is injected in a suitable lab, and the results of all labs are combined into one
 //! report.
+//!
+//! The matrix doubles the demo's young connections, and covers every forwarding mode and tunnel, `toa` and `proxy-v2`
+//! under the same rules. Full NAT also uses IPv6. With the same seed, a fault that runs alone hits the same directors,
+//! unless the choice depends on Raft leaders.
+//!
+//! With several routers, the matrix has only the faults that depend on the network, and adds the loss of a router, an
+//! uplink or a rack. Only a lost rack is treated like a lost machine; the other two may lose no connection. Other
+//! faults run with `--one-lab`.
+//!
+//! On a plain LAN, the matrix adds a lab of two directors, and has no `reshuffle`. There, `bad-links` only loses
+//! datagrams, and delays none.
 
 use std::cell::RefCell;
 use std::fmt::Write as _;

@@ -4,6 +4,24 @@
 //! A sender at most doubles its interval with each retransmission. In the worst case, a retransmission is lost at the
 //! very end of an outage of length T. The stall then lasts 2 T plus the sender's first interval. A machine pause of
 //! length P adds to T, so it can delay a route's move by P and prolong a stall by 2 P.
+//!
+//! With the default timers, the bounds are as follows. A flood adds 300 ms to the bound on stalls.
+//!
+//! | step | detection | routes | 99th percentile of stalls |
+//! |---|---|---|---|
+//! | planned changes, `reshuffle` | no outage | | 300 |
+//! | `kill-daemon`, `damage-log` | 100, in which the kernel ends the process | 200 | 700 |
+//! | `hang-daemon`, `freeze-follower` | 250 | 350 | 1,000 |
+//! | `lose-machine` | 300 | 400 | 1,100 |
+//! | `lose-machine` on a LAN | 350 | 450 | 1,200 |
+//!
+//! Steps without a case in `Timers::routes_bound`, and crashes that leave no director, have no bound. A connection
+//! still counts as lost after 10 s of silence (`kill-all`: 40 s). The time to connect does not count as a stall,
+//! because a single lost SYN costs a second.
+//!
+//! `holdfast-chaos single-failures` allows up to 400 ms for detection, and 1,500 ms for the longest stall.
+//! `holdfast-chaos failover` permits stalls of only 300 ms if the director's machine keeps running, because all
+//! connections of that test use the fast lane.
 
 use std::fmt;
 use std::ops::Range;

@@ -1,4 +1,11 @@
 //! Runs a scenario: creates a lab, starts traffic, runs the steps in sequence and computes a verdict.
+//!
+//! Each step waits for protection, injects its fault, waits for the router and the clients, repairs the fault, lets the
+//! cluster settle, and is then evaluated. A phase without faults measures the normal stalls.
+//!
+//! The router's choice of a director depends only on a connection's ports. The scenario looks up that choice in the
+//! router's kernel, to aim connections at the director that will fail and to detect moves. Partitions are packet filter
+//! rules, whose counters prove that packets were dropped.
 
 pub mod ages;
 pub mod bounds;

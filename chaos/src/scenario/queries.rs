@@ -1,5 +1,8 @@
 //! Counts the unanswered DNS-like queries of each step, and decides whether there are too many. A step's outage is the
 //! time during which the router still sends traffic to a failed or isolated director.
+//!
+//! The matrix sends 500 queries a second through full NAT, each as a new flow. A step fails if more than 25 get no
+//! answer within 2 s. Queries that are sent during the step's outage do not count.
 
 use std::ops::Range;
 

@@ -1,4 +1,6 @@
 //! Compares the directors' status with what the clients have experienced.
+//!
+//! A step fails if the two contradict each other for five seconds.
 
 use std::ops::Range;
 

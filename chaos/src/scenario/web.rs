@@ -1,4 +1,8 @@
 //! Evaluates the traffic through proxies. A failure belongs to the latest step that began before it.
+//!
+//! HTTP/1.1, HTTP/2, gRPC and WebSocket clients use TLS through the proxies. Backends delay their responses, so that
+//! requests are in progress at every fault. Any error status, wrong echo, timeout or unannounced close fails the run,
+//! except for the known losses.
 
 use std::net::IpAddr;
 

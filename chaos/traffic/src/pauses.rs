@@ -1,6 +1,9 @@
 //! Measures the pauses of this machine. A pause is a period in which a processor runs nothing, not even a real-time
 //! thread, usually because a hypervisor has descheduled the processor. A pause affects a lab like a failure that no
 //! test has injected.
+//!
+//! Real-time threads record pauses of 10 ms or more, which reports show as *paused*. Load within the machine does not
+//! delay these threads, so it is not mistaken for a pause.
 
 use std::ops::Range;
 use std::process::Command;

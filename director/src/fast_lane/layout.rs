@@ -1,5 +1,25 @@
 //! Defines the layout of the memory that the workers share with the XDP program. The layout mirrors `bpf/flow_table.h`,
 //! in 64-bit words.
+//!
+//! The flow entries form a hash table in a memory-mapped BPF array, so no access needs a system call. An entry is one
+//! cache line, a search stays within a group of 16 entries, and the table is sparse, so a packet costs one cache miss.
+//! An IPv6 flow needs a second entry, which the program loads speculatively.
+//!
+//! The table has four entries and a progress cell (272 bytes) for each session that `max-sessions` allows. Sessions
+//! without an entry use the worker. Each possible processor needs half a MiB of counters, and a ring of 16 KiB for each
+//! worker.
+//!
+//! These alternatives were rejected:
+//!
+//! - A BPF hash map is half as fast with a million sessions, needs a system call for each change, and has no word that
+//!   both the program and the daemon can write.
+//! - One indexed record for both directions costs two cache misses, and two processors would write to one cache line.
+//! - With a second table for IPv6, directors without IPv6 would pay for its memory, and translation would need two
+//!   lookups.
+//! - With 100,000 flows, neither aligned pairs nor loading several entries beats the speculative load, and extra loads
+//!   slow IPv4.
+//! - A prebuilt tunnel header for each backend costs a second cache miss if there are many backends.
+//! - Load-acquire and store-release instructions on arm64 order less than an exchange does, but need Linux 6.15.
 #![forbid(unsafe_code)]
 
 /// The number of flow entries per hash group. A lookup searches only the group that the key's hash selects.

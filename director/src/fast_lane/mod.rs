@@ -16,6 +16,28 @@
 //!   worker a *notice* of each.
 //! - The XDP program forwards only while its *lease*, a deadline in the shared memory, has not expired. The daemon's
 //!   threads renew the lease.
+//!
+//! Without the daemon, the program would not learn that a session has ended, so its lease lasts one second. The guard
+//! keeps the program attached for half a second after the daemon dies, while the routers move the traffic. The director
+//! disables the fast lane if the driver's `XDP_TX` does not transmit. On veth, it transmits only if the peer uses NAPI.
+//!
+//! A UDP flow has one entry until its first reply, and enters the fast lane again only if it continues. The program
+//! reads no payload, so GUE over IPv6 derives its checksum from the inner one. A damaged payload therefore fails both
+//! checksums.
+//!
+//! # Packet order
+//!
+//! The program prepends the ticket to the frame, because some kernels refuse the helper for XDP metadata. An idle
+//! period cannot replace tickets, because a busy stream would never be idle long enough to enter the fast lane. Despite
+//! the tickets, a packet in the fast lane can overtake one that a worker handles in these cases:
+//!
+//! - An overloaded worker returns TCP connections to the fast lane at once, because reordering costs TCP less than
+//!   loss.
+//! - After 1,024 consecutive packets through the worker, a flow enters the fast lane even if some are still queued.
+//!   Otherwise a stream that never pauses could never enter the fast lane.
+//! - Fragments and packets with IP options or extension headers get no ticket.
+//! - One worker holds packets in its waiting room while another worker inserts their session into the fast lane.
+//! - A server sends a greeting after a Fast Open SYN without data.
 #![deny(unsafe_code)]
 
 mod entries;

@@ -2,6 +2,13 @@
 //!
 //! A *notice* names a session whose [progress cell](super::progress) has a new event. Each processor has a ring for each
 //! worker, so a ring has one writer and one reader.
+//!
+//! Both the cell and the ring are needed. With a ring alone, a packet could overtake a notice in another worker's ring,
+//! and find its session out of date. With a cell alone, the periodic sweep of the sessions could take minutes to read
+//! the event, which is too late for limits, drains and scheduling.
+//!
+//! The rings are not shared, because the kernel's ring buffer takes a lock for each record, and Linux 5.10 has no
+//! fetching atomics.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,7 @@
 //! Records what the session table knows about the store's shards.
+//!
+//! A shard's leader probes the idle connections of a departed forwarding director. It does not adopt those sessions,
+//! because that would cost a log entry for each session at every failure.
 #![forbid(unsafe_code)]
 
 use std::sync::OnceLock;

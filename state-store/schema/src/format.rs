@@ -5,6 +5,30 @@
 //! Holdfast reads every format up to its [`Format::NEWEST`], and each member advertises the newest format that it can
 //! read. The cluster upgrades to a newer format once all members can read that format. Until then, members write only
 //! data that the member with the oldest release can read.
+//!
+//! A release adds at most one format, because each format needs its own fixtures and its own rules for mixed clusters.
+//! Until the release, that format and the newest key level can grow, so mixing development builds in a cluster is
+//! unsupported. A guarantee that needs the new format begins at the switch, and the code that it replaces stays for one
+//! more release. RocksDB's table format and checksum do not change.
+//!
+//! These additions need a format:
+//!
+//! - New messages between directors are new kinds of frame.
+//! - A session property that every director must honour, such as an authenticated PROXY header, takes a free bit of
+//!   `SessionFlags`. Any value follows the record only if the bit is set.
+//! - Cluster state and commands are fields of `Extensions` and variants of `ExtensionCommand`.
+//! - A changed LAN heartbeat has a new version in its header.
+//! - A rule that all directors must share, such as the choice of witnesses, the effect of an existing command or
+//!   inheriting LIPs, has no encoding. The cluster's format selects the rule.
+//!
+//! These additions need none:
+//!
+//! - A setting of a listener, group, check or discovery source is a key with a level.
+//! - A report or request that a peer may ignore is an optional JSON field or a new variant. So is data for proxies.
+//!   Proxies have no format, so a feature also waits for their key level.
+//! - The state of one director is a file beside the databases.
+//! - The local state of a session takes free bits of the record in memory, so a restarted daemon still imports the
+//!   records of the previous release.
 
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,7 @@
 //! Lets successive versions of the cluster state share the parts that have not changed.
+//!
+//! What is derived from an unchanged list is shared with it. Publishing and saving a state remain linear in the number
+//! of items, and a proxy always receives its whole configuration.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Deref, DerefMut};

@@ -1,5 +1,9 @@
 //! Decides whether the directors' control logs still share one history. Raft assumes that they do, but reverting a disk
 //! to a snapshot can break that assumption. This module does no I/O.
+//!
+//! Whenever the two directors of a pair reconnect, they compare their logs before they exchange Raft messages. If the
+//! voter lacks a committed request, its disk was reverted to an earlier state, and the other director becomes the
+//! voter.
 
 use std::cmp::Ordering;
 

@@ -3,6 +3,17 @@
 //! A *take-over* re-creates all Raft groups on one director, and keeps the other director as a member. Both directors
 //! may take over while they are apart. When they reconnect, the director with the higher generation leads, and
 //! [merges](super::merge) the two states.
+//!
+//! A replica that receives a message from a later generation joins that generation, so the other director needs no
+//! command. Raft terms in the new generation start at the generation's number, because versions of backend health are
+//! ordered by term. The director in the lower generation sends its changes to the other, which merges them in one step
+//! by beginning another generation.
+//!
+//! A starting director of a pair first contacts the other for up to 1.5 s, so that it records its start in the right
+//! generation.
+//!
+//! A tie-breaker is a member of only the control group, so the packet path and the session protocols still see a pair.
+//! When the shards' voter is declared down, the control group re-creates the shards on the other director.
 
 use holdfast_schema::cluster::{ClusterState, DirectorId, Member, Refusal, RefusalCode};
 

@@ -3,6 +3,11 @@
 //! A link is *broken* if datagrams are lost in either direction, because QUIC needs both. The two members exchange
 //! probes until the link works again. Each heartbeat lists its sender's broken links. Heartbeats also pass through
 //! relays, so each member learns of all links between the members that it can reach.
+//!
+//! Each member computes the shortest detours. Moving the leaders to well-connected directors instead would repair only
+//! Raft, and in a chain of four directors no director reaches all the others. Forging the probes can only cause or
+//! prevent a detour. A ring of one-way links counts as a partition, and a link that loses only some packets gets no
+//! detour.
 
 use std::collections::{BTreeMap, VecDeque};
 

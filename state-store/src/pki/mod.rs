@@ -11,6 +11,10 @@
 //! list yet, so it relies on the CA.
 //!
 //! To let a new machine join the cluster, an operator copies a [`JoinToken`] to that machine.
+//!
+//! Every director stores the CA's key, because even a learner can become the leader. The key is exported only in
+//! encrypted backups. Every director therefore renews its own certificate, and can rejoin after any absence. A
+//! tie-breaker cannot, so its certificate expires, which members ignore.
 
 pub mod admin;
 mod authority;

@@ -5,6 +5,13 @@
 //! at once. A follower's messages are sent when the state that they refer to is on disk. Until
 //! [`raft::RawNode::on_persist_ready`] confirms that an entry is on the local disk, raft-rs does not count this replica
 //! towards the entry's quorum, and does not return the entry as committed.
+//!
+//! A message is sent only after the writes that it depends on, which makes a crash equivalent to lost messages. If the
+//! disk stalls for 5 s, the driver transfers its leaderships, because it cannot apply entries. The memory for pending
+//! writes is bounded, and further entries are refused while it is full.
+//!
+//! Installing a snapshot, changing a Raft configuration and re-creating a group still block the driver. raft-rs needs a
+//! snapshot in the log before it continues, and a configuration's commit must be durable before it takes effect.
 
 use std::time::Duration;
 

@@ -6,6 +6,9 @@
 //!
 //! The key derives from the bucket key, which never changes and which every director has from its join. A sealed state
 //! has zeros in its place. A member that has the bucket key opens whatever it receives.
+//!
+//! The state machine must not read free text of the configuration, except for the keys that `sealing/settings.rs`
+//! lists.
 
 mod frames;
 mod settings;

@@ -4,6 +4,15 @@
 //! A subscriber receives a session's changes while it is in the session's *audience*: the creator, the owner and the
 //! directors that have proposed a `Hold` for the session. A subscriber receives the whole session when it joins the
 //! audience, and a `Released` event when it leaves.
+//!
+//! Directors outside a shard poll the leader for changes to their sessions. These alternatives were rejected:
+//!
+//! - If the leader pushed changes, it would need a queue for each of those directors, and each lost message or election
+//!   would need a repair. A poll needs neither, because it states which changes its sender already has.
+//! - If copies outside the shard timed out without notifications, closed sessions would keep their local ports and
+//!   count towards limits, and a director could not cancel an expiry.
+//! - Sessions are not fetched in advance of a planned change. A director cannot predict the router's hash, so it would
+//!   fetch nearly all sessions.
 
 use std::collections::VecDeque;
 

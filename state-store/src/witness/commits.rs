@@ -1,4 +1,21 @@
 //! Handles the datagrams of commits, as an owner and as a witness. Times are microseconds of the clock of [`Roles`].
+//!
+//! A worker holds the SYN, not the SYN-ACK. That is one rule for every forwarding mode, and it settles a split SYN
+//! before a backend sees it. No later packet of the handshake has to wait, so the kernel can forward them all. The
+//! faster witness decides, so two directors can still commit one SYN to different witnesses, and the rules for
+//! duplicates remain necessary.
+//!
+//! Each worker sends its own commits and reads their verdicts, as datagrams beside QUIC, with keys from the peers' TLS
+//! sessions. A query would pass through two more threads, and a lost packet of a stream would delay all later commits.
+//! Probes choose the witnesses, because an election takes longer than a client's first retransmission.
+//!
+//! These alternatives were rejected:
+//!
+//! - A lost session cannot be recomputed, because with full NAT a local port cannot identify the client.
+//! - If the witness forwarded the SYN, no acknowledgement would be needed. However, a witness without a path to the
+//!   backend would fail the handshakes of other directors. Doing it in the kernel would also need authentication in
+//!   BPF.
+//! - With SYN cookies for every connection, `connect()` would return before any session exists.
 
 use std::sync::atomic::Ordering;
 

@@ -1,4 +1,8 @@
 //! Decides which session a witness keeps when a key that has a copy is registered again.
+//!
+//! Of two duplicates that are not established, the older one wins. The order of registration cannot decide, because it
+//! differs between witnesses. If clocks differ by more than the first SYN retransmission timeout, one second, the
+//! client's next segment decides instead.
 
 use holdfast_schema::copies::{CopyTable, SessionCopy};
 

@@ -5,6 +5,17 @@
 //! sessions again. Each batch also carries the batch number at which the last full resync began. A witness is in sync
 //! with the owner if it has missed no batch since then and has received a batch recently. The witness's denials are
 //! authoritative when it is in sync with every live owner.
+//!
+//! If a live director sends no batches, no witness is authoritative, so unknown segments are dropped without a reset.
+//!
+//! In a cluster of three, each director can register about 85,000 new sessions a second in batches. Further
+//! registrations are queued. These alternatives were rejected:
+//!
+//! - Acknowledging each batch doubles the messages, and a restarted witness would still need a full resync.
+//! - Registering after the handshake would make SYN floods cheaper, but the final ACK could reach a director that
+//!   cannot learn of the SYN.
+//! - A separate channel for registrations is unnecessary. Batches are bounded and wait while the control connection is
+//!   busy, so they never displace heartbeats.
 
 use std::collections::BTreeMap;
 

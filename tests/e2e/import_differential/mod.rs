@@ -7,6 +7,9 @@
 //! [`messages`] compares the contents of requests and responses.
 //!
 //! By default the first few seeds run. Set `HOLDFAST_IMPORT_SEEDS=FIRST..END` to choose others.
+//!
+//! The requests use neither UDP, IPv6 nor terminated TLS. haproxy receives only the usual spelling of each host and
+//! path, because it distinguishes spellings that Holdfast treats as equal.
 
 mod dice;
 mod gateways;

@@ -1,4 +1,36 @@
 //! The full suite of Kubernetes tests. They measure times, so they must run one at a time.
+//!
+//! # Figures
+//!
+//! The figures come from one run of each lab, with Kubernetes 1.34.3 and an unoptimised controller. All machines shared
+//! two virtual cores of an AMD EPYC. Times are medians, with the maximum in parentheses. The targets apply to the
+//! medians. The column *Pods* stands for `allocateLoadBalancerNodePorts: false` with routable pods. The column
+//! `Cluster` was measured through node ports, which TCP uses only if the pods have no next hops.
+//!
+//! | measurement | target | `Cluster` | `Local` | Pods |
+//! |---|---|---|---|---|
+//! | first request of a new Service, ms | 2,000 | 1,237 (1,282) | 912 (1,156) | 116 (181) |
+//! | an unready pod leaves all directors, ms | 300 | | | 121 (176) |
+//! | a ready pod serves on all directors, ms | 300 | | | 130 (144) |
+//! | failed requests in a rollout of 20 pods | 0 | 0 of 1,560 | 0 of 1,530 | 0 of 1,565 |
+//! | failed requests while one replica moves | 0 | 0 of 874 | 0 of 856 | 0 of 871 |
+//! | connections lost when the VIP's holder fails | 0 | 0 of 20 | 0 of 20 | 0 of 20 |
+//! | changes after a restart of the controller | 0 | 0 | 0 | 0 |
+//!
+//! When 500 Services were created at once, all were served after 55 s. The lab for this measurement has 500 nodes, of
+//! which 497 exist only as API objects.
+//!
+//! - First request: from the request that creates the Service to a pod's first reply, with BGP, five times. The client
+//!   retries after 50 ms.
+//! - Pod change: from the request that changes a pod's readiness until each director refuses or forwards new
+//!   connections, 11 times in each direction. 500 other Services exist, of which 50 have the policy `Local`. The time
+//!   includes the control plane and a ready pod's first health check, but not kube-proxy.
+//! - Rollout: five pods are replaced at a time, and in the case with one replica, that replica moves three times. A
+//!   terminating pod exits after 2 s without requests. Two clients for each policy open a connection for every request,
+//!   with a timeout of 5 s.
+//! - Holder: on a LAN, the daemon that answers ARP for the VIP receives SIGKILL just after the connections have opened.
+//! - Restart: the controller restarts with 500 Services. Until 5 s after its first Event, the test counts changes of
+//!   service generations, Service objects and the directors' tables.
 
 use anyhow::Result;
 

@@ -1,4 +1,8 @@
 //! Cases for directors that the chart runs on the nodes. Three of four nodes run one.
+//!
+//! The chart's pods run under runc, on a LAN and with BGP, at tc and with native XDP. `testbed/kubelet.rs` starts them
+//! from the pods' own specifications. The other pods are on bridges of the real plugin `bridge`, with flannel's VXLAN
+//! routes and NAT rule.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};

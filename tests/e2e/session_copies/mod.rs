@@ -1,4 +1,7 @@
 //! Tests clusters that have more directors than `session-copies`, so that each director stores only some sessions.
+//!
+//! In `scale.rs`, a failover may interrupt at most 1 % of 20,000 UDP flows for over 300 ms. Run the ignored tests on an
+//! idle machine, with `HOLDFAST_PREVIOUS_BIN` set to the folder that `tests/older-release.sh` prints.
 
 mod flows;
 mod operations;

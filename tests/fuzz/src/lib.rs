@@ -1,4 +1,11 @@
-//! The fuzz targets of all crates. See docs/internals/fuzzing.md.
+//! The fuzz targets of all crates. They need only stable Rust and a C++ compiler.
+//!
+//! The targets cover the packet path, the datagrams of commits, the proxy's request scanner and forwarding headers,
+//! database checks and `holdfast import`. No target may panic, and each also checks properties of its output.
+//!
+//! To add a target, add a row to `targets!`. A check that needs private items belongs in the crate that defines them.
+//! Export the check with `#[doc(hidden)]`, because a cargo feature would make that crate compile twice.
+//! `tests/fuzz/instrument.sh` lists the crates that get coverage counters.
 
 mod databases;
 mod datagrams;

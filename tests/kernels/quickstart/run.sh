@@ -3,6 +3,10 @@
 # upgrade of the packages and a power-off, and purging the packages must leave nothing behind.
 #
 #   run.sh lan|frr|shared IMAGE PAYLOAD LOGS     leaves test.log and each guest's terminal and journal in LOGS
+#
+# The guests run in real time, on emulated processors that may pause for seconds. The directors keep their defaults, but
+# the test raises the BFD intervals on the router, and it does not measure stalls. It needs an otherwise idle machine:
+# when other work starves the guests, their directors lose contact with each other.
 # shellcheck source-path=SCRIPTDIR
 set -euo pipefail
 mode=$1 image=$2 payload=$3 logs=$4

@@ -1,6 +1,12 @@
 //! Simulates the members' lives without traffic, so that a run can cover minutes of stops, removals and replacements.
 //!
 //! Unlike [`crate::world`], this world has tie-breakers, relays and a `single-active` group, and its membership changes.
+//!
+//! Each seed also runs this world, which drives the same state machine of a member's life. It has two to five members,
+//! and in a third of the seeds a tie-breaker. `episodes.rs` draws four episodes, such as a broken link or the
+//! replacement of a member, and the cluster must heal after each. A director then loses its disk, and joins again
+//! through its list of peers. No two directors may forward to different backends, except after a take-over by a
+//! director that has missed a join.
 
 mod episodes;
 mod lost_disk;

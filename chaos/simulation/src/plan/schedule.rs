@@ -2,6 +2,9 @@
 //!
 //! A randomly drawn plan may stop reaching a situation when the code changes. A schedule therefore lists its faults
 //! explicitly, and leaves only traffic and timing to the seed. All times are in milliseconds.
+//!
+//! Schedules wait for commits. A test that needs duplicate or unregistered sessions uses `Plan::no_wait`, and one that
+//! needs traffic at an isolated director uses `Plan::split_traffic`.
 
 use std::ops::Range;
 

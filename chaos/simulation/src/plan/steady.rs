@@ -3,6 +3,13 @@
 //!
 //! All timers have their defaults. The rate, the session table and the local ports are reduced by one common factor,
 //! so each resource fills after the same time as in a cluster that `holdfast setup` has configured.
+//!
+//! There are 80 cases of four minutes, of which `make test` runs eleven. A case's name consists of the traffic, the
+//! director that may fail, and its condition, such as `dns/voter/dead`.
+//!
+//! The full size, 63, has 3,000 connections or queries a second, two backends, all local ports, and the `max-sessions`
+//! that `setup` chooses. The default size, 1, divides the rate, the ports and the table by 63. Fixed limits, such as
+//! those of queries and probes, are not scaled. The network neither loses nor reorders packets.
 
 use std::fmt;
 use std::net::SocketAddr;

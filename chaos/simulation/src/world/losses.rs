@@ -5,6 +5,8 @@
 //! session again. It never extends to a wrong backend, corrupt data, or a reset while some director has the session.
 //!
 //! A client is *unserved* while the router has no director for its packets.
+//!
+//! A second backend connection is never permitted either. The report counts the permitted losses by name.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,10 @@
 //! Runs [steady traffic](crate::plan::steady), and checks that only the connections of the failover suffer.
 //!
 //! The usual permitted losses do not apply, because they can last as long as a failure, and this failure never ends.
+//!
+//! Every query and 99.9 % of the SYNs must be answered at the first attempt, and no connection may break or stall for
+//! five seconds. A connection that begins in the two seconds of the failover may be delayed, and may be lost if it is
+//! unprotected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

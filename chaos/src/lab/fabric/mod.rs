@@ -1,5 +1,19 @@
 //! Builds the topologies with several routers. The clients are behind the *spine* r1, and the directors are behind the
 //! *leaves* r2, r3 and r4.
+//!
+//! Leaf `rN` has the address `10.70.N.2`.
+//!
+//! | topology | directors | backends | leaves |
+//! |---|---|---|---|
+//! | `two-routers` | on a LAN with r2 and r3 | at r1 | BIRD |
+//! | `dual-homed` | with a link to r2 and one to r3, and their address on `lo` | at r1 | BIRD, FRR |
+//! | `unnumbered` | the same, without addresses on the links | at r1 | FRR |
+//! | `leaf-spine` | at r2, r3 and r4 in turn | at r3 and r4 | BIRD, FRR, BIRD |
+//! | `two-sites` | at r2 and r3 in turn; the link from r3 to r1 takes 15 ms each way | at r2 | BIRD |
+//!
+//! Each router hashes different fields, so a flow that changes its leaf usually changes its director too. `--modes`
+//! omits `dnat` and `dsr-l2`, which need the backends next to the directors. `--older-bin-dir`, `--no-cluster` and
+//! `bad-links` need `one-router`.
 
 pub mod delay;
 pub mod speakers;

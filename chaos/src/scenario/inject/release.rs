@@ -1,4 +1,7 @@
 //! Performs a rolling upgrade from an older software release to this one, and the corresponding downgrade.
+//!
+//! `upgrade` restarts the directors one at a time with this checkout's binaries, while the cluster is held at its
+//! format. `downgrade` reverses this. Neither may lose a connection or change the configuration.
 
 use anyhow::{Context, Result};
 use holdfast_admin::ConfigDocument;

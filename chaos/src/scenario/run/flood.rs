@@ -1,5 +1,7 @@
 //! Floods the listeners that carry the run's traffic. A flood starts before a step's burst of young connections, and
 //! ends when the connections have resumed after the fault.
+//!
+//! A flood has 20,000 packets a second. If it reaches less than half of that rate, the verdict is `UNKNOWN`.
 
 use std::net::SocketAddr;
 use std::process::Stdio;

@@ -1,6 +1,17 @@
 //! Computes the report and its verdict from the connection records and the facts of each step.
 //!
 //! The verdict depends on lost connections, changes of backend, corrupt data, failovers, and the bounds on times.
+//!
+//! - Stalls refer to the *eligible* connections: all in a planned step, and the *long* ones in a fault. A connection is
+//!   long if it is older than `replicate-after` plus one second at the fault.
+//! - A crash is inconclusive if another director had to continue fewer than 40 eligible connections. By default, a
+//!   thousand younger connections must change director too.
+//! - No loss is permitted before the first step or between steps. Connections must resume before the fault is repaired.
+//! - A reset of a live connection is never permitted, except in `kill-all`, where a restarted director may lack the
+//!   session.
+//! - A step fails if `connect()` fails or takes 10 s (`kill-all`: 40 s), provided that some director was serving. In a
+//!   crash, an attempt may end with an error if it was sent to the failed director. It must not stay unanswered,
+//!   because the client retransmits its SYN.
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,20 @@
 //! Decides from its sequence numbers whether a segment belongs to a session's connection.
+//!
+//! A segment causes a revalidation if its sequence and acknowledgement numbers are far (16 MiB) from all known values.
+//! With RFC 6528, only one in thousands of later connections has numbers close enough to escape this test. Port reuse
+//! within a second is undetectable if the numbers are close to the old ones in both directions.
+//!
+//! Moving a session to another director therefore costs a query if the connection has sent over 16 MiB since its record
+//! in the store was last updated. If it has also sent over 1 MiB the other way and its director has died, a probe must
+//! first make the backend report its numbers.
+//!
+//! These alternatives were rejected:
+//!
+//! - With a query for every moved session, a drain or failure would cause a million queries, and crowd out those for
+//!   unknown sessions.
+//! - Flagging directors that were out of contact does not suffice. The stale record may be on another director, and a
+//!   shard that lacks updates because it has no leader looks like an idle shard.
+//! - Packets cannot be dropped until a director replies, because a partitioned director must continue to serve.
 
 use super::idle::idle_numbers;
 use crate::core::packet::packet_meta::Segment;

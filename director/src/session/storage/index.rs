@@ -7,6 +7,9 @@
 //!
 //! A record's keys cannot change while a caller compares them, for two reasons. An entry is removed before its slot is
 //! released, and a released slot is not reused while any caller may still hold it (see `quiescence.rs`).
+//!
+//! An entry holds a 31-bit slot and a direction bit, so the index addresses at most 2^31 sessions. Only this file
+//! depends on dashmap's internals.
 #![forbid(unsafe_code)]
 
 use ahash::RandomState;

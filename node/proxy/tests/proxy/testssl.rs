@@ -1,4 +1,7 @@
 //! Scans an `https` listener with testssl.sh.
+//!
+//! The test fails on any finding of medium severity or worse. Run it with `tests/cargo.sh test -p holdfast-proxy --test
+//! proxy -- --ignored --nocapture testssl`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;

@@ -3,6 +3,10 @@
 //!
 //! A new field must be omitted while it has its default. Use no hash maps or floating-point numbers, because all
 //! replicas must produce the same bytes.
+//!
+//! State about a member or a service belongs here too, keyed by the item's ID. An unknown name is an error, because a
+//! replica that skipped it would diverge from the others. JSON is larger and slower than the positional encoding, so
+//! sessions do not use it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};

@@ -3,6 +3,11 @@
 //! An item that uses only the keys of formats 1 to 3 keeps the positional layout of those formats, so that older
 //! releases can read it. Any other item has the *tagged* layout of format 4: its name, and a map from key names to the
 //! values that differ from their defaults. A new key therefore needs no change in this file.
+//!
+//! Each key has a *key level*, the version of the key set that introduced it. Directors report their level to each
+//! other, and clients report theirs in each change. While any member's level is too low, a director refuses the key and
+//! names that member. A director that is downgraded to a release that lacks a key in use keeps the key in its stored
+//! state. It cannot apply the key, so it does not become ready.
 
 use bincode::de::Decoder;
 use bincode::enc::Encoder;

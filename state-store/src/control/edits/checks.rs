@@ -1,5 +1,16 @@
 //! Validates an edit on the director that receives it and on the leader. Replicas do not repeat these checks when they
 //! apply the edit.
+//!
+//! The receiving director catches up to the leader's commit index, and checks the caller's rights and the live
+//! sessions. These checks are valid only for the version of the item that the director saw, so the edit includes that
+//! version's hash, the *basis*. If the leader finds the basis outdated, the director repeats its checks.
+//!
+//! Weights and drains are validated on an excerpt of the configuration: the edited backends, their group's settings and
+//! its listeners, without HTTP rules and access lists. If you add a check that involves more, extend the excerpt. Other
+//! edits are validated on the whole configuration, because rules such as unique ports involve other items. The keys of
+//! an unchanged list of HTTP rules are not checked again.
+//!
+//! The history does not distinguish edits from whole configurations.
 
 use std::borrow::Cow;
 use std::collections::HashSet;

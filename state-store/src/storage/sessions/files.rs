@@ -3,6 +3,19 @@
 //! `sessions` in the data directory is either the database's folder or a symbolic link to a folder in memory. A move
 //! copies the files and then exchanges the two atomically, so there is always exactly one valid copy. Earlier releases
 //! follow the link, and take a dangling link for a lost database.
+//!
+//! The daemon copies the files to memory when it starts, and back at an orderly stop, before it records the clean
+//! shutdown. The next daemon therefore finds the link and the folder in memory after a crash, and a folder on the disk
+//! after an orderly stop or reboot. After a loss of power it finds a dangling link, and fetches the sessions under a
+//! new replica ID.
+//!
+//! The database moves to the disk for the rest of the run if the tmpfs has too little room, or if a write fails. The
+//! failed write is repeated there, so the session groups must still handle slow and failed writes. While the database
+//! is in memory, serving does not reveal a full or read-only disk, so the daemon polls for both. A container's
+//! `/dev/shm` ends with the container, so containers use a mount of the host's memory, or else the disk.
+//!
+//! A memfd would survive only under systemd, and RocksDB needs a directory. With only the write-ahead log in memory,
+//! flushes would still write every session to the disk.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File};

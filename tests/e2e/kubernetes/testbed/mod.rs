@@ -1,4 +1,14 @@
 //! A lab whose backends are the nodes of a Kubernetes cluster.
+//!
+//! The lab has three directors and both address families. The nodes share the directors' subnet. The first client also
+//! runs the control plane and the controller.
+//!
+//! The chart's Deployment must satisfy the Pod Security level `restricted`. The controller runs with an owner's token
+//! and the kubeconfig from the chart's `kubeconfig.sh`, so it has exactly the chart's permissions.
+//!
+//! Only `make test-kernels RUNS="kubelet nodes"` has kubelets. Here, a pod is a network namespace with an HTTP and UDP
+//! server, which replies with the pod's name and the client's address. The test reports the pod's status in place of a
+//! kubelet, and Kubernetes derives the `EndpointSlice` objects.
 
 mod api;
 mod client;

@@ -6,6 +6,9 @@
 //! | `GET /ws` | a WebSocket that echoes each message |
 //! | any other HTTP/1.1 request | the backend's name and the request's headers, as text |
 //! | any gRPC call | each of the call's messages |
+//!
+//! HTTP/1.1 uses port 8081, and gRPC port 8082, without TLS. Responses name the backend in `X-Backend` and the proxy in
+//! `X-Peer`. The request header `X-Delay-Ms` delays the response.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};

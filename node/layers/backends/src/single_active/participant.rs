@@ -1,4 +1,14 @@
 //! Combines a director's claims and grants, and derives their view from the cluster state. This module does no I/O.
+//!
+//! - Workers compare each packet's time with the lease (`director/src/tables/fences.rs`). The fast lane as a whole
+//!   stops at the end of the earliest lease. Safety therefore holds even if a thread runs late.
+//! - A director resets sessions only while it holds a lease for another backend, so a director with stale knowledge
+//!   resets nothing.
+//! - In a pair, a majority is both directors. Leases there do not expire, because either director's failure would
+//!   otherwise stop the group. A director claims and grants only the stored backend, so both directors have stored
+//!   every selection that has received traffic.
+//! - A join interrupts no lease. A director's first run has no earlier grants to wait for, and the newest of four or
+//!   more directors does not count towards the majority until it is active.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,6 +2,10 @@
 //!
 //! Only the control group's leader performs the rollback. Every director tracks the remaining time, in case it becomes
 //! the leader.
+//!
+//! The leader replicates the remaining time, and proposes the rollback as an ordinary revision. If a confirmation races
+//! with the rollback, the command that commits first wins. Other changes are refused while a change is pending, because
+//! the rollback would undo them or need a merge. The time during which all directors are down is not deducted.
 
 pub mod timer;
 

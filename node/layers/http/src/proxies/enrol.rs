@@ -1,4 +1,11 @@
 //! Handles a proxy's request for enrolment.
+//!
+//! Proxies are stored outside the configuration, so `holdfast apply` cannot remove them. A proxy and the directors pin
+//! each other's public keys. Certificates from the cluster's CA would expire, `cluster rotate-ca` would invalidate
+//! them, and removal would need a revocation list.
+//!
+//! Each proxy connects to every director. With only one connection, directors would have to relay reports, and proxies
+//! would have to fail over.
 
 use std::sync::Arc;
 use std::time::Duration;

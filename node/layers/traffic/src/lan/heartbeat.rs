@@ -2,6 +2,13 @@
 //!
 //! A heartbeat is one Ethernet frame. It carries one *page* of the sender's table of addresses, so that the traffic
 //! does not grow with the number of addresses while nothing changes. All integers are big-endian.
+//!
+//! LAN mode has its own heartbeats for these reasons:
+//!
+//! - With holders in Raft, failover would need a quorum, and an election takes a second or more.
+//! - The directors' QUIC connections cannot show which director is on the LAN, because they may use another network.
+//! - VRRP has no authentication, has 255 IDs that all clusters on a LAN must share, and needs one instance for each
+//!   group of addresses that moves together.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 

@@ -2,6 +2,13 @@
 //!
 //! The thread has a real-time priority. It takes no lock and writes no log, so that a busy daemon or a stalled disk
 //! does not make the other directors take over.
+//!
+//! A holder answers from a packet socket, with its own MAC address. If the addresses were on an interface, the kernel
+//! would keep answering for a dead daemon, and would reset connections whenever the XDP program is detached. The kernel
+//! thus does not own the VIPs and LIPs, and a director must return its own machine's frames for them.
+//!
+//! With a virtual MAC address for each VIP, hosts would not have to update their ARP caches. However, the XDP program
+//! and the card would have to accept many MAC addresses, and hypervisors often drop frames with such addresses.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -1,5 +1,7 @@
 //! Exchanges session counts with the other directors, for `least-connections` and the connection limits. No counts
 //! are sent unless the configuration uses one of those.
+//!
+//! Each report of counts is complete and expires, so a lost message or director needs no repair.
 
 pub mod shares;
 #[cfg(test)]

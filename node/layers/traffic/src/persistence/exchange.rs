@@ -3,6 +3,16 @@
 //! Each director broadcasts the bindings that it creates or prolongs, in numbered *updates*. A director that has just
 //! started, or that has missed an update, copies the sender's whole table page by page. No quorum is needed. All
 //! directors end up with the same bindings, regardless of the order of arrival.
+//!
+//! Partitioned directors may create different bindings for a client. One binding wins when they merge their tables.
+//!
+//! These alternatives were rejected:
+//!
+//! - With bindings in the session groups, each new client would wait for a commit, and a flood of forged sources would
+//!   reach the disks. Without a majority, no new client could be served.
+//! - Bindings cannot be derived from replicated sessions. Short connections are never replicated, and they need
+//!   persistence most.
+//! - A hash alone moves clients when a backend is added. It is available as `source-hash`.
 
 use std::collections::{BTreeMap, VecDeque};
 

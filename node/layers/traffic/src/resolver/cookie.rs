@@ -1,5 +1,28 @@
 //! Counts the votes on a *claim*, which is a director's request to open a session with a SYN cookie. A missing vote
 //! never counts in favour of a claim.
+//!
+//! A cookie needs two votes: the claim reserves it, and a commit follows once the session is registered. With only one
+//! vote, a crash would lose the connections whose claims are in progress. On saturated processors, that is about a
+//! quarter of the connections opened in the last 50 ms. A pair votes once and accepts that loss, because its survivor
+//! has no majority to continue a claim. Handshakes in progress are also lost on the minority side of a new partition,
+//! and when a second director fails.
+//!
+//! These alternatives were rejected:
+//!
+//! - With a commit but no reservation, every replayed segment would open a session, which could displace the real one.
+//! - A witness's copy cannot replace the second vote. A copy ends with its connection, but the cookie stays valid.
+//!   After a director's failure, the arbiters could not distinguish an unused reservation from one whose request has
+//!   run.
+//! - A query for the session costs the same round trip, but misses a session that is not registered yet, has closed, or
+//!   was replaced by the port's next connection. Keeping closed sessions for a cookie's lifetime would use up local
+//!   ports.
+//! - If the issuer arbitrated its cookies, no votes would be needed, but its death would lose every handshake in
+//!   progress.
+//! - If cookies needed a majority, the survivor of a pair would lose its defence against floods. A director that cannot
+//!   reach enough arbiters therefore issues cookies with keys of its own.
+//! - Linux 5.10 lacks the kernel's cookie functions, and their secret belongs to one machine.
+//! - If the leader rotated the keys, they would stop rotating without a majority, so ledgers could never forget a
+//!   claim.
 
 use std::collections::BTreeMap;
 

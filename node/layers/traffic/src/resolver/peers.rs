@@ -1,4 +1,8 @@
 //! Estimates the time within which each peer replies, as RFC 6298 does for TCP.
+//!
+//! A configurable round trip would ignore delays from queues and busy processors, which vary more than the network's
+//! latency. New flows that need a query wait for a failed peer until its heartbeat is overdue, which takes up to 180
+//! ms.
 
 use std::collections::BTreeMap;
 

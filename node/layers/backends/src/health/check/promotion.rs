@@ -1,5 +1,22 @@
 //! Distinguishes the promotion of a standby from a restart after which the server accepts writes. Redis and MySQL do
 //! that if their role was not saved, and may have lost their data. This module does no I/O.
+//!
+//! One director's report of a promotion suffices, because the others' reports of a standby are older. If no director
+//! sees the promotion of a former writer, the group has no writer until an operator lifts the fence.
+//!
+//! A check reports a standby and a refused login as findings beside its result. In the health version, `healthy` means
+//! that a backend may receive sessions, so it is false for a standby and for every writer that the leader has not
+//! selected. Only the status, the events and the metrics show a standby as healthy. Proxies and forwarding tables
+//! therefore need no knowledge of roles. The former writers are stored with the active backends, from format 12.
+//!
+//! Servers that have only ever been seen as writers replace each other without a lasting fence. A Galera cluster that
+//! lacks `multi-writer` would otherwise lose a server at each failure.
+//!
+//! These alternatives were rejected:
+//!
+//! - If no client were served while two writers exist, a planned Sentinel failover would stop the service for ten
+//!   seconds. A replica that restarts with a wrong configuration would stop it indefinitely.
+//! - If `writable` implied `single-active`, a pair could not fail over after a crash, because leases need a majority.
 
 use super::connection::Progress;
 use crate::health::failure::Failure;
