@@ -3,6 +3,10 @@
 //!
 //! A count of zero is final only if no director can open another session. The command therefore counts sessions only
 //! after every live director and proxy has applied the drain.
+//!
+//! If a director is down, only its replicated sessions count. The command keeps waiting while there is no leader, or
+//! while a live director or a session group does not answer. It exits with 1 if a declared backend is removed
+//! meanwhile, and with 6 if the backend is undrained.
 
 use std::time::{Duration, Instant};
 

@@ -7,6 +7,9 @@
 //! - [`logins`] holds each browser's rights. Each role has a [`monitor`], which polls the cluster into a [`view`].
 //! - [`pages`] renders the view with the elements in [`html`], and [`forms`] derives forms from the key table.
 //! - [`changes`] turns a form into a request to the admin API, which is sent only after the user has reviewed it.
+//!
+//! The console loads nothing from other hosts. Its content security policy permits only its own scripts and styles, and
+//! text from users, clients and backends is escaped.
 
 mod changes;
 mod forms;

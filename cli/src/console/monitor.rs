@@ -2,6 +2,9 @@
 //!
 //! A request for the traffic counters waits for every director, so it is slow when a director has died. The status is
 //! polled separately, so that it can report the dead director without that delay.
+//!
+//! Most pages refresh about twice a second, and those of sites every three seconds. If the console uses the socket of a
+//! director that fails, it reports the failure and shows the last known state until that director returns.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

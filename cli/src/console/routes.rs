@@ -1,4 +1,7 @@
 //! Validates and authenticates a browser's request, and dispatches it.
+//!
+//! The download of a cluster file with secrets is refused while no director has contact with a leader. For a role that
+//! may not read secrets, the file's first line states that it is incomplete.
 
 use std::cell::Cell;
 use std::net::IpAddr;

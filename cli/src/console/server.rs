@@ -1,4 +1,7 @@
 //! Accepts the browsers' connections, and bounds their number and duration.
+//!
+//! The console accepts 512 connections, of which 64 may come from one address. It keeps at most 128 logins, and 8 for
+//! one token. At either limit of logins, a new login ends the login that has been idle longest.
 
 use std::cell::Cell;
 use std::convert::Infallible;

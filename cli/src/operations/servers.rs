@@ -1,4 +1,8 @@
 //! Parses pasted lists of servers: spreadsheet rows, URLs, host names or comma-separated values.
+//!
+//! Rows may have further columns if the first row has headings. The headings for name, address, port and weight may be
+//! qualified, as in `Private IP`. The console's review names the columns that are ignored. A list is refused if such a
+//! column holds an address, or if two columns are addresses.
 
 use std::net::IpAddr;
 

@@ -5,6 +5,13 @@
 //! docs/configuration.md, docs/metrics.md, docs/proxy-metrics.md, docs/reference/kubernetes-reference.md), the admin
 //! API, the Helm chart and the alert rules. `HOLDFAST_WRITE_PROMISED=COMMIT` records a release.
 //! Separate tests check that the pages match the program.
+//!
+//! Other tests check the data recorded from every release (`state-store/tests/frames` and `state-store/tests/data`) and
+//! the messages of the previous release (`node/tests/messages`), and upgrade and downgrade running clusters.
+//!
+//! Directors determine compatibility from the formats and keys that they support, never from version numbers. Builds
+//! between two releases differ only in the commit that `--version` prints. The refusal of a new key names the directors
+//! that do not support it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -3,6 +3,11 @@
 //! Each change or removal of an *item*, such as a token, gets a *stamp* from a logical clock, and the higher stamp
 //! wins. If only one director changed an item while the two were separated, that change wins, because the other copy
 //! still has its older stamp. Secrets are not edited in place, so a merge never restores a revoked secret.
+//!
+//! If both directors changed an item, the director that had made more changes by then wins, so their clocks do not
+//! matter. A new CA revokes all tokens of the other side. If only one director changed the configuration, its
+//! configuration wins. The merge discards any change that would make the state invalid, such as the removal of a
+//! certificate that is in use.
 
 use std::collections::BTreeMap;
 

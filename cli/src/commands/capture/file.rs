@@ -1,4 +1,8 @@
 //! Writes captured packets as pcapng, with one interface for each director and stage.
+//!
+//! A packet's comment gives its session, its drop reason, and `held` if the packet had to wait until its session or
+//! backend was known. Each director takes timestamps from its own clock, once before and once after each batch of
+//! packets.
 
 use std::io::{self, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -1,4 +1,6 @@
 //! Implements `holdfast capture`, which writes the packets of directors to a pcapng file.
+//!
+//! A filter matches a packet that has no session by the packet's own addresses and ports. Each director buffers 16 MiB.
 
 mod destination;
 mod file;

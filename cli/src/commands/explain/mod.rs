@@ -1,4 +1,9 @@
 //! Implements `holdfast explain`, which shows where a client's connections go and why.
+//!
+//! The output has a prediction, the client's ten newest connections, each director's routes, and the client's recent
+//! drops. An open connection that the workers no longer remember is shown without the reason for its backend. A
+//! director that is down or does not answer within five seconds is named in a note, and the exit code is still 0.
+//! `--output json` prints the response of `GET /v1/explain`, which lacks the VIP's holder in LAN mode.
 
 pub mod request;
 

@@ -1,4 +1,6 @@
 //! Implements `holdfast explain URL`, which shows a request's rule, its rewritten form and its backend.
+//!
+//! The output names one backend if a cookie or the hash of `--from` determines it, and otherwise up to 100 candidates.
 
 use clap::Args;
 use holdfast_admin::Endpoint;

@@ -2,6 +2,11 @@
 //!
 //! [`cluster`] and [`machine`] collect the files, and [`redact`] removes secrets from them. A source that fails is
 //! listed in the bundle and does not affect the others.
+//!
+//! The bundle has the versions, the findings of `holdfast doctor`, the node file, the configuration, the state of the
+//! network and BIRD, and the journal. If the daemon is running, it also has every director's status, this director's
+//! metrics, the history, and the state of certificates, discovery and owners. The command changes nothing, and exits
+//! with 0 even if a file is missing.
 
 mod cluster;
 mod machine;

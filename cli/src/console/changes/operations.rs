@@ -1,5 +1,8 @@
 //! Plans drains and confirmations. The admin API has no dry run for them, so a drain's refusals are derived from the
 //! cluster's status.
+//!
+//! The review detects the last serving director or proxy, and the loss of the majority among the directors. Only
+//! applying the drain detects rarer obstacles, such as impaired routes of the other directors.
 
 use holdfast_admin::{ClusterStatus, NodeStatus, ProxyStatus};
 use holdfast_schema::cluster::MemberState;

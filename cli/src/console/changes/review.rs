@@ -1,4 +1,6 @@
 //! Renders the review of a plan: its refusals and effects, the configuration diff, and the equivalent command.
+//!
+//! The review begins with any refusal, and with the host names that would lose their site.
 
 use std::rc::Rc;
 

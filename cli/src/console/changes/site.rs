@@ -1,4 +1,6 @@
 //! Plans the changes of a site: its settings, its certificate and its removal.
+//!
+//! A removal includes the listeners and groups that only this site uses, and an unused certificate of its name.
 
 use holdfast_admin::{CertificateAddRequest, CertificateList, CertificateSource, Route};
 use holdfast_schema::cluster::certificate_uses;

@@ -1,4 +1,6 @@
 //! Plans to undo one revision, and keeps the changes of later revisions.
+//!
+//! The plan is refused if a later revision has changed the same setting, or the same list of rules.
 
 use std::collections::BTreeSet;
 

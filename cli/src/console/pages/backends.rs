@@ -1,4 +1,7 @@
 //! Renders tables of backends. For a single group, the table is also the form for their weights.
+//!
+//! A backend is *failing* if all its requests of the last 10 seconds ended with a 5xx status, or at least five and over
+//! 5 % of them.
 
 use std::collections::{HashMap, HashSet};
 

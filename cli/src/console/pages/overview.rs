@@ -1,4 +1,7 @@
 //! Renders the overview: verdicts, findings, totals, directors, graphs and recent events.
+//!
+//! The findings are those of `holdfast status`, and the first four are shown with their remedies. The card of a
+//! director that has failed shows the latest account of its failover, also after the director has returned.
 
 use holdfast_admin::{ClusterStatus, Served, Severity, Verdict};
 use maud::{Html, html};

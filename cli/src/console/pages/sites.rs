@@ -1,4 +1,8 @@
 //! Renders the list of sites, and the page of one site.
+//!
+//! A site's page shows its verdict, servers, certificate and rules, and graphs of its requests, 5xx errors and mean
+//! response time. Request rates and response times are means over 10 seconds. A rule that is added there applies only
+//! to that site.
 
 use std::collections::{HashMap, HashSet};
 

@@ -2,6 +2,10 @@
 //! the key table. The reference page (docs/admin-api-reference.md) is then generated from that description.
 //!
 //! Only tests compile this module. The daemon serves the generated file, and takes the known fields of requests from it.
+//!
+//! The description's extensions give an operation's lowest role (`x-role`), its treatment of dry runs (`x-dry-run`), a
+//! field's key in the cluster file (`x-key`), and the meanings of keywords (`x-enum-descriptions`). Rules that involve
+//! several fields appear only as text, so a request that matches its schema can still fail with `invalid`.
 
 mod page;
 mod schemas;

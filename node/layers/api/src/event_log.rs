@@ -1,4 +1,7 @@
 //! Keeps this director's recent events across restarts, and merges the event lists of all directors.
+//!
+//! The events are saved in `events.json` in the data directory, and a crash loses those of the last 5 s. The events of
+//! commands and the accounts of failovers are copied to all running directors.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::path::Path;

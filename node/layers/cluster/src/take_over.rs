@@ -1,5 +1,9 @@
 //! A take-over in a pair can discard changes that only the other director had committed. This module merges those
 //! changes on the director that took over, and reports the result.
+//!
+//! Until the merge, the leader's state applies, including its tokens. The merge waits while a change on the leader
+//! awaits confirmation. Nothing is merged if a third member has joined meanwhile, and the returning director's status
+//! then warns. A take-over is void if the other director had already admitted a third member.
 
 use holdfast_admin::{Finding, FindingKind};
 use holdfast_schema::cluster::ClusterState;

@@ -1,5 +1,8 @@
 //! Logs every change and every refusal of the admin API, with the client's token and address. Changes of the
 //! membership also become events.
+//!
+//! The line of a dry run has the field `dry_run`, and `ignored_fields` is the number of a request's unknown fields. An
+//! event's author is the token, or the user of the admin socket, which is `root` under `sudo`.
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;

@@ -4,6 +4,9 @@
 //! A health check sends the contents of its `password-file` to the backends, and a check program may do anything. A
 //! discovery source may report the lines of a file, or log in to etcd with a key. A user who chooses these files, their
 //! arguments or their recipients can therefore obtain the secrets.
+//!
+//! The rules apply to the result of a change. For example, adding, changing or removing a listener needs an admin if it
+//! makes such a check use another port.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;

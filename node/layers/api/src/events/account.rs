@@ -1,5 +1,17 @@
 //! Draws up the account of a failover, from the lost director's last summary and the survivors' counts. This module
 //! does no I/O.
+//!
+//! The survivors count the moved and the idle sessions. The other figures come from the last report of the director or
+//! its proxy, and can miss the last second or two. The bound on further losses includes:
+//!
+//! - the unprotected sessions, although they may have been copied later;
+//! - the other directors' sessions without a second copy, because routers may redistribute all flows;
+//! - the untraced sessions, if three directors or all replicas of a session group are down;
+//! - the sessions without a second copy of a director that has returned, because it may have kept them. Idle ones can
+//!   survive a longer pause too.
+//!
+//! Without a majority, a director cannot tell another's failure from a partition, and the account says so. If only this
+//! director turns out to have been cut off, it withdraws the account, except in a pair without a tie-breaker.
 
 use holdfast_admin::{Event, Failover};
 use holdfast_node_cluster::summary::Summary;

@@ -1,4 +1,8 @@
 //! Observes the cluster, and records its events in the event log.
+//!
+//! A director is `down` when another director loses its heartbeats. A drained director that is switched off is
+//! `stopped`, which is no failure. An account has the time of the loss. The event of a revision has the author and the
+//! message of the history, and that of a join token has its author. Findings begin as `active` and end as `over`.
 
 mod account;
 pub mod failovers;

@@ -3,6 +3,10 @@
 //! The replicated state holds a duration instead of a deadline, so the directors' clocks need not agree. Every director
 //! converts that duration into a deadline on its own monotonic clock. A director receives the duration after it was
 //! measured, so its deadline can be late but never early.
+//!
+//! If all directors restart, the countdown resumes from the last recorded time, so the downtime does not count and the
+//! progress since that record is lost. A director that has restarted without a majority might not show the latest
+//! change.
 
 use holdfast_schema::cluster::PendingChange;
 

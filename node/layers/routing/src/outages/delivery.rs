@@ -7,6 +7,10 @@
 //!
 //! A router with an ICMP rate limit drops the last probes of a round. An answered control therefore counts only if it
 //! was sent after the lost probe.
+//!
+//! A director probes through up to four routers. If its MTU is below 1500, it also tests the router's MTU. A mismatch
+//! goes undetected if the router ignores fragmented echo requests, or if all directors share an MTU of 1500 or more on
+//! a network with a larger MTU.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

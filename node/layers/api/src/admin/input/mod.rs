@@ -3,6 +3,17 @@
 //!
 //! Every route accepts the switches `dry_run` and `strict`, in the query or at the top level of the body. This module
 //! removes the switches and fills in defaults for omitted fields.
+//!
+//! These inputs are a `bad-request`:
+//!
+//! - another spelling or a near miss of a known name, such as `basic-auth`, `basicAuth` or `alow`. The error gives the
+//!   right name;
+//! - a body field in the query, a query parameter in the body, or `dry_run` in a nested object;
+//! - an unknown name on a route with filters, in a token, or in `PATCH`;
+//! - an unknown field beside `spec` in a request for an item or service, in a request to remove either, or directly in
+//!   a service's `spec`.
+//!
+//! Any other name is ignored with a warning, including `revision` from a response.
 
 pub mod count;
 mod shapes;

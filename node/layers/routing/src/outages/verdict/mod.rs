@@ -2,6 +2,13 @@
 //!
 //! Clients *fail* if over 5 % of the attempts do so for several seconds. The judged time adapts to the rate: it is ten
 //! or thirty rounds, or as many more as it takes to see a hundred attempts, up to a minute.
+//!
+//! Failures in either the short or the long time suffice.
+//!
+//! Scanners and protocols without replies, such as syslog, must not change the verdict. `no_reply` and `reset`
+//! therefore count only if they hit client addresses that the listener has served before or, with TCP, at least 15 new
+//! ones. They and `untrusted_certificate` must also be twice as frequent as in the last minutes. While at least half of
+//! the usual rate is still served, these three reasons make a listener `degraded` but not `down`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
