@@ -7,6 +7,10 @@
 # The packages' version is the programs' version number, followed by the time and the name of their commit, so that
 # apt treats a later commit as an upgrade. DEB_SUFFIX is appended to it, for example `+local1`.
 # HOLDFAST_KUBERNETES_BIN is the path of the Kubernetes controller, if it is not in BINARIES.
+#
+# `make deb HOLDFAST_BIN_DIR=FOLDER` packs existing binaries and compiles nothing. Each package has its programs' units
+# and man pages, and completions for bash, zsh and fish. The tests install, upgrade and remove the packages on Debian
+# 12.
 set -euo pipefail
 usage='usage: deploy/deb.sh BINARIES FOLDER [PACKAGE...]'
 bin=$(realpath "${1:?$usage}")

@@ -8,6 +8,9 @@
 # holdfastd, the image localhost/holdfast:VERSION also has the programs beside it. HOLDFAST_KUBERNETES_BIN is the path of
 # the controller, if it is elsewhere. HOLDFAST_NOTICES is a file with the output of deploy/notices.sh, for a caller that
 # has no cargo, such as root. The same programs and libraries yield the same archive.
+#
+# No Docker daemon and no base image are needed. The controller's image has this machine's architecture and no shell,
+# and runs as user 65532. The chart's default tag is the release's version.
 set -euo pipefail
 usage='usage: deploy/image.sh PROGRAM ARCHIVE.tar'
 program=$(realpath -m "${1:?$usage}")

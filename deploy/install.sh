@@ -2,6 +2,9 @@
 # Installs the programs and units of a director and of a proxy from the unpacked `make dist` archive that contains this
 # script. With the argument `proxy`, it installs only the proxy, and with `kubernetes` only the Kubernetes controller. It
 # starts no service and does not change the configuration.
+#
+# Programs go to /usr/local, and units to /etc/systemd/system; DESTDIR sets a prefix. If the group `bird` exists, a
+# drop-in gives it to the daemon. Edit that drop-in if BIRD uses another group.
 set -euo pipefail
 case "$*" in
     '') programs=(holdfast holdfastd holdfast-guard holdfast-proxy) ;;

@@ -4,6 +4,9 @@
 # Usage: deploy/release.sh BINARIES FOLDER
 #
 # HOLDFAST_KUBERNETES_BIN is the path of the Kubernetes controller, if it is not in BINARIES.
+#
+# The SBOM lists all crates of Cargo.lock, including those of the tests. On GitHub, a tag vVERSION publishes these files
+# for x86-64. The workflow that builds for arm64 has not run.
 set -euo pipefail
 usage='usage: deploy/release.sh BINARIES FOLDER'
 bin=${1:?$usage} out=${2:?$usage} here=$(realpath "$(dirname "$0")")

@@ -1,5 +1,20 @@
 # shellcheck shell=sh
 # Functions of all maintainer scripts. debian/rules inserts this file, because postrm cannot rely on installed files.
+#
+# A package replaces the unchanged unit of an installation in /usr/local, and restarts the service if it is running. A
+# unit that was changed, or is in /usr/local/lib/systemd/system, stays in use, and the installation prints how to
+# proceed.
+#
+# A removal keeps configuration and data. A purge deletes these files:
+#
+# - holdfast-director: node.toml, the drop-ins that `holdfast setup` wrote, /var/lib/holdfast and the access logs.
+# - holdfast-proxy: the proxy's key and its access logs. Its system user remains.
+# - holdfast-backend: backend.toml.
+# - holdfast-kubernetes: the kubeconfigs and options of all instances, which it also disables.
+#
+# A purge does not touch a `data-dir` in another place, BIRD's configuration, or the operator's own files in
+# /etc/holdfast. It deletes nothing if the program is running, is also installed in /usr/local, or has a unit from
+# outside the package.
 
 systemd_runs() { [ -z "${DPKG_ROOT:-}" ] && [ -d /run/systemd/system ]; }
 

@@ -2,6 +2,8 @@
 # Builds RPM packages with the files of the Debian packages in DEBS, and writes them to FOLDER.
 #
 # Usage: deploy/rpm/build.sh DEBS FOLDER
+#
+# If built on Debian 12, the packages need no newer library versions than RHEL 9 has.
 set -euo pipefail
 usage='usage: deploy/rpm/build.sh DEBS FOLDER'
 debs=$(realpath "${1:?$usage}") out=$(realpath -m "${2:?$usage}") here=$(realpath "$(dirname "$0")")

@@ -2,6 +2,8 @@
 /*
  * Many kernels put a hop-by-hop header into a merged IPv6 packet of more than 64 KiB (BIG TCP), and remove it when they
  * segment the packet. A worker forwards the segments, in order with the other packets of their flow.
+ *
+ * Workers also forward packets above 64 KiB that enter a tunnel or change their address family.
  */
 #ifndef HOLDFAST_JUMBO_H
 #define HOLDFAST_JUMBO_H

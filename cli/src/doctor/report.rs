@@ -1,4 +1,9 @@
 //! Defines the findings of `holdfast doctor` and formats them.
+//!
+//! A check is `skipped` if it could not be made, for example because a director is still joining or draining. Warnings
+//! and skipped checks leave the exit code at 0. The findings of `holdfast status` keep their severities and remedies.
+//! `-o json` gives the counts `problems` and `warnings`, and `findings` with `check`, `severity`, `message` and
+//! `remedy`.
 
 use std::fmt::Write;
 

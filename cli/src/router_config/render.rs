@@ -1,4 +1,10 @@
 //! Generates a router's configuration. This module does no I/O. Only addresses, numbers and validated names enter it.
+//!
+//! Over iBGP, local preferences carry a route's metric instead of prepending.
+//!
+//! BIRD on Linux replaces an IPv6 route by deleting it first, so the output for BIRD has blackhole routes for the LIP
+//! pool and the prefixes of `--accept`. Both families share one BGP session, so one BFD session protects both. An IPv6
+//! route's next hop is the director's global address.
 
 use std::fmt::Write;
 use std::net::IpAddr;

@@ -1,4 +1,7 @@
 //! Implements `holdfast container`, which prepares and starts the programs that accompany a director in a container.
+//!
+//! The image has the director, the proxy, BIRD, the command line and the Kubernetes controller. The proxy enrols itself
+//! whenever it starts and the cluster lacks it.
 
 use std::convert::Infallible;
 use std::os::unix::process::CommandExt;

@@ -1,4 +1,7 @@
 //! Handles `--peers` and `--secret-file`, with which the daemon creates or joins the cluster by itself.
+//!
+//! Setup writes the list to `/etc/holdfast/peers`, starts the daemon, and does not wait for the other machines. Only
+//! `--proxy` waits for the cluster, for up to `--timeout`.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::path::Path;

@@ -1,4 +1,11 @@
 //! Decides which changes turn a machine into a director with the given settings. This module does no I/O.
+//!
+//! Setup writes the node file, BIRD's configuration, and any missing systemd units and drop-ins. It recognises the
+//! operator's edits by a checksum in a file's first line, and keeps them while they agree with the settings.
+//!
+//! Without a package, setup copies the programs to `/usr/local/sbin` if they are in a home or temporary directory, or
+//! do not belong to root. A run after an upgrade renews the copies. Setup does not wait for BGP, because the router's
+//! configuration is generated from the cluster afterwards.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};

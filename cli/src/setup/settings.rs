@@ -1,5 +1,11 @@
 //! Derives a director's settings from the options, the existing files and the machine, in that order of precedence.
 //! This module does no I/O.
+//!
+//! The detected data interface is one in the router's subnet, else one in the subnet of a director in the token, else
+//! one with a gateway. If several qualify, setup asks. Its name may contain only letters, digits, `.`, `_` and `-`.
+//!
+//! The detected peer address is the address in the subnet of a director in the token, else the data interface's first
+//! address: IPv4 before IPv6, and static before dynamic.
 
 use std::net::{IpAddr, SocketAddr};
 

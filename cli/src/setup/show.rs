@@ -1,4 +1,7 @@
 //! Formats the settings, the plan and the next steps. This module does no I/O. A stored token is never shown.
+//!
+//! With `-o json`, setup instead reports `director`, `interface`, `peer_address`, `findings`, `changes` and `changed`,
+//! and after a start without `--peers` also `cluster`, `ready` and `next_command`.
 
 use std::fmt::Write;
 use std::path::Path;

@@ -2,6 +2,13 @@
 //!
 //! A backend with a port of its own replies from that port. Any other backend replies from the `backend-port` of its
 //! group's listeners, or from the ports that the clients used. Backends with the same listeners share one *port set*.
+//!
+//! If a client connects from one port to two VIPs that share a backend, that backend cannot distinguish the
+//! connections. The second connection therefore goes to the next backend, or is dropped as `no_free_port`. The conflict
+//! can last for `replicate-after` after the first connection has ended.
+//!
+//! A client port that is reused within a second may leave a `half-closed` session, which counts as open until its
+//! `idle-timeout`, or until a drain probes its client.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{Ipv4Addr, SocketAddr};

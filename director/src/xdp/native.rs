@@ -1,5 +1,9 @@
 //! Decides whether native XDP works on an interface. Attaching the program is not a sufficient test. Some drivers accept
 //! the program, but silently drop every frame that it redirects to a socket.
+//!
+//! With native XDP, the workers share a card's receive queues. With an MTU above 3,506, some drivers put no headers
+//! into the first buffer of a frame (mlx5 with `rx_striding_rq on`). The workers forward all frames of such a driver,
+//! and frames for a VIP or LIP that have a priority tag (VLAN 0) are dropped.
 
 use super::{Interface, MAX_QUEUES};
 

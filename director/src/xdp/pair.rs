@@ -1,5 +1,11 @@
 //! Creates the *private pair*, the veth pair between the tc hook and the workers' sockets. The kernel segments packets
 //! and finishes their checksums as the packets enter the pair.
+//!
+//! A flow hash selects the worker. After a crash, the pair remains until the next start or `holdfastd --config FILE
+//! --clean-up`. Before Linux 6.6, an inactive tc filter may stay too.
+//!
+//! The kernel cannot checksum the segments of a merged packet that enters GUE over IPv6, so such packets pass the pair
+//! instead of the fast lane.
 
 use std::hash::Hasher;
 use std::io;

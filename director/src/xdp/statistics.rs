@@ -4,6 +4,9 @@
 //! values. The number of counters can change between the requests if the card is reconfigured (`ethtool -L`). Many
 //! kernels then write the new number of entries, even if the caller's buffer is too small. Each buffer therefore ends
 //! in an inaccessible guard page, and the result is discarded if the three replies disagree on the number of counters.
+//!
+//! Full transmit rings never close the fast lane. Their drops count as `xdp_unsent` if the driver reports them, as
+//! `mlx4`, `mlx5`, `virtio_net` and `veth` do. Only `ethtool -S` shows drops of redirected packets.
 
 use std::io;
 

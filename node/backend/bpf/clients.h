@@ -3,6 +3,9 @@
  * Recovers the client address of a full-NAT connection, whose source is one of the directors' local IPs (LIPs).
  * Directors send the address in a TCP option (TOA) on the segment that completes the handshake: kind 254, length 8 or
  * 20, port, address. The address is stored with the socket, and accept() and getpeername() return it.
+ *
+ * Programs written for a TOA kernel module can call getsockopt() with the options below. Both fail with ENOPROTOOPT if
+ * no address is available. Options 1346 and 2048 are unsupported, because BPF cannot read the caller's buffer.
  */
 #ifndef HOLDFAST_BACKEND_CLIENTS_H
 #define HOLDFAST_BACKEND_CLIENTS_H

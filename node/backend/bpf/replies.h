@@ -2,6 +2,10 @@
 /*
  * Handles replies that backends send directly to clients, bypassing the directors. Datagrams get the VIP of the
  * request as their source, and SYN-ACKs announce an MSS that fits into the tunnel and obeys the listener's `mss`.
+ *
+ * If one client socket sends to the same UDP port at two of the machine's addresses, replies come from the address that
+ * the client used last. The source is set only in the agent's own network namespace, or before Linux 5.14 only in the
+ * initial namespace. For containers with published ports, connection tracking sets it instead.
  */
 #ifndef HOLDFAST_BACKEND_REPLIES_H
 #define HOLDFAST_BACKEND_REPLIES_H

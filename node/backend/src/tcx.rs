@@ -1,4 +1,7 @@
 //! Attaches BPF programs to interfaces with tcx (Linux 6.6). Such programs run before all tc filters and need no qdisc.
+//!
+//! Without tcx, the agent uses tc filters with priority 7. `holdfast-backend check` fails if another program sees
+//! packets first, because that program can prevent decapsulation.
 
 use std::io::ErrorKind;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -1,4 +1,6 @@
 //! Parses a list of peers.
+//!
+//! Entries are separated by commas or lines. The default port is 7400, and `#` begins a comment.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,4 +1,8 @@
 //! Does the work that `holdfast setup` and systemd do elsewhere, for a daemon that has generated its node file.
+//!
+//! The session database is in `/run/holdfast-memory`, which must be a mount of the host's memory so that it outlives a
+//! killed container. Without that mount, it is written to the volume. A daemon that runs with `--config` behind an init
+//! process uses `/dev/shm` instead, which must keep its default of 64 MiB or be mounted from the host.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;

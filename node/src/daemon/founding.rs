@@ -1,4 +1,9 @@
 //! Follows the list of peers, and creates the cluster from the files that the environment names.
+//!
+//! The secret never crosses the network, and no cluster is created with a secret that is a phrase of words. A member
+//! that cannot read the list or the secret starts and serves, and reports a finding. A removed machine that runs again
+//! moves its files to `former-member` in its data directory, and joins if it is listed. It creates no cluster while
+//! that folder exists.
 
 use std::process::{Command, Stdio};
 use std::sync::Arc;

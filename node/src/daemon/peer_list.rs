@@ -1,4 +1,7 @@
 //! Resolves the host names in a list of peers.
+//!
+//! Names are resolved every 5 s. A list with a name that has never had an address removes no member, and creates no
+//! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};

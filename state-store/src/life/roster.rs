@@ -2,6 +2,18 @@
 //!
 //! Each director reports its own list, and the control leader acts on what a majority of the lists wish for an address.
 //! Neither silence nor one wrong list therefore removes a member. Machines join through [`super::gather`].
+//!
+//! - A listed machine joins, unless most directors' lists omit it.
+//! - Omitted members are drained and removed one at a time, or removed at once if they are down. A member first waits
+//!   up to 30 s for new machines, and for as long as no listed director serves. The survivor of a pair removes the
+//!   other member when a successor joins.
+//! - A member whose machine has a new address follows the list, or is removed and joins again.
+//! - A machine that has lost its volume replaces the member at its address, without a drain. In a list of two, the
+//!   other director takes over first, unless it has restarted since their last contact and may lack changes.
+//!
+//! `HOLDFAST_PEERS_AUTHORITATIVE=true` declares that all lists are copies of one list, whose writer never lists an
+//! omitted machine again before it has emptied its disk. The list then also ends manual drains, and decides where a
+//! majority is missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

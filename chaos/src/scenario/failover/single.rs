@@ -1,6 +1,11 @@
 //! Measures how a pair on a LAN copes with each single failure, for Holdfast and for keepalived. All failures use the
 //! same lab and connections, and each failure is repaired before the next. The lab is re-created if a connection is
 //! lost.
+//!
+//! Each figure is one run, including the repair. The scenario fails if a stall of Holdfast exceeds `LIMIT_MS`.
+//! Retransmissions round stalls up to about 210, 420, 860 or 1,700 ms. keepalived uses no disk, so it has no figures
+//! for disk failures.
+//! Values below 20 ms are noise.
 
 use std::path::PathBuf;
 use std::process::ExitCode;

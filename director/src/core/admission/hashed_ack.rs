@@ -7,6 +7,13 @@
 //! - A segment without a note waits for a query, because the note may have been overwritten or be on another director.
 //!   If no session with another backend can exist, the segment goes to the backend that the hash selects. The segment
 //!   may be forged, so the session opens only when a later segment shows progress.
+//!
+//! A director has about `max-sessions` notes. A connection without a note fails if the group changes during the
+//! handshake, or if the client has sent no data by 30 s after the defence ends. A connection can also fail if it reuses
+//! the client port of an open session that has a different backend and is outside the fast lane.
+//!
+//! With `dnat`, the backends' SYN-ACKs are translated without a session, so only health checks detect a silent backend
+//! during a flood.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::flow::FlowKey;

@@ -1,4 +1,7 @@
 //! Adds sessions to the fast lane as soon as a worker no longer needs to see their packets.
+//!
+//! With NAT, workers still forward client segments that have options other than timestamps and SACK. A `toa` session
+//! leaves the fast lane if another SYN arrives from the same port.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::config::ClientAddress;

@@ -4,6 +4,10 @@
 //! header. [`Shift`] translates the sequence numbers of all other segments.
 //!
 //! [`proxy_guard`](crate::core::forwarding::proxy_guard) decides which segments may be forwarded at all.
+//!
+//! Open connections keep their PROXY protocol version when the listener changes. For the header, as for the TOA option,
+//! directors reduce the MSS by the added length. They also remove data from a SYN (TCP Fast Open), and the client
+//! retransmits the data. With TOA, Multipath TCP falls back to plain TCP, because its options would leave no room.
 
 use holdfast_schema::proxy::HeaderKey;
 use holdfast_schema::session::SessionFlags;

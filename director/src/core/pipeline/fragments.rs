@@ -6,6 +6,13 @@
 //! directors are queried, because the first fragment may have reached one of them: routers hash fragments on fewer
 //! fields than whole packets.
 //!
+//! A first fragment's flow is remembered for one second, and an early fragment waits for at least 10 ms. Fragments may
+//! use a quarter of the waiting room, and half of the query budget.
+//!
+//! An IPv4 fragment that is too large for the next hop is fragmented further, and an IPv6 fragment is dropped. An IPv4
+//! packet without DF that is translated to IPv6 is fragmented to 1,280 bytes. With IPv4 options or `client-address`,
+//! the next hop's MTU applies instead.
+//!
 //! [`Fragments::note`]: crate::session::Fragments::note
 
 use super::Pipeline;

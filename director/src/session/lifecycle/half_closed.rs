@@ -1,4 +1,11 @@
 //! Keeps the session of a connection with direct server return that may be only half-closed.
+//!
+//! - Idle sessions expire without probes.
+//! - A closed session is kept for at least a minute, and for its `idle-timeout` while the table is less than half full.
+//! - If the client still acknowledges data three seconds after its FIN, the session is established again. It then
+//!   counts as open until its `idle-timeout`, or until a drain probes its client.
+//! - If the client sends its FIN before `replicate-after`, the session is not replicated while the server is silent. It
+//!   may then be lost if its director fails or leaves.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::SessionFlags;

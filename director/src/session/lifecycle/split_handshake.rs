@@ -3,6 +3,10 @@
 //! One director then knows the backend's sequence number, and another knows what the client has acknowledged. Neither
 //! can establish the session alone. The first data do that, but a silent connection would expire as half-open. The
 //! client's director therefore replicates the session, and the other director compares the two numbers.
+//!
+//! The session stays half-open until replication (about four seconds) or the first data. If neither happens, it expires
+//! after 30 s. Above 4,096 half-open sessions, a director replicates only 200 of them a second, and a flood may evict a
+//! session before it is replicated.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::{ForwardingMode, SessionFlags};

@@ -1,4 +1,9 @@
 //! Fetches the cluster's facts from a file or from the directors.
+//!
+//! If a new file is invalid, the agent keeps the last valid facts. An entry in the file's `vips` may also have its
+//! listener's `backend-port` and `ports`, which is `"all"` or a list of ports and ranges such as `"8000-8100"`. With
+//! `ports`, `port` is the lowest port. If two entries cover a port, the entry without `ports` applies. A backend
+//! without a port is written as `"10.1.0.5:0"`.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -1,5 +1,8 @@
 //! Carries out the changes that the [lists of peers](holdfast_state_store::life::roster) ask for, and reports where the
 //! members differ from this director's list. Each change passes the same checks as an operator's command.
+//!
+//! `holdfast node remove` is refused for a listed director that serves, so that a late command cannot expel a
+//! replacement.
 
 use std::collections::BTreeMap;
 

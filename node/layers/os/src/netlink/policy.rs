@@ -1,4 +1,6 @@
 //! Reads the routing rules that select a table by address, and derives the routes that apply to each source.
+//!
+//! `suppress_prefixlength` and `throw` routes are honoured.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,5 +1,15 @@
 //! Watches the kernel's routes, neighbours and *data interfaces* (the interfaces on which the director forwards
 //! traffic). Also makes the kernel keep the MAC addresses of gateways, backends and clients resolved.
+//!
+//! Neighbours with a static entry are not probed. The limits on clients follow the kernel's `gc_thresh3` at the
+//! daemon's start, which is assumed to be 1,024 in a network namespace:
+//!
+//! - A quarter of it, and at most 4,096 clients of each family, are probed and use the fast lane.
+//! - Workers forward up to `gc_thresh3` further clients. While there are any, the oldest eighth of the probed clients
+//!   makes room once a minute. Backends and gateways are never evicted.
+//! - At most 64 clients may be unanswered, or fewer if `gc_thresh3` is below 1,024. Each is removed from the kernel's
+//!   table after 4 s.
+//! - At most 1,000 resolutions and probes start each second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

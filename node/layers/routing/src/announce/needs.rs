@@ -1,4 +1,19 @@
 //! Decides whether any listener of a VIP with `no-backend = "withdraw"` can serve. This module does no I/O.
+//!
+//! The key of one listener applies to its whole VIP. IPv4 and IPv6 VIPs move independently, and LAN mode refuses the
+//! value.
+//!
+//! - A `tcp` or `udp` listener can serve if its group has an available backend. A backup backend is enough, even one
+//!   that only shows an error page. The open connections of a draining backend break with the withdrawal.
+//! - A proxied listener needs an available proxy, and an available backend in any group that the listener, its rules or
+//!   its sites forward to. The groups of `forward-auth` never keep a VIP.
+//! - Only health checks count. A backend that passes its check but fails its clients keeps the VIP, as when all
+//!   backends ignore the LIPs.
+//! - Without a leader, each director follows its own checks, and a `single-active` group without a lease cannot serve.
+//!
+//! New connections are dropped until the withdrawal. The last site withdraws the VIP too, because a cluster does not
+//! know the other sites, and its routers then use any covering route. The listeners' verdict and `holdfast explain`
+//! name the withdrawal, and the verdict raises the usual alert.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,5 +1,16 @@
 //! Uses probe results to decide whether the routers can deliver traffic without this director's routes. This module
 //! does no I/O.
+//!
+//! A director that drains or stops lowers the preference of its routes, and probes every VIP and LIP through each
+//! gateway:
+//!
+//! - If all probes reach other directors, or the network filters ICMP, the director waits up to 2 s for its traffic to
+//!   end, and withdraws the routes.
+//! - If some still reach this director, the routes stay for up to `convergence-time`. For up to half of it, the
+//!   preference is lowered only slightly while clients still arrive, so that leaf and spine do not route to each other.
+//! - If some reach no director for a second, a drain restores the routes, and fails with an error that names the
+//!   address and the router. A director that is stopping keeps its routes for up to `convergence-time`. With a
+//!   `convergence-time` of 0, a drain never restores its routes.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -5,6 +5,9 @@
 //!
 //! Directors also send a *control* to each other's own addresses. Where controls do not arrive, the network filters ICMP,
 //! and a lost probe is no evidence.
+//!
+//! A director is *blocked* for an address if most of its peers get no answer for six seconds. A stateful firewall on a
+//! director counts the answers as invalid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,5 +1,14 @@
 //! Determines which peers have been reachable for long enough that addresses may move to or from them. This module does
 //! no I/O.
+//!
+//! During a partition, each side holds all addresses. Hosts may still reach both sides, for example if port isolation
+//! separates only the directors. New connections then work, although some need a retransmission when one side announces
+//! the other side's LIPs. When the partition heals, both holders of an address forward for two to eight seconds while
+//! they exchange sessions.
+//!
+//! If only the traffic between directors is blocked, and no member can relay it, a holder that has lost the majority
+//! gives its addresses to a director that has not. New connections wait meanwhile, and succeed when the client repeats
+//! its SYN.
 
 use std::collections::{BTreeMap, BTreeSet};
 

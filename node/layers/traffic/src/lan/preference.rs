@@ -4,6 +4,9 @@
 //! For each group, all directors rank the members in the same order. Each director adds its own rank to the metrics of
 //! its offers. Preferences affect only the offers and not the algorithm that assigns holders, so directors of a release
 //! without preferences reach the same result.
+//!
+//! If two listeners on one VIP name different address groups, those groups are merged. A `preferred-holder` applies to
+//! the whole address group, and so does the longest `return-after`.
 
 use holdfast_node_os::netlink::routes::DesiredRoutes;
 use holdfast_schema::cluster::{ClusterState, DirectorId, MAX_LAN_DIRECTORS};

@@ -1,6 +1,9 @@
 //! Detects a second data interface that has a carrier but passes no frames, or passes frames in one direction only.
 //! Heartbeats use only the first interface, so the second is tested with ARP requests or neighbour solicitations. This
 //! module does no I/O.
+//!
+//! The addresses move after 0.4 s without a reply from the interface's gateway or backends. Each extra interface can
+//! add 0.2 s.
 
 /// The interval between checks while the link is responding.
 const CHECK_MS: u64 = 200;

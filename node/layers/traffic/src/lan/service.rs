@@ -1,4 +1,16 @@
 //! Builds the settings of the LAN thread from the cluster state and the network, and logs the thread's decisions.
+//!
+//! The thread answers for an address on the data interface in that address's subnet, and sends heartbeats on the node
+//! file's `interface`. These rules apply at the edges:
+//!
+//! - A MAC address that also answers for the subnet's own address, such as 192.0.2.0, is no conflict, because some
+//!   providers answer all ARP requests in the name of the hosts.
+//! - If the LAN has neither a gateway nor a backend on another machine, only the carrier shows whether the LAN is lost.
+//! - After a pause of over 300 ms, the director holds no address for 0.4 s, unless no other director could have
+//!   replaced it. A `guard-timeout` above 200 ms extends these times by the difference.
+//! - When a client requests a VIP's MAC address, all directors resolve the client's MAC address. The holder delays its
+//!   answer by up to 100 ms to give them time.
+//! - A director whose LIPs are all in conflict holds VIPs only if no other director can.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -1,6 +1,14 @@
 //! Computes next hops from routes, neighbours and the data interfaces. This module does no I/O.
 //!
 //! A *data interface* is a network interface on which the director forwards traffic.
+//!
+//! An IPv4 route may have an IPv6 gateway. A packet whose route uses no data interface, or adds an encapsulation, is
+//! passed to the kernel. If the kernel does not forward, the packet is dropped as `no_route`.
+//!
+//! A hash of addresses and ports spreads flows over a route's next hops by their weights, regardless of
+//! `fib_multipath_hash_policy`. The smallest MTU applies. A failed gateway is avoided only if another gateway works,
+//! even one with a higher metric. Established flows also move to that gateway, within 0.1 s after BFD detects the
+//! failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

@@ -1,4 +1,8 @@
 //! Defines the reasons why connections are unprotected, and their texts for operators.
+//!
+//! Directors detect a stateful filter with an ICMP echo reply that answers no request. On a LAN that is a warning and
+//! an alert. With BGP it is a note, because a filter in a router that all traffic passes is harmless. Neither fails
+//! `status --check`, because the filter may accept connections in mid-stream.
 
 use holdfast_admin::Unprotected;
 use holdfast_schema::cluster::name_list;
