@@ -3,8 +3,8 @@
  * Finds the frames for a VIP or a LIP, and passes all other frames to the kernel. A local IP (LIP) is an address that
  * directors use as the source of full-NAT and tunnel packets.
  *
- * Packets for a VIP or a LIP never reach the kernel from here, because the kernel would forward them
- * or answer the client with an ICMP error (docs/internals/packet-path.md).
+ * Packets for a VIP or a LIP never reach the kernel from here, because the kernel would forward them or answer the
+ * client with an ICMP error. If their receive queue has no AF_XDP socket, they are therefore dropped.
  *
  * Frames for another MAC address are passed to the kernel, which drops them. Without this check, a flooding switch or a
  * promiscuous interface would make two directors forward the same packet.

@@ -1,7 +1,14 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * Lets a director's machine be a backend of `dsr-l2` listeners (docs/internals/hooks.md). A packet that a director has
- * forwarded is still addressed to the VIP, so only its source MAC address distinguishes it from a client's packet.
+ * Lets a director's machine be a backend of `dsr-l2` listeners. A packet that a director has forwarded is still
+ * addressed to the VIP, so only its source MAC address distinguishes it from a client's packet.
+ *
+ * With `translates-vips`, XDP leaves the directors' frames to tc, which passes to the kernel any packet for a `dsr-l2`
+ * listener that comes from a director's MAC address. If a director's address is still unresolved, its packet counts as
+ * a client's, and follows its session to the same backend.
+ *
+ * `holdfast_drop` is always a classic filter, so that it outlives the daemon. It also replaces the blackhole routes of
+ * the LIPs, which would stop the replies that kube-proxy forwards from other nodes.
  */
 #ifndef HOLDFAST_DIRECT_H
 #define HOLDFAST_DIRECT_H

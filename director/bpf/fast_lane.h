@@ -13,6 +13,17 @@
  * direction has an unfinished ticket, its later packets are passed to the worker too. For a new entry, it is unknown
  * which queued packets belong to its direction. The entry is therefore not used until the worker has finished the whole
  * queue.
+ *
+ * These are the main kinds of packet that go to the worker although their session has flow entries:
+ *
+ * - A client's SYN, RST, URG, fragments, IP options, extension headers and ICMP. They change the session's state, or
+ *   cannot be matched directly.
+ * - Packets with TTL 1 or longer than the MTU, which need an ICMP error or fragmentation.
+ * - With NAT, segments with unusual TCP options. The worker removes forged TOA options, and shifts SACK blocks after a
+ *   PROXY header.
+ * - Segments with distant sequence numbers, which may belong to another connection or be forged.
+ * - Packets for an interface that might be unable to send redirected frames. The kernel would drop them without
+ *   counting the drop.
  */
 #ifndef HOLDFAST_FAST_LANE_H
 #define HOLDFAST_FAST_LANE_H

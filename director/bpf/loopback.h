@@ -1,7 +1,16 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * In LAN mode, a machine may hold an address that its own kernel sends to. A switch returns no frame to the port that it
- * came from, so these functions select the frames that the director returns instead (docs/internals/hooks.md).
+ * In LAN mode, a machine may hold an address that its own kernel sends to. A switch returns no frame to the port that
+ * it came from, so these functions select the frames that the director returns instead.
+ *
+ * The machine resolves a VIP or LIP like any other host, and gets its own MAC address if its director is the holder.
+ * `holdfast_loop` at tc egress moves the frames for that address to the interface's ingress. It also copies ARP and
+ * neighbour discovery for VIPs and LIPs to the ingress, in both directions. No route changes when an address moves, and
+ * the program keeps no state.
+ *
+ * Packets for the machine, or for a destination that only its kernel can reach, enter at a data interface's ingress.
+ * Their next hop has the port's number plus 64. With native XDP, they use the fast lane only if they are for the
+ * interface on which they arrived.
  */
 #ifndef HOLDFAST_LOOPBACK_H
 #define HOLDFAST_LOOPBACK_H

@@ -2,6 +2,10 @@
 /*
  * Handles the effects of offloads at tc. A packet there may be spread over several buffers, consist of many merged
  * segments, or have an unfinished checksum.
+ *
+ * MTU checks and counters apply to the individual segments of a merged packet. The kernel updates checksums, because
+ * only it knows whether they are unfinished. Plain veth devices verify no checksums, so tests detect wrong checksums
+ * only if they disable checksum offload towards the receivers.
  */
 #ifndef HOLDFAST_OFFLOADS_H
 #define HOLDFAST_OFFLOADS_H

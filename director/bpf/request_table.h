@@ -7,6 +7,23 @@
  *
  * A port stays reserved until its reply is overdue, or for a short time after the reply. A request may still take a
  * reserved port if an identifier tells the replies apart. Unanswered requests therefore cannot use up the ports.
+ *
+ * Request ports are the local ports from 1,024 up that have the bit 512 set, 32,256 for each endpoint. Sessions avoid
+ * them towards every backend port that has received requests, so a reply belongs either to a session or to a request.
+ * The table has 65,536 entries for all backends, and takes 8 MiB.
+ *
+ * No NAT can exclude arbitrarily late replies, so these rules give a bound:
+ *
+ * - Every request gets its own port, also from the same socket. A count of replies on one port would mistake a
+ *   duplicate for the next answer.
+ * - A port is reserved for 10 s, or until 1 s after its reply. The program tries the next two ports, and then two at
+ *   random.
+ * - A request with an identifier may take a reserved port, unless one of the port's last four requests had the same
+ *   identifier. It prefers an answered request's port, and then the oldest. A request without an identifier gets a
+ *   session instead.
+ *
+ * A DNS reply can therefore reach another client only after its port has been reserved for four further requests or has
+ * been free, and then with a probability of 1 in 65,536. That client discards it, because it answers another question.
  */
 #ifndef HOLDFAST_REQUEST_TABLE_H
 #define HOLDFAST_REQUEST_TABLE_H

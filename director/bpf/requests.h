@@ -1,8 +1,11 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * Forwards independent UDP requests and their replies with full NAT, without a session (docs/internals/requests.md).
- * Any request that this code declines gets a session from a worker. Any reply that it declines also goes to a worker,
- * which reads the same table of requests.
+ * Forwards independent UDP requests and their replies with full NAT, without a session. Any request that this code
+ * declines gets a session from a worker. Any reply that it declines also goes to a worker, which reads the same table
+ * of requests.
+ *
+ * This code runs before the lookup in the flow table, whose cache miss would be a large part of the cost. The daemon
+ * writes the listeners and their backends into a plan (plan.h), and request_table.h has the rules for local ports.
  */
 #ifndef HOLDFAST_REQUESTS_H
 #define HOLDFAST_REQUESTS_H

@@ -3,6 +3,8 @@
  * Drops SYNs while a worker is behind, so that its receive ring keeps room for the connections that it has accepted. The
  * program counts the frames itself, because a worker without CPU time could not report its backlog. Mirrored by
  * director/src/fast_lane/intake.rs.
+ *
+ * Datagrams are not shed here, because the program cannot distinguish a new UDP flow from a flow without an entry.
  */
 #ifndef HOLDFAST_SHEDDING_H
 #define HOLDFAST_SHEDDING_H

@@ -1,10 +1,22 @@
 /* SPDX-License-Identifier: GPL-2.0-only OR BSD-2-Clause */
 /*
- * The director's programs (docs/internals/hooks.md). A frame that neither the fast lane nor the SYN defence handles
- * reaches a worker in one of two ways:
+ * The director's programs for XDP and tc, which share their maps. A frame that neither the fast lane nor the SYN
+ * defence handles reaches a worker in one of two ways:
  *
  *   card --holdfast_xdp--> socket of the receive queue
  *   interface --holdfast_tc--> private pair --holdfast_pair--> socket --> private pair --holdfast_send--> interface
+ *
+ * The private pair is a veth pair without checksum offload. The kernel segments packets and finishes their checksums as
+ * they enter it, so workers receive the same frames from both hooks. The pair's XDP program must be native, because
+ * generic XDP skips redirected packets.
+ *
+ * A ticket travels through the pair in the frame's destination MAC address. Frames that are not addressed to the
+ * director never enter the pair, so a sender cannot forge a ticket. Several processors can run tc for one queue, so the
+ * flow's hash, and not the queue, selects the ticket counter. If two processors use one counter at the same instant, a
+ * packet can be overtaken.
+ *
+ * A classic tc filter has no BPF link. It calls the program through a program array instead, which the kernel empties
+ * when the array's last descriptor closes. The program then stops running, as if its link had closed.
  */
 #include "classify.h"
 #include "direct.h"

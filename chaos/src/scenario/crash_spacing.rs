@@ -1,7 +1,7 @@
 //! Computes how long to wait between two crashes of the same daemon. A daemon that crashes twice in a row, each time
 //! within a minute of its start, restarts with empty session tables, because the tables may have caused the crashes
-//! (docs/internals/replication.md). The fault tests do not cover that case, so they delay the second crash until the
-//! daemon has run for long enough.
+//! (`restart_recovery.rs` in `director`). The fault tests do not cover that case, so they delay the second crash until
+//! the daemon has run for long enough.
 
 use super::facts::StepFacts;
 

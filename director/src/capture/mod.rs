@@ -1,8 +1,11 @@
 //! Captures the packets that the workers receive, send and drop.
 //!
 //! A capture lends each worker a *tap*, which copies matching frames into preallocated rings. The XDP program takes no
-//! part: the matching sessions leave the fast lane for the duration of the capture. `docs/internals/inspection.md`
-//! describes the design.
+//! part: the matching sessions leave the fast lane for the duration of the capture.
+//!
+//! The CLI reads each director's packets separately, so a failed director does not delay the others. A capture runs
+//! under a lease, which each read renews. Reads are small and paced, because they share a connection with session
+//! queries.
 #![forbid(unsafe_code)]
 
 mod tap;

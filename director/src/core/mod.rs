@@ -2,10 +2,25 @@
 //!
 //! Each worker has one [`Core`]. It takes frames and the current time, and returns rewritten frames and verdicts.
 //! Queries for other directors come out of [`Core::take_queries`], and their answers go into [`Core::answer`]. After
-//! startup, the packet path neither allocates nor panics. `docs/internals/packet-path.md` describes a packet's phases, and
-//! the parts that decide them.
+//! startup, the packet path neither allocates nor panics. `docs/internals/packet-path.md` describes a packet's phases.
 //!
 //! Every packet is counted once ([`counters`]): as forwarded, answered, dropped for one [`DropReason`], or waiting.
+//!
+//! Each *part* of the core owns its state:
+//!
+//! | part | decides | owns |
+//! |---|---|---|
+//! | `admission` | whether a new flow is admitted, and its backend and local port | the next LIP, the journal |
+//! | `cookies` | handshakes with SYN cookies | pending cookies, the budget for guesses |
+//! | `recovery` | what to ask other directors about unknown, stale and duplicate sessions | cached denials |
+//! | `forwarding` | whether and how a known session's packet passes | the capture's filter, the fast lane's notices |
+//! | `protection` | when a session has its second copy | held first packets, commits |
+//! | `waiting` | whether a packet may wait for a query, a lock or capacity | the waiting room, the budget for queries |
+//! | `egress` | the next hop, and whether an ICMP error may be sent | cached hops, ICMP budgets, traffic counters |
+//!
+//! A part receives one `Packet` and a `Context` with the tables, the time and the counters. The first four parts also
+//! borrow the last three (`Support`). A part returns a `Verdict` or a `Step`, and only `pipeline` calls the part that
+//! takes the step.
 #![forbid(unsafe_code)]
 
 mod admission;

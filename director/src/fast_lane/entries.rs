@@ -3,6 +3,9 @@
 //! A flow entry has room for the last four bytes of each address. An entry with IPv6 addresses keeps the other bytes in
 //! a second entry of its group, its *extension*. The first entry's state word also guards the extension. The entry of
 //! a logged session has an extension too, which counts its bytes.
+//!
+//! `layout.rs` mirrors the entries' layout. No daemon reads its predecessor's maps, so any release may change that
+//! layout.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU64, Ordering, fence};

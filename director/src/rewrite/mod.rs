@@ -4,6 +4,17 @@
 //! the forwarding modes. [`Rewrite::apply`] performs a rewrite on whole packets and on fragments, and
 //! [`Rewrite::translate_error`] on ICMP errors. A flow entry of the fast lane is a stored `Rewrite`, which
 //! `bpf/rewrite.h` performs in the XDP program.
+//!
+//! A session has one key for each direction. For replication, the modes differ only in the backend's key:
+//!
+//! | mode | backend's key | source of its bucket |
+//! |---|---|---|
+//! | `full-nat` | backend to LIP | the local port |
+//! | `dnat` | backend to client | the client's address and port |
+//! | `dsr-l2`, `dsr-tunnel` | VIP to client; never reaches a director | the client's address and port |
+//!
+//! PROXY headers and SYN cookies shift sequence numbers. Records and messages always use the numbers that the client
+//! sees.
 #![forbid(unsafe_code)]
 
 mod apply;

@@ -2,6 +2,19 @@
 //!
 //! A TCP connection stays as long as it can live, because only its backend has its state. A UDP flow has no state that
 //! a director knows of, so it goes wherever a new flow would go, unless its backend is merely draining.
+//!
+//! Workers apply the decision to each packet before they look up a next hop (`lost_backend.rs`). The fast lane takes
+//! only sessions that may stay, and the sweep probes the ends of those that must end. A session that may not simply
+//! stay has one of these tenures:
+//!
+//! - `Displaced`: a UDP flow's tier, listener or persistence binding has changed, or its backend has vanished and is
+//!   silent. A datagram replaces the session if another backend has room and a next hop.
+//! - `Dead`: the backend is unhealthy, and another one is eligible. The same holds, and a new SYN replaces the session.
+//!   Other segments pass, because the check may be wrong.
+//! - `Abandoned`: the backend has been dead for `reset-dead-after`. The client's segments get a reset.
+//! - `Suspended`: the director has no lease. Packets are dropped.
+//! - `Fenced`: the backend is past its drain deadline, or is no longer active. A SYN or datagram replaces the session,
+//!   and other segments get a reset.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::{FlowKey, Protocol};

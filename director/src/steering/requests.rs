@@ -1,5 +1,11 @@
 //! Keeps the BPF program's [plan](super::plan) for UDP requests up to date. The workers open sessions for the requests that
 //! are not in it.
+//!
+//! The plan can therefore be emptied at any time, and is empty while one of its conditions is missing.
+//!
+//! Another director cannot forward a reply. A drain therefore keeps the LIPs until a second after the last request. If
+//! another director answers a probe to one of this director's LIPs, requests get sessions until the probes have reached
+//! this director for ten seconds.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

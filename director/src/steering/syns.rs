@@ -1,4 +1,7 @@
 //! Updates the XDP program's [plan](super::plan) and SYN cookie key, and reads the program's SYN counters.
+//!
+//! The plan has room for 4,096 backends and 524,288 Maglev slots. Workers handle the SYNs of the listeners that do not
+//! fit, and of those with `mss` or `fast-lane = false`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

@@ -1,6 +1,5 @@
 //! Defines SYN cookies (RFC 4987 section 3.6), with which a director answers a SYN without keeping state.
-//! `bpf/syn_cookie.h` issues the same cookies in the XDP program, and `docs/internals/syn-cookies.md` describes the
-//! protocol.
+//! `bpf/syn_cookie.h` issues the same cookies in the XDP program, and `core/cookies/mod.rs` describes the protocol.
 #![forbid(unsafe_code)]
 
 mod flood;

@@ -14,6 +14,26 @@
 //!
 //! The index proves a port to be free only if it has all sessions that could use the port. The daemon therefore grants
 //! the ports in *blocks* of 1,024, and withholds the blocks whose sessions it does not know.
+//!
+//! # Reusing a port
+//!
+//! If two sessions shared a LIP and a local port, one client would receive the other's data. A cursor passes all
+//! granted ports before it returns to one. It skips the ports of live sessions, and takes those of finished sessions.
+//! The remainders of the old session are harmless for these reasons:
+//!
+//! - The session is ended beforehand, and the new session's record displaces a copy that remains on another director or
+//!   in the store.
+//! - At a closed copy that has missed both, a datagram or a mismatching segment from the backend causes a query, and
+//!   its data never reach the old client.
+//! - A closed record in a snapshot or an answer never displaces a newer session.
+//! - A backend's connection in TIME_WAIT is reset (`core/admission/time_wait.rs`).
+//! - A session that retransmits data or a FIN after both FINs stays live. A half-open session drops data that do not
+//!   acknowledge its SYN.
+//! - A UDP flow is live until its `idle-timeout`, or until it has the replies that `udp-replies` specifies, which
+//!   covers late replies.
+//!
+//! One gap remains. A director that is partitioned from before a session's end until after the port's reuse still has
+//! an open copy, and uses that copy if it then receives the flow's packets.
 
 use std::hash::Hasher;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};

@@ -1,5 +1,9 @@
 //! Keeps copies of recent SYNs, so that a SYN can be sent again if its backend refuses it or is in TIME_WAIT. The
 //! backend's reply does not contain the client's TCP options, so the SYN cannot be rebuilt from the reply.
+//!
+//! With full NAT, each SYN frame of at most 114 bytes is copied into a ring of 16,384 entries. A SYN without a copy is
+//! not retried. Retries need full NAT, because only then does the backend's reset return to the director that has the
+//! copy.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::limits;

@@ -1,4 +1,61 @@
 //! Opens the daemon's resources and creates its features, each with the handles that it uses.
+//!
+//! Everything that a director keeps in memory must be stored, rebuilt or harmless to lose, even if all directors
+//! restart together. If you add state, add it to one of the following lists.
+//!
+//! # Stored
+//!
+//! - The configuration, members' states and planned changes: the control log and its commit index are synced, and are
+//!   readable on a full or read-only disk.
+//! - The active backend, former writers, the tier that `failback-delay` keeps in service, and the ranks of SRV targets:
+//!   a director acts on them only after catching up, because its disk may be behind.
+//! - The deadlines of drains and confirmations: the remaining duration is stored, so a timer can end late, but never
+//!   early.
+//! - Replicated sessions: their database is in memory that outlives the daemon, and an orderly stop saves it to the
+//!   disk. They are lost if all machines lose power. A replica that may have lost writes gets a new ID, so it cannot
+//!   vote for a shorter log.
+//! - Changes that `take-over` has superseded stay in `superseded.json` until the leader has archived them.
+//! - ACME accounts, failures and next attempts: the next leader repeats an order that was in progress.
+//!
+//! # Rebuilt
+//!
+//! The director waits or assumes the worst until it has rebuilt the state.
+//!
+//! - Leases and grants: a director grants nothing until its earlier grants have expired.
+//! - Health: the director is not ready until it has checked every backend. Versions of the health results are ordered
+//!   by the Raft term, which is stored.
+//! - Discovery answers: until a source answers, its group keeps the stored backends.
+//! - Proxies' reports: proxies keep their configuration meanwhile.
+//! - Young sessions: witnesses keep copies. If all directors restart, the sessions are lost unless they were replicated
+//!   at shutdown or are inherited from the previous process.
+//! - Local ports in use: the director allocates only ports that its ledger shows to be free.
+//! - A witness's copies, and the time of the last change: this director's denials are not authoritative meanwhile.
+//! - Claims and keys of cookies: the director's votes do not count while its ledger of claims is incomplete. If all
+//!   directors restart, new keys invalidate the old cookies.
+//! - Persistence entries: a director copies them from a peer before it becomes ready. They are lost if all directors
+//!   restart. In a cluster of one, the director saves them every 5 s if they have changed.
+//! - Counts for limits: a director that stores only some shards waits up to 10 s for the shares.
+//! - Routes and held addresses: a director announces only when it is ready.
+//! - Liveness of peers: a declaration of failure names a boot count, so it cannot apply to a later run.
+//! - Flow entries, next hops and BIRD's state are caches.
+//!
+//! # Harmless to lose
+//!
+//! - The timer of `failback-delay` begins again, because the delay demands uninterrupted, observed health.
+//! - Idle times, the time since a backend died or vanished, and the waits before a format switch or a LIP's release:
+//!   the action is delayed.
+//! - Slow start, pauses between logins, flood detection, the steps of a drain or join, and the position of
+//!   `round-robin` begin again.
+//! - A server's role at its last check: a promotion during the restart is not recognised. The new writer then takes
+//!   over only when the former one fails, and only if it is not fenced.
+//! - Flap counts: a backend that is held unhealthy for flapping returns up to 30 s sooner.
+//! - Held packets, fragments and queries: the effect is the same as that of packet loss.
+//! - The budgets of rate limits start full, which admits a burst of one second's allowance.
+//! - The right to recover the control group: a recovery needs the consent of every survivor, and a director refuses
+//!   consent while it runs a competing recovery. A restart loses that refusal, but also ends the competing recovery.
+//! - API requests and their limits, and captures: a command is applied completely or not at all.
+//! - Queued notifications: after a start, the director reports every abnormal state again.
+//! - Counters, outage findings and the journal for `explain` only inform operators.
 
 use std::sync::Arc;
 

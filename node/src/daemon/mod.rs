@@ -1,4 +1,45 @@
 //! Runs the daemon: assembles the features, starts their tasks and threads, and shuts them down.
+//!
+//! # Threads
+//!
+//! With a real-time priority:
+//!
+//! - `holdfast-guard` (a process; FIFO 5, with locked memory) holds the TUN device until a heartbeat is late.
+//! - `hf-lifeline` (FIFO 3) holds the pipe whose closing reports the daemon's death.
+//! - The node's `hf-control` (FIFO 2) writes heartbeats for the guard. It never locks, allocates or logs.
+//! - `hf-lan` (FIFO 1) runs LAN mode.
+//!
+//! With nice -10:
+//!
+//! - `hf-worker-N` forwards packets, sends their commits, and reads the verdicts from its own socket.
+//! - `hf-young` starts queries, registers sessions and probes the peers. It must keep up with the workers.
+//! - `hf-peers` and `hf-messages` serve QUIC and handle messages, for which queries and heartbeats wait. `hf-peers`
+//!   also answers probes and relayed commits, eight datagrams at a time, and never waits for a disk.
+//! - `hf-witness-N` stores the commits of other directors, for which held packets wait. There is one for each worker,
+//!   up to 16.
+//!
+//! With nice -5:
+//!
+//! - `hf-queries` runs the resolver, for which held packets wait.
+//! - The store's `hf-control` and `hf-sessions` run the Raft drivers. Their priority keeps busy workers from causing
+//!   elections.
+//!
+//! With normal priority:
+//!
+//! - `hf-attendant` wakes the announcer and notifies systemd on behalf of `hf-control`, because both calls can block.
+//! - `hf-interface` attaches and checks interfaces.
+//! - `hf-outages` tests delivery through the routers.
+//! - `hf-sweep` runs the sweep.
+//! - `hf-runtime` runs the announcer, health checks, the admin API and metrics.
+//! - `hf-control-disk` and `hf-sessions-disk` write for the drivers, in order.
+//! - A temporary `hf-snapshot` builds or loads one large snapshot. A driver holds at most four snapshots for followers
+//!   and loads at most two, each in one buffer of up to 4 GiB.
+//!
+//! # Events
+//!
+//! The daemon's tasks wait for one event, `Node::changes`, and then check whether their inputs have changed. A task
+//! sets a deadline only while one of its timers runs. Traffic does not raise the event, so load and persistence entries
+//! are polled while sessions are being opened. Other periodic work begins at the same instant of each second.
 
 mod assemble;
 mod attachment;

@@ -1,7 +1,7 @@
 //! Defines how a director *commits* a new session: it holds the first packet until a witness has acknowledged a copy.
 //!
 //! The store observes the peers, and gives the session table a [`Plan`]. Each worker follows the plan, and sends its
-//! commits through a [`CommitLink`]. See docs/internals/protection.md.
+//! commits through a [`CommitLink`]. `director/src/core/protection/mod.rs` describes the verdicts.
 
 use std::os::fd::RawFd;
 

@@ -1,5 +1,9 @@
 //! Compares the local control log with those of the other members, because a reverted disk or an outdated take-over can
 //! give them different histories. See [`crate::control::continuity`].
+//!
+//! While the cluster is not steady, each member compares its log with a peer's once a second. It yields if a majority
+//! has another history. A cluster with more than two members follows a take-over only if that take-over continues its
+//! own log.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,25 @@
 //!
 //! The daemon and the simulation both call [`Life::step`] after each [`Event`], after each change of the [`Facts`], and at
 //! [`Life::deadline`]. They carry out the returned [`Action`]s, and report each result as an event.
+//!
+//! A life has these states:
+//!
+//! - `Joining` begins with each start, and ends when the control group records the boot count. In a pair, the directors
+//!   first compare their logs.
+//! - `Reverted` begins if the start is refused, or the control replica was re-created. It ends when the member restarts
+//!   above the recorded boot count, or the group accepts its new replica.
+//! - `Serving` begins when the start is recorded.
+//! - `TakingOver` begins at the operator's request. It ends when the member is the only voter, or the other director
+//!   has responded.
+//! - `Merging` begins when a take-over has superseded this member's changes, and ends when the leader has merged them.
+//! - `Stopping` begins when the process is asked to stop. It ends when no majority needs its vote, or after 3 s.
+//! - `Restarting` begins if the member's disk or take-over is outdated. The process exits after it has marked what the
+//!   next one must discard.
+//! - `Removed` begins when the member learns of its removal, or another machine has its identity. It never ends,
+//!   because the file `REMOVED` prevents later starts.
+//!
+//! Each member reports its list of peers in its summary. `roster` derives drains and removals from those lists, and the
+//! leader carries them out with the checks of the operator's commands (`admin/roster.rs` in the daemon).
 
 mod audit;
 pub mod gather;

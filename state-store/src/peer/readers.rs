@@ -3,6 +3,9 @@
 //! The sender names a [`Reader`] in a datagram's header, and a classic BPF program in the kernel selects that reader's
 //! socket. Commits are thus stored in parallel, and a verdict wakes only the worker that waits for it. Everything else,
 //! including relayed datagrams, reaches the first socket, which `hf-peers` reads.
+//!
+//! Each worker has two further sockets (`SO_REUSEPORT`): a witness thread reads commits and updates, and the worker
+//! reads its verdicts. If the kernel refuses these sockets, the daemon logs a warning, and `hf-peers` reads everything.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};

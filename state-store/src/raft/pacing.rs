@@ -2,6 +2,8 @@
 //!
 //! A log entry costs several messages and a write on each replica, whatever its size. Without this batching, and with
 //! many shards, each entry would hold only one or two changes even at thousands of changes a second.
+//!
+//! Under load, changes are collected for up to 50 ms at the proposer, and again at the leader.
 
 /// The driver counts as busy if it handles at least this many batches of changes between two ticks.
 const BUSY_BATCHES: usize = 8;

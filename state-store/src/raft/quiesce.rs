@@ -9,6 +9,16 @@
 //!
 //! A heartbeat or response without the index wakes its recipient's replica. Any other work wakes the whole driver. A
 //! follower that is awake and lacks heartbeats sends a *wake-up request* to its leader before it starts an election.
+//!
+//! A group is quiescent only while all of these hold:
+//!
+//! - Every member receives the heartbeats of all others.
+//! - Each group of the driver has a leader and no work in progress.
+//! - No shard has a subscriber.
+//! - No shard has a session, because expiry needs the leader's ticks. This condition does not apply to the control
+//!   group.
+//!
+//! When a group resumes ticking, its leader steps down unless a majority responds.
 
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};

@@ -3,6 +3,22 @@
 //!
 //! A director also polls if it still has a replica that the placement no longer assigns to it. The leader replies only
 //! after removing that replica from the Raft group, so a reply means that the log can be discarded.
+//!
+//! # Subscribers
+//!
+//! A subscriber's sessions are those that it has created, that use its LIPs, or that it forwards. A session stores its
+//! subscribers in a 64-bit mask, so directors whose IDs are equal modulo 64 also receive each other's sessions. If a
+//! stored session lacks it, the LIP's director is added to the mask when that director requests the list of its
+//! sessions.
+//!
+//! A subscriber that starts or falls behind requests that list. If a local copy is missing from the list, the
+//! subscriber frees the copy, unless the session is still in use, in which case the subscriber proposes it again.
+//!
+//! # Moving a replica
+//!
+//! A shard without a leader does not move. The new replica catches up as a learner before it takes the old one's vote.
+//! The old replica's director may later rejoin the shard with the same replica ID, and the rules in this module keep
+//! Raft safe in that case.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,9 @@
 //! Connects the commits of new sessions to the transport, and publishes the resulting protection.
+//!
+//! A peer that was silent, down or restarted lacks the sessions that opened meanwhile. After each change of the
+//! membership, every director therefore *confirms* its copies: it waits for a full resync from all others, and then for
+//! its replicas to catch up. Its summary carries the epoch of that confirmation. A director reports `copying` while
+//! none of its witnesses has confirmed since it returned.
 
 use std::os::fd::RawFd;
 use std::sync::Arc;

@@ -2,6 +2,9 @@
 //!
 //! A firewall that admits only members keeps such a machine from completing any handshake. The notice is therefore a
 //! single datagram, which the sender signs with the key that the former member has pinned.
+//!
+//! A member learns of its removal from the log, from a refused handshake, or from a notice. The cluster remembers 16
+//! removed members. Every 3 s, each member sends a notice to those that were removed by force or while down.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant};

@@ -9,6 +9,9 @@
 //! - [`Recipients`] selects the directors for the lookup of a session, and [`Answer`] is the reply of one of them.
 //!
 //! [`holdfast_schema::witness`] assigns witnesses to buckets.
+//!
+//! A bucket's witnesses are live replicas of its shard. Other directors act as witnesses while fewer than three
+//! replicas are up, or fewer than two suit a commit.
 
 /// Mechanisms that the simulation disables to prove that its checks detect their absence. Not built into the daemon.
 #[cfg(feature = "simulation")]

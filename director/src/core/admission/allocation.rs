@@ -2,6 +2,11 @@
 //!
 //! The local ports of a LIP are divided into port classes. A hash of the client's address, port and protocol selects a
 //! session's class.
+//!
+//! A director opens sessions only from its own LIPs, because only a LIP's director knows which of its ports young
+//! sessions use. Passive FTP needs the same LIP for all of a client's connections, even if they reach different
+//! directors. But if a director borrowed a LIP, the LIP's director would receive the backend's replies, so every
+//! handshake would be split between two directors.
 
 use holdfast_schema::bucket::Bucket;
 use holdfast_schema::cluster::BackendId;

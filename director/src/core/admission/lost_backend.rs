@@ -1,5 +1,12 @@
 //! Applies a session's [`Tenure`] to its packets: moves new connections and datagrams to another backend, and resets
 //! the connections that must end.
+//!
+//! A SYN can be forged, so it replaces an established connection to a dead backend only after a probe of the client. A
+//! client that is connecting answers with a reset, and repeats its SYN at once. Behind a firewall that drops the probe,
+//! its next SYN passes after 0.9 s of silence. A packet without a next hop is still recorded in its session, so such a
+//! reset counts although it reaches no backend.
+//!
+//! A port unreachable error ends a UDP flow only if its backend is draining, so a forged error can move no other flow.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::SessionFlags;

@@ -1,4 +1,15 @@
 //! Admits new flows and chooses their backends, and chooses another backend when a flow's backend has failed.
+//!
+//! Limits on open sessions ignore incomplete handshakes, so they are checked again at the client's ACK (`handshake`). A
+//! handshake cannot change its backend, so it still completes if other directors have filled that backend since the SYN
+//! and another backend has room. These gaps remain:
+//!
+//! - Directors exchange their counts in reports, so a limit can be exceeded between two reports.
+//! - Forged packets count as open sessions with UDP and direct server return, and as new sessions in every mode.
+//! - If the SYN and the ACK reach different directors, the ACK is not checked. The client's packets may later return to
+//!   the first director. If a limit is reached by then, that director can drop the packets until the session is
+//!   replicated.
+//! - A `dnat` connection whose SYN-ACK passes through another director might not be counted until it is replicated.
 
 mod allocation;
 pub(super) mod backend_choice;

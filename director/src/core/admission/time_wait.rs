@@ -3,6 +3,10 @@
 //! Such a backend answers the SYN with a segment of the earlier connection. The director resets that connection in the
 //! client's place (RFC 9293 section 3.5.1), and repeats the SYN. If the backend ignores the reset (RFC 1337), the
 //! client's retransmitted SYN gets another port.
+//!
+//! On one reused port in 4,096, the old connection's acknowledgement number lies within 1 MiB after the new SYN. Its
+//! segments then look like those of a handshake that completed through other directors, so they reach the client, which
+//! repeats its SYN. The client must also do so if the repeated SYN overtakes the reset.
 
 use holdfast_schema::flow::FlowKey;
 use holdfast_schema::session::{ForwardingMode, SessionFlags};

@@ -2,6 +2,14 @@
 //!
 //! A client that has received a cookie considers itself connected. If it waits for the server's greeting, it never
 //! retransmits anything. A probe is a segment that makes the client repeat its ACK, as a retransmitted SYN-ACK would.
+//!
+//! The reply resumes the handshake at any director. A forged SYN causes at most four probes, fewer than the SYN-ACKs
+//! that a backend would retransmit. In a heavy flood, the XDP program issues cookies without a record here, but still
+//! passes the SYNs of known clients to the workers (`core/evidence.rs`).
+//!
+//! If a silent client's ACK is lost, the directors have received exactly what a forger sends: one SYN. To be sure of
+//! probing that client, they would need a record of every forged SYN too, which bounded memory cannot provide at every
+//! rate. The record could survive its director only if every forged SYN were replicated.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};

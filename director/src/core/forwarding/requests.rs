@@ -1,5 +1,13 @@
 //! Forwards what the BPF program leaves of a UDP request without a session: large and fragmented replies, and ICMP
-//! errors (docs/internals/requests.md).
+//! errors. `bpf/request_table.h` describes the table of requests.
+//!
+//! - A reply that exceeds the smallest MTU of all next hops follows the route, and is fragmented or reported if it is
+//!   too big.
+//! - The first fragment of a reply keeps other requests from the port for a second, because later fragments have no
+//!   identifier.
+//! - An ICMP error about a request reaches the client if it quotes the request's identifier.
+//! - "Packet too big" about a reply reaches the backend that the scheduler selects, for one of the cluster's LIPs.
+//! - Anything else for a request port is dropped as `request_ended`, without a query.
 
 use holdfast_schema::flow::{FlowKey, Protocol};
 

@@ -1,4 +1,7 @@
 //! Runs the phases that treat a whole batch of frames: the flow entries, parsing, the access lists and the worker's cache.
+//!
+//! Before the first lookup in L2, `Admission::prefetch` requests the memory that the batch's SYNs will need, so that
+//! their cache misses overlap.
 
 use holdfast_schema::flow::FlowKey;
 

@@ -1,4 +1,19 @@
-//! Holds a new session's first packet until a witness has acknowledged the session (docs/internals/protection.md).
+//! Holds a new session's first packet until a witness has acknowledged the session.
+//!
+//! A worker sends a *commit* at once if none is outstanding, and otherwise collects commits for up to two milliseconds.
+//! It repeats a commit until one of its two witnesses answers with a verdict:
+//!
+//! - *Stored*: the worker forwards the packet, and the flow's packets that have queued behind it.
+//! - *Preceded*: the worker replaces its session with the one that the flow already has, and commits itself as the
+//!   owner.
+//! - *Full*: the worker waits for the other witness, or for a new plan.
+//!
+//! A packet is held for at most 1.5 s. Sessions of listeners with `replicate-after = "never"` or `udp-replies` do not
+//! wait, and neither do the unverified sessions of a flood, which are registered afterwards.
+//!
+//! If the owner fails during the handshake, the copy is half-open and lacks the backend's sequence number. A director
+//! that receives the client's next segment probes the backend (`duplicate_session.rs`). An idle client sends no such
+//! segment, so the witness inherits the copy and probes the client, except in a flood (`endpoint_probes.rs`).
 
 mod queue;
 mod registrations;

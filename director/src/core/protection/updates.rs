@@ -1,8 +1,19 @@
 //! Sends the state changes of committed sessions to their witnesses. A worker puts these *updates* in the datagrams of
 //! its next commits, or sends them alone.
 //!
-//! An update only refreshes a copy. If a witness knows another session of the flow, or does not answer, the session is
-//! registered instead, which is reliable and resolves duplicates.
+//! An update only refreshes or creates a copy. If a witness knows another session of the flow, or does not answer, the
+//! session is registered instead, which is reliable and resolves duplicates.
+//!
+//! The session is also registered if it has a cookie or a duplicate or has moved, or if the membership has just
+//! changed. Witnesses need to know of three events:
+//!
+//! - The backend answers. Its sequence number distinguishes the session from a duplicate.
+//! - The handshake completes. A director that continues the session after a failover could not otherwise know that it
+//!   is established.
+//! - The session closes before it is replicated. Witnesses could otherwise replicate it as open.
+//!
+//! Without full NAT, the backend's answer may bypass the director, so an update also follows the commit at once. It
+//! reaches the witness that has not answered. A pair has no such witness, and omits that update.
 
 use std::collections::VecDeque;
 

@@ -1,4 +1,5 @@
-//! Gives each kind of query one row of rules. `docs/internals/queries.md` is generated from these tables.
+//! Gives each kind of query one row of rules. A query is a *lookup* of a session, or the *claim* of a cookie or a
+//! backend. `tuning.rs` has the constants.
 
 use holdfast_schema::cluster::BackendId;
 use holdfast_schema::labels;

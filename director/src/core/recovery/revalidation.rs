@@ -1,6 +1,6 @@
 //! Revalidates session records that may be stale because the client has reused its port.
 //!
-//! If this director has seen no recent packet of a session, the session's record counts as remotely learned. The
+//! If this director has seen no packet of a session for 200 ms, the session's record counts as remotely learned. The
 //! connection may have ended at another director, and a new connection from the same client port may have begun there.
 //! This director may not know of the new connection yet, because of a network partition or a delayed update. With the
 //! stale record, the new connection's packets would go to a backend that resets the connection. So when a packet does
@@ -32,6 +32,22 @@
 //! if it matches the updated record.
 //!
 //! Packets that match the record are always forwarded, and so are the last segments of a closing connection.
+//!
+//! A record that was used more recently is otherwise not revalidated, so that forged segments cannot delay a busy
+//! connection. With direct server return, a backend cannot be probed. An open record therefore forwards even a segment
+//! with unexpected sequence numbers, because the same connection may simply have sent more data.
+//!
+//! # Forged SYNs
+//!
+//! A director that does not store a shard opens a session for any SYN with an unknown key. However, the key may belong
+//! to an open connection that has moved to this director and is not fetched yet. When the director registers the new
+//! session, the witnesses return the old connection's record. The client's next segment decides which session remains.
+//! During the new session's first 200 ms, the old connection's segments are dropped, because the SYN may be real and
+//! may have overtaken them.
+//!
+//! The old connection cannot be restored once a drain of the director has replicated the new session. Without full NAT,
+//! the same is true once the new session has forwarded an ACK, which may be forged too. For 30 s, other directors that
+//! fetch the key receive the new session.
 
 use holdfast_schema::session::ForwardingMode;
 

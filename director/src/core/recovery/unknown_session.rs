@@ -1,4 +1,17 @@
 //! Handles packets whose session is unknown: queries the other directors, or rejects the packet.
+//!
+//! A client's datagram of an unknown flow causes a lookup in any of these cases:
+//!
+//! - The listener has `new-udp = "ask"`. With `replicate-after = "never"`, the other cases do not apply.
+//! - The director does not store the flow's shard.
+//! - The flow's key was registered with this director as a witness.
+//! - The scheduler does not use a hash, or a limit is reached.
+//! - The cluster has changed in the last ten seconds.
+//!
+//! A *fetch* is a lookup by a director that does not store the shard. If no replica answers the fetch for a datagram
+//! conclusively, but the shard's leader is reachable, the datagram is dropped. If the leader is unreachable too, the
+//! director opens a *provisional* session. Until the director proposes that session, a replicated session of the same
+//! flow can replace it.
 
 use holdfast_schema::config::{NewUdp, ReplicateAfter, UnknownSession};
 use holdfast_schema::flow::{FlowKey, Protocol};

@@ -3,6 +3,14 @@
 //! All queries share one *budget* (a rate limit) and one *waiting room* (a buffer for packets that await an answer). A
 //! query of a lower [`Priority`] may use only a part of each. A packet that may be forged also needs a token from an
 //! *allowance*: a token bucket that gains extra tokens when its queries find sessions.
+//!
+//! The keys `asks-per-second*` set the budget. Each kind of packet and each UDP listener has its own allowance. An
+//! unproven lookup counts as established if its key was registered with this director, or if its local record is closed
+//! or lacks a cookie's offset. It is optional with any other local record, and verified with a valid cookie.
+//!
+//! Without a token, a TCP segment is dropped as `ask_budget`. A datagram usually opens a session without a lookup.
+//! However, a datagram that needs a fetch is dropped if the replicas are overloaded, or if its listener's recent
+//! lookups have found sessions.
 
 use ahash::RandomState;
 use holdfast_schema::flow::{Addr, FlowKey};

@@ -9,6 +9,9 @@
 //!    the owner has departed, the leader of the session's shard.
 //!
 //! Nothing is allocated until the first listener has a log.
+//!
+//! A reset is reported by the director that forwards or sends it. After the client's FIN, its director reports the
+//! close when it knows of both FINs. The thread that ends a session puts a report of fixed size into a queue of 65,536.
 #![forbid(unsafe_code)]
 
 mod report;

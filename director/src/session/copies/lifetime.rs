@@ -2,6 +2,10 @@
 //!
 //! A copy ends when the store has its session, or when its owner omits it from a completed resync. An owner's silence
 //! never ends a copy before the idle timeout.
+//!
+//! If the owner fails, this director inherits the copy. A copy that a resync had omitted is not inherited, because its
+//! session has closed or is in the store. A pair can lose the store's last entries with its voter, so there such a copy
+//! is inherited as expiring, and becomes open only if its ends reply.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::copies::{BatchId, RESYNC_INTERVAL_MS};

@@ -1,4 +1,8 @@
 //! Counts the copies, and limits those of live sessions. Finished copies need no limit, because they yield their slots.
+//!
+//! The limit is `max-young-sessions`, and half-open copies may use a quarter of it. After it has evicted or rejected a
+//! copy, a witness gives no authoritative denial for that bucket for 30 s. Nor does it give one for any bucket while a
+//! resync or one of its proposals is pending.
 #![forbid(unsafe_code)]
 
 use std::collections::VecDeque;

@@ -11,6 +11,13 @@
 //! While a session is in the fast lane, each direction has a flow entry in memory that is shared with the XDP program.
 //! The entry holds the time and sequence numbers of the last packet. [`FlowEntries::collect_activity`] copies these
 //! values into the session's record before the record is used.
+//!
+//! An established session is eligible while it is not expiring, has no duplicate and has no unacknowledged PROXY
+//! header. The fast lane checks neither routes nor access lists, so new tables remove the entries that they forbid or
+//! would compile differently (`rewrites.rs`).
+//!
+//! If a new entry finds no room, the competing session that has been idle longest yields its entries, provided that it
+//! has been idle for a second. That session's next packet inserts them again.
 #![forbid(unsafe_code)]
 
 mod progress;

@@ -2,6 +2,21 @@
 //!
 //! Any thread that is about to decide on a session calls [`FlowEntries::catch_up`] first. The counters and the
 //! witnesses are informed separately, by the worker that reads the event's notice.
+//!
+//! A worker inserts a session's entries when it forwards the SYN. The program then records these *events*: the
+//! backend's answer, the client's ACK, the backend's acknowledgement of the client's address, and each FIN. Any other
+//! packet of a half-open session goes to a worker, which removes the entries and handles the rest of that handshake.
+//! Sessions of a flood, sessions with a cookie and SYNs with data get no entries until they are established.
+//!
+//! Of a short connection, only the SYN and these packets therefore visit a worker:
+//!
+//! - With limits on connections, the client's ACK, which may exceed a limit.
+//! - With `client-address`, the client's segments until the backend has acknowledged the address; usually two.
+//! - The last ACK, if it arrives after the daemon has seen both FINs.
+//!
+//! A notice does not wake the worker, so the worker polls for a while after a handshake. A stopping worker closes and
+//! empties its rings. If the daemon crashes, its last events are lost. A witness or the next process then recovers the
+//! handshake by probing, and a closed connection stays until it expires.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::session::SessionFlags;

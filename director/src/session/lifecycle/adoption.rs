@@ -1,4 +1,8 @@
 //! Decides when this director *adopts* a session, which means that it becomes the session's owner.
+//!
+//! The owner counts and refreshes a session, but any director with the record can forward it. Another director adopts
+//! the session only if the owner is down, draining or removed, or has stopped reporting the client's packets. The role
+//! therefore stays stable when packets reach two directors.
 #![forbid(unsafe_code)]
 
 use super::proposals::{refresh_ms, spread};

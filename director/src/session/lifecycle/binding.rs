@@ -3,6 +3,9 @@
 //! A draining backend keeps a client while that client has an open session there. The binding remembers such a session,
 //! its *anchor*. Sessions that begin over one `persistence` after the drain do not count, so that the drain ends.
 //! When a client gets another backend, its UDP flows follow.
+//!
+//! A director that lacks the anchor's session releases the client. So may one whose sweep has yet to replace a closed
+//! anchor.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::cluster::BackendId;

@@ -6,6 +6,8 @@
 //! A finished session yields in two steps. Shortly before its slot or port is needed, the LIP's director *ends* it by
 //! setting `RESET`, so that the store and the witnesses drop their copies. The session is freed when the need arises,
 //! whether or not they have done so.
+//!
+//! The rule needs no quorum, and covers replicated sessions and copies too.
 #![forbid(unsafe_code)]
 
 use std::collections::VecDeque;

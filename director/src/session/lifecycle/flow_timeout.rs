@@ -1,4 +1,11 @@
 //! Makes a UDP flow last for its listener's `idle-timeout`, also without a reply, and after a change of that setting.
+//!
+//! A reply or a second datagram establishes a flow. A flow of one datagram is half-open, and so evictable, for 30 s.
+//! The sweep then establishes it if there is room. Until its first reply, a flow has a flow entry only for the client,
+//! because a worker counts that reply.
+//!
+//! The store keeps a flow's first `idle-timeout`. After a change of that setting, the owner cancels an early expiry, or
+//! closes the flow itself.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::Protocol;

@@ -16,6 +16,19 @@
 //!
 //! A director that lacks the session queries the other directors, learns that the session is expiring
 //! ([`is_expiring`]), and follows the same steps.
+//!
+//! The probes begin after the idle timeout, plus a quarter of it, plus about six seconds. An end counts as gone after
+//! 13 unanswered probes, five seconds apart, so its peer is reset 65 s later. The count begins again when a member is
+//! down or the shard has no quorum. A failed director's sessions count as idle only from its failure, which can delay
+//! the reset by another idle timeout.
+//!
+//! Each probe is sent with and without a TCP timestamp, because strict endpoints require a timestamp and other
+//! endpoints drop an outdated one. With direct server return, only the client is probed. A reset from an end closes the
+//! session at once.
+//!
+//! A director sends at most 10,000 probes a second, and further sessions wait. An expiring session counts towards no
+//! connection limit. It is freed without a reset if the table is nearly full. While silence cannot be proved, it is
+//! also freed if its local port is needed.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::Protocol;

@@ -8,6 +8,13 @@
 //! - It no longer counts towards connection limits.
 //! - Its ends are probed. A live end's reply counts as activity, and a closed end's reset closes the session.
 //! - It is freed if new sessions need its slot or port. No end is reset.
+//!
+//! A replicated session yields only on a director that has served for the whole idle timeout. That director reloads its
+//! sessions when the quorum returns. During an outage, directors also keep ended sessions while there is room, because
+//! the store still reports those sessions as open.
+//!
+//! Replicated connections do not age while a serving director is down and no other director is active. The director
+//! that seems down may merely be partitioned, and still be forwarding all traffic.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::flow::Protocol;

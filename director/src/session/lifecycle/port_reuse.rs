@@ -9,6 +9,18 @@
 //! with the same addresses and ports. The new incarnation matters if a retransmission of the SYN has opened a session
 //! at another director. If the record kept its old incarnation, the other director's session would count as newer and
 //! replace it, although the client is not connected through that session.
+//!
+//! The new session keeps the old record's backend and local port. With a PROXY header, a director never uses the old
+//! record to forward a new SYN. A director that has not seen the SYN, but has forwarded the old connection's replies
+//! within the last 200 ms, drops the SYN-ACK and acts on its retransmission.
+//!
+//! With direct server return, a director can send the new connection's segments to the old connection's backend. This
+//! happens if the director is partitioned, or has forwarded the old connection within the last 200 ms. The old backend
+//! then resets the connection if the SYN went to another backend, as in these cases:
+//!
+//! - The old backend is no longer eligible, or has reached its `max-connections`.
+//! - The director that receives the SYN does not find the closed session.
+//! - A persistence binding, or a hash without a query, selects another backend.
 #![forbid(unsafe_code)]
 
 use holdfast_schema::cluster::BackendId;

@@ -11,6 +11,8 @@
 //! so this director repeats the SYN before it sends the reset. If the connection is half-open, the backend answers with
 //! a SYN-ACK and is then reset. If it is established, the backend answers with an ACK (RFC 5961 section 4.2), which
 //! makes the director query its peers for the session.
+//!
+//! A session that began with a SYN cookie is never evicted.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::AtomicU64;

@@ -4,6 +4,10 @@
 //! not have to receive any reply. While a listener has too many young sessions of these kinds, its new sessions are
 //! *tentative*. A tentative session stays in the pool of half-open sessions, is evicted first, and is not replicated.
 //! The client's next packet *confirms* the session, which makes it an ordinary one.
+//!
+//! The limit is 16,384 such sessions for a listener on one director, or fewer when half of the slots are in use.
+//! Finished sessions do not count, and are never tentative. Tentative TCP and `dnat` sessions are still registered with
+//! witnesses, because another director may receive their next packet.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};

@@ -10,8 +10,14 @@
 //! recovered record may therefore be stale, and is treated like a record received from another director
 //! ([`super::remote_records`], `core/recovery/revalidation.rs`).
 //!
-//! If a process crashes soon after starting, the recovered memory may be the cause. After two such crashes in a row,
-//! the next process starts with an empty table.
+//! If a process crashes within a minute of starting, the recovered memory may be the cause. After two such crashes in a
+//! row, the next process starts with an empty table.
+//!
+//! Before it starts its workers, the daemon waits up to 5 s for the stored sessions to load, because hosts on a LAN may
+//! still be sending packets to this director.
+//!
+//! For 30 s after a closed session expires, the store refuses to re-create it. A connection that has been idle for
+//! longer is imported as expiring, because it may have closed at another director.
 #![forbid(unsafe_code)]
 
 use std::io;

@@ -3,6 +3,22 @@
 //! The packet path knows only TCP and UDP. The state machine therefore *lowers* each `http`, `https` and `tls` listener
 //! to a TCP listener whose group, [`PROXY_GROUP`], consists of the enrolled proxies. Both results are replicated state,
 //! so the values in this file may change only together with the format.
+//!
+//! `ClusterState::listeners` holds the lowered form, so code that shows a listener to operators must call
+//! `ClusterState::as_written`. A lowered listener has these values:
+//!
+//! - `full-nat`, because proxies can be anywhere, in either address family.
+//! - `client-address = "proxy-v2"`. The PROXY header identifies the listener, so a proxy needs only one port.
+//! - `scheduler = "maglev"`. Proxies apply the configured scheduler to requests.
+//! - `retries = 3`. A proxy that has exited receives SYNs until its check fails, so refused SYNs must go to another
+//!   proxy.
+//! - `reset-dead-after` as written, or else a frozen value. The default in force is 0, so that the clients of a dead
+//!   machine reconnect instead of waiting.
+//! - The longest timeout of the listener and its rules, plus one minute, as `idle-timeout`. The proxy must close an
+//!   idle connection before its session expires.
+//!
+//! The configuration does not declare proxies, so a change of proxies increases `Discovery::version` and not the
+//! revision.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

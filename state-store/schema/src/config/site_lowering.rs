@@ -1,5 +1,8 @@
 //! *Lowers* each site to a listener of its own, which shares the address of a declared listener. A proxy selects such a
 //! listener by the request's host, and then treats it like any other.
+//!
+//! The selection is one lookup by host, or by server name in a handshake. Flat rules could not give a site its own
+//! `client-ca`, cookie or log.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};

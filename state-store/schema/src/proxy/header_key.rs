@@ -2,6 +2,14 @@
 //!
 //! Such a header has version 2 and one TLV, which holds a MAC of the addresses and ports. Any director may retransmit a
 //! header, so these bytes may change only together with the format.
+//!
+//! New sessions of lowered listeners have the flag `PROXY_MAC`, which fixes the header's length for the session's life.
+//! The TLV has type 0xE0 and 16 bytes, and holds 104 bits of a SipHash-2-4. Directors erase the MAC from the segments
+//! that ICMP errors quote. Health checks use the proxy's status port, which expects no header.
+//!
+//! The key derives from `ClusterState::authentication_secret`, which every director has at a cold start. That secret is
+//! the bucket key until `node remove --stolen` replaces it. A key that changed with the CA would make a disconnected
+//! proxy refuse all clients. A proxy requires the MAC exactly if its configuration has the key.
 
 use std::fmt;
 use std::hash::Hasher;

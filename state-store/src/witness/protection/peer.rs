@@ -1,4 +1,11 @@
 //! Judges from probes whether a peer can acknowledge commits, and how far away it is. Times are microseconds.
+//!
+//! A peer is *silent* after eight unanswered probes and 300 ms, or three round trips up to 600 ms. If its heartbeats on
+//! the LAN have ceased, one probe and 25 ms suffice. It is *usable* if it is not silent, has room, and answers commits.
+//!
+//! Each bucket's witnesses are the two highest-ranking usable directors that `second-copy` permits. They are in another
+//! failure domain if any such director is. Without witnesses, the workers forward new sessions unprotected, and a
+//! resync copies those when a peer returns.
 
 /// The least interval between regular probes. It is below that of the registrar's heartbeats, so both share a wake-up.
 const PROBE_INTERVAL_US: u64 = 80_000;

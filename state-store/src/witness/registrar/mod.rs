@@ -8,6 +8,10 @@
 //!
 //! Every live director receives batches even when there is nothing new, because a witness that receives nothing from an
 //! owner can no longer answer authoritatively.
+//!
+//! Batches are numbered, and are sent every 2 ms. The interval is 10 ms for UDP under load, and for half-open sessions
+//! in a flood. A witness that was full gets a full resync too, and the periodic resync runs every 10 s. A sole director
+//! registers nothing.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 

@@ -20,6 +20,23 @@
 //!
 //! The replaced session's half-open backend connection is reset. Otherwise the backend would keep retransmitting its
 //! SYN-ACK, and the client's response to that stray segment would make the backend reset the client.
+//!
+//! # Without full NAT
+//!
+//! The backend sees the client's own address and port, so both SYNs belong to one connection if both directors choose
+//! the same backend. A hash over an unchanged group guarantees the same choice, and so does a persistence binding. With
+//! `round-robin`, `least-connections`, a backend's `max-connections` or a slow start, the director first queries for a
+//! session with the same initial sequence number. If a `dnat` connection still gets two backends and a witness reports
+//! the duplicate, the client's ACK decides between them.
+//!
+//! # Limits
+//!
+//! - Without full NAT, a director whose query gets no answer chooses the backend by a hash (`placed_unqueried`), and
+//!   can disagree with a director that used the scheduler. Copies of a SYN that arrive before the first session is
+//!   registered can also get different backends.
+//! - A director keeps at most 1,024 undecided duplicates, for up to 30 s, and drops the segments of further ones.
+//! - A backend's reset in reply to the director's probe is recorded, but never forwarded. A backend that uses SYN
+//!   cookies sends that reset even if the client has accepted its SYN-ACK, so that connection is lost.
 #![forbid(unsafe_code)]
 
 pub(in crate::session) mod queues;

@@ -2,6 +2,16 @@
 //!
 //! `holdfast_schema::proxy` defines the protocol. Every proxy reports to every director, so each director answers
 //! questions about proxies from its own [`Registry`].
+//!
+//! The *feed* carries the configuration, in which directors express health, drains, tiers and slow start as backend
+//! weights. A proxy ignores a configuration that comes from an older cluster state than its current one, so a director
+//! that lags or has no quorum can serve the feed safely. A director withholds the configuration while it lacks health
+//! results, cannot decrypt the certificates' keys, or finds a configuration key that it or the proxy does not support.
+//!
+//! A director orders a proxy to drain only after removing the proxy from its tables. The proxy ends connections only
+//! after it has received that order from every director that has a Raft leader, so a reconnecting client reaches
+//! another proxy. After SIGTERM, a proxy counts as draining but healthy, because directors would reset the clients of
+//! an unhealthy proxy.
 
 mod config;
 mod connection;

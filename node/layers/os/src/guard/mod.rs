@@ -10,6 +10,11 @@
 //!
 //! [`watch`] decides when to release the routes, [`run`] is the guard process, [`tun`] creates the device, and
 //! [`child`] manages the guard from within the daemon.
+//!
+//! A pause can begin just before a heartbeat, so the guard waits for `guard-timeout` plus one heartbeat interval.
+//!
+//! After a package upgrade or downgrade, a running daemon may start the guard of the newly installed release. The
+//! daemon and the guard of both releases must therefore agree on the layout of their shared page (`MAGIC` in `shm.rs`).
 
 pub mod child;
 mod lifeline;

@@ -4,6 +4,24 @@
 //! neighbours to resolve, and when. [`routes`] installs the routes that the director announces. [`rules`] checks the
 //! routing rule and maintains the blackhole routes, which make the kernel drop packets that are meant for the daemon.
 //! [`cover`] aggregates the addresses of those routes into prefixes.
+//!
+//! # Repairs
+//!
+//! Other programs change the kernel's state, and notifications can be lost. The daemon therefore compares everything
+//! that it installs or copies with the kernel again. The watcher does so after notifications and once a minute.
+//!
+//! - The watcher replaces its copies of routes, rules, addresses, links, `forwarding` and neighbours. Probes also
+//!   verify the neighbours.
+//! - The routing rule and the blackhole routes are restored when the watcher has read the rules. If that fails, the
+//!   director is not ready.
+//! - The interface monitor (`director/src/worker/monitor.rs`) checks the BPF programs, the AF_XDP sockets and the
+//!   settings of the private pair every second. It restores them, or else reports an outage. Every 10 s, it disables
+//!   the unsuitable offloads again.
+//! - The announcer periodically restores the announced routes on the TUN device.
+//! - In LAN mode, multicast groups are joined again when an interface or an address changes.
+//!
+//! A dump of IPv6 routes can skip routes while others are deleted. A route is therefore removed only if two dumps lack
+//! it, and a dump that may have overlapped a deletion is repeated.
 
 pub mod cover;
 mod events;

@@ -1,6 +1,19 @@
 //! Computes which routes a director should announce, and with which metrics.
 //!
 //! A director announces every VIP and every LIP. Each LIP is owned by one director.
+//!
+//! `deploy/bird/director.conf` translates a kernel route's metric into MED, AS path prepending and GRACEFUL_SHUTDOWN.
+//!
+//! - 100: the VIPs and own LIPs of a serving director.
+//! - 150: the VIPs, briefly, when they are first announced, when a drain or stop begins, and when isolation begins or
+//!   ends. The director's own router (the leaf) uses the route, but the upstream router (the spine) avoids it, because
+//!   its AS path is one hop longer. The two routers therefore cannot send the packets to each other in a loop.
+//! - 200: a serving director's routes to the LIPs of other directors, and an unused address that tests these routes.
+//! - 300: the VIPs of a director that is isolated, has had no leader for 4 s (10 s after starting), or rejoins after a
+//!   pause. Also its own LIPs, if it is isolated or rejoins, has no store, or has neither a majority nor the lease for
+//!   a `single-active` group.
+//! - 900: all routes of a draining or stopping director, and a degraded director's routes to the LIPs of other
+//!   directors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

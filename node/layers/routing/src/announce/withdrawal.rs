@@ -1,6 +1,11 @@
 //! Decides when a VIP with `no-backend = "withdraw"` is withdrawn, and when it returns. This module does no I/O.
 //!
 //! Each change moves the VIP's clients to another site and breaks their connections, so both directions are delayed.
+//!
+//! Each director times the delays itself, from the leader's health version. The directors thus act together without a
+//! further message, and still act without a leader. A restarted director forgets its delays, so it may announce a
+//! recovered VIP before the others. No probes are sent to a withdrawn VIP, because they would be lost or reach another
+//! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

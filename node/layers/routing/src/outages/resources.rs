@@ -1,5 +1,68 @@
 //! Measures how much of each finite resource the live sessions use, and warns before one runs out. Finished sessions are
 //! not counted, because they yield their resources. This module does no I/O.
+//!
+//! The following lists give every bound, and what happens when it is reached.
+//!
+//! # Tables of a director
+//!
+//! - Session slots: `max-sessions`. The oldest finished session yields.
+//! - Half-open sessions: a quarter of the slots and ports. An old unverified session yields.
+//! - Local ports: 64,512 for each LIP and backend. The next finished session in the rotation yields.
+//! - Closes that await a quorum: `max-sessions`. The store keeps a further session until its idle timeout.
+//! - Copies on a witness: `max-young-sessions` live ones. Finished copies do not count, and yield their slots.
+//! - Flow entries: four for each slot. An idle entry yields. Finished sessions have none.
+//! - UDP requests: 65,536, and 32,256 for each backend. An answered or old request yields. Without an identifier, the
+//!   new request gets a session.
+//! - Notices: 2,048 for each processor and worker. The worker then forwards the handshakes.
+//! - Unacknowledged updates: 4,096 for each worker. Further sessions are registered.
+//! - Persistence entries: twice `max-persistence-entries`, in sets of 24. The longest idle entry yields to a verified
+//!   client. Other clients may be forged, and are hashed.
+//! - Cookie claims: two generations of 1,800,000, each for 60 s. The older generation yields.
+//! - Cookies without a session: `max-sessions`, at most 49,152. New clients get no probes. An entry ends with its
+//!   handshake.
+//! - Connection limits: 524,288 shared cells for clients. Closed sessions do not count. A UDP flow counts until it
+//!   expires, or `udp-replies` ends it.
+//! - Fragmented packets: 32,768, and 1,024 for each source. The oldest entry yields.
+//! - Copies of SYNs, and denials: 16,384 each. The oldest entry yields.
+//! - Flow caches, fingerprints and journals have a fixed size. A new entry overwrites an older one.
+//! - Duplicate sessions: 1,024 for 30 s, beyond which the local session stays. A witness keeps 4,096, and drops the
+//!   oldest.
+//! - Records that a full table refused: 65,536. The store sends further ones again.
+//! - Tombstones: 131,072 in each shard, for 30 s. No more are added. The bound suffices for 4,000 closes a second in
+//!   each shard.
+//! - Counter slots: 16,384 pairs of listener and backend. Further pairs share one slot. Removed pairs yield after 10 s.
+//! - Resolved clients: 256 to 4,096. Further clients are resolved on demand, and the oldest eighth yields.
+//!
+//! # Queues of a director
+//!
+//! An item leaves its queue as soon as it is handled, so only a backlog can fill a queue.
+//!
+//! - Waiting room: 4,096 packets of 2,048 flows. Further packets are dropped.
+//! - Queries: 4,096 for each worker, and 65,536 in the resolver. A further query fails.
+//! - Packets that wait for commits: a quarter of `max-sessions`, at most 32,768, for 1.5 s. Further packets are
+//!   dropped.
+//! - Received datagrams of commits: about 1,000 for each reader. A new datagram is dropped, and its commits are
+//!   repeated. The kernel counts it in `UdpRcvbufErrors`, unless it was for `hf-peers`.
+//! - Verdicts of commits: 512 for each worker. The commit is repeated.
+//! - Registrations: 16,384 for each worker and for each witness. A full resync follows.
+//! - Proposals: 16,384 for each shard. The sweep tries again.
+//! - A shard's changes for subscribers: 32,768, for 5 s. The subscriber fetches its sessions again.
+//! - Inputs of a Raft driver: 16,384. Raft repeats lost messages.
+//! - Probes and resets: 1,024 each. The new item is dropped.
+//! - Uses of persistence entries: 32,768. The entry stays tentative.
+//! - Persistence updates: 65,536. The other directors copy the table.
+//! - Reports for the access log: 65,536, and 16 MiB of lines. Further lines are dropped and counted.
+//! - Notifications: 256. The new event is dropped.
+//!
+//! # A proxy
+//!
+//! - Connections and requests: 50,000 each. Further ones get status 503. A closed connection counts until its client
+//!   closes too, or is silent for 5 s.
+//! - Idle connections to backends: 256 for each thread and backend, with their own descriptors. The oldest is closed.
+//! - Ports towards a backend: `ip_local_port_range`. Ports in TIME_WAIT yield.
+//! - Clients of rate limits: 262,144. The client whose allowance is restored first yields.
+//! - Compressors: 128 for each thread. A further response is not compressed.
+//! - Access log: 16 MiB. Further lines are dropped and counted.
 
 use std::collections::BTreeSet;
 

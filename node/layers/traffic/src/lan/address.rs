@@ -1,5 +1,12 @@
 //! Tracks one address on one director: probes for other hosts that use the address (RFC 5227, RFC 4862), and repeats
 //! the announcement after the director has taken it. This module does no I/O.
+//!
+//! An address is free after three unanswered probes. RFC 5227 waits longer, to allow for hosts that boot together. A
+//! failover needs no probe.
+//!
+//! A new holder announces an address seven times within about five seconds, and then every 30 s. Every second
+//! announcement is an ordinary request for the gateway's MAC address, sent from the announced address. A gateway that
+//! ignores gratuitous ARP must answer that request, and records its sender to do so.
 
 use std::collections::BTreeMap;
 

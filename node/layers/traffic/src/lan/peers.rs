@@ -3,6 +3,10 @@
 //! A heartbeat counts only if it lists this director's current boot count among the directors that its sender receives.
 //! A recording from before this director's start therefore has no effect, and a director that can send but not receive
 //! counts as dead.
+//!
+//! Every 25 ms, a director broadcasts its offers and the addresses that it holds. A peer is dead after 100 ms of
+//! silence. Before format 12 that takes 350 ms, because release 0.6.0 sends less often. Heartbeats carry an HMAC-SHA256
+//! whose key all directors share. To defeat replays, a heartbeat's boot count, term and sequence number must increase.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

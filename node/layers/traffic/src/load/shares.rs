@@ -3,6 +3,9 @@
 //! Each director counts the sessions that it owns, which form its *share*. Replicating a session or moving a replica
 //! therefore changes no count. If a session's owner is down or removed, the session is counted by the first of its
 //! shard's replicas that currently stores the shard.
+//!
+//! Limits use the sum of the shares or the local count, whichever is higher. A failed director's share is dropped only
+//! after other directors have recounted its sessions, so the count is briefly too high instead of too low.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

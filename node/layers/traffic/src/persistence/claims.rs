@@ -1,4 +1,9 @@
 //! Arbitrates between simultaneous first connections of one client. This module does no I/O.
+//!
+//! For a client without a binding, a director sends a *claim*, which proposes a backend, to the client's *arbiter*, a
+//! director selected by a hash. The arbiter tentatively binds the client to the first claim's backend, and answers
+//! later claims with that backend. A completed handshake or a new UDP session confirms the binding, which is then sent
+//! to all directors.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,20 @@
 //! Grants local ports to the forwarder, so that a restarted director never allocates the port of an older session.
+//!
+//! After a start, the session table is incomplete, while other directors still forward the older sessions. Each *block*
+//! of 1,024 ports is therefore recorded in the file `local-ports` before workers may use it (`ledger`). A director
+//! normally leaves twelve blocks in *reserve*, and allocates from them while its table is incomplete.
+//!
+//! If the file is missing, damaged or older than the previous start, every block counts as used. With a read-only disk,
+//! the record of newly used blocks does not survive a reboot, so a collision is unlikely but possible.
+//!
+//! A backend can still have a connection whose session was lost in a crash. Two rules keep new sessions away from that
+//! connection's port:
+//!
+//! - Successive starts prefer alternate halves of each block, and a director uses only that half for a while after a
+//!   crash (`confinement`). At over 200 new sessions a second to one backend, the previous process may have used both
+//!   halves. A new SYN may then meet a lost connection, and resets it.
+//! - After a start, new UDP flows take their ports from the reserve for the longest UDP `idle-timeout`, unless the
+//!   reserve runs out.
 
 mod confinement;
 mod file;

@@ -1,9 +1,30 @@
 //! Resolves the workers' queries: chooses their recipients, batches and repeats the requests, and decides when a query
-//! has its result. `docs/internals/queries.md` explains the rules.
+//! has its result. `director/src/core/query/kinds.rs` gives each kind of query its rules.
 //!
 //! This module does no I/O, and both the daemon and the simulation drive it. The caller passes in queries and replies.
 //! It then calls [`Resolver::poll`] and performs the returned actions. It must also poll at the time that
 //! [`Resolver::wake_ns`] returns.
+//!
+//! # Recipients
+//!
+//! A session's *holders* are the bucket's witnesses, the shard's leader and, during a change, the directors that had
+//! those roles before. `state-store/src/witness/recipients.rs` adds further directors in some cases. Except in a flood,
+//! two rules extend a lookup to every live director:
+//!
+//! - While two witnesses are silent, the lookup goes to all at once.
+//! - A session can be committed to any director. While a member is silent or down, a lookup that finds nothing at the
+//!   holders therefore gets one further round.
+//!
+//! # Deadlines
+//!
+//! Each peer's timeout is computed from its round-trip times, as in RFC 6298. A query waits for three timeouts and at
+//! least 250 ms. It ends sooner if a record is already available or the peer's heartbeats are late. No lookup waits
+//! over a second. No query waits for an *absent* peer, which has been silent for 30 s, and such a peer is not chosen as
+//! a client's arbiter.
+//!
+//! The minimum is 30 ms for the lookup of a SYN or a reply key that lacks only one reply. The claim of a backend and
+//! the lookup of a datagram keep the full time, because giving up on a slow peer could move a client to another
+//! backend.
 
 mod claim_queue;
 mod cookie;

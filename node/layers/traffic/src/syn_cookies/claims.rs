@@ -1,5 +1,21 @@
 //! Defines how directors vote on a *claim*, a request to open a session from a SYN cookie. Also detects when too few of
 //! the voting directors (*arbiters*) are available. This module does no I/O.
+//!
+//! A director records a claim in its own ledger, and sends it to three arbiters: the directors from which the bucket's
+//! witnesses are normally chosen. Ledgers keep a claim for longer than its cookie is valid. An arbiter votes for a
+//! claim if its ledger has no competing claim, and a majority of the arbiters grants it. `resolver/cookie.rs` has the
+//! exact rules, including those for pairs.
+//!
+//! If the claim is not granted, the director looks up the session instead. It also withdraws the claim, so that the
+//! client's next segment can try again. An arbiter that misses the withdrawal still treats the cookie as used. If too
+//! few votes count and no director has a session, the client is reset.
+//!
+//! With three or more directors, a claim only *reserves* the cookie until a second vote, the *commit*. Until then,
+//! another director can acquire the reservation if no director has its session. A ledger accepts only one session's
+//! commit, so this is safe even if the director that made the reservation is only cut off.
+//!
+//! While failures could leave claims undecided, a director issues cookies with keys of its own. No other process can
+//! verify those cookies, so they need no arbiters.
 
 use holdfast_director::core::tuning::HOLD_NS;
 use holdfast_director::core::{MissKind, MissQuery};

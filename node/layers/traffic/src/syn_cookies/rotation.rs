@@ -3,6 +3,8 @@
 //! All directors derive the key of an *epoch* from the cluster's secret and a shared clock. Each director broadcasts
 //! its clock in its summary, and adopts the clock that has run longest. Rotation therefore needs neither a leader nor a
 //! wall clock, and a director that starts does not disturb the others.
+//!
+//! An epoch lasts 30 s, and its key is an HMAC of the epoch under the CA's key.
 
 use holdfast_director::syn_cookie::{CookieKeys, KeyRing};
 use holdfast_node_cluster::summary::CookieClock;

@@ -1,4 +1,18 @@
 //! Lowers the routes of an *isolated* director, whose probes no longer reach a majority of the voters.
+//!
+//! Isolation begins after 300 ms without such a majority. It limits the preference in every stage, including a drain,
+//! and a join waits until it ends. The routes have these metrics:
+//!
+//! | time | VIPs | own LIPs | other LIPs |
+//! |---|---|---|---|
+//! | the first fifth of `isolation-pause`, with BGP | 150 | 300 | 900 |
+//! | afterwards | 300 | 300 | 900 |
+//! | once it has forwarded a client's packet after the pause | 300 | 100 | 900 |
+//! | for 300 ms after the isolation, with BGP | 150 | 100 | 200 |
+//!
+//! VIPs and LIPs thus move to the directors that are not isolated. If there are none, each LIP stays with its owner.
+//! Clients that still arrive after the pause have no better route, so the director takes its LIPs back for their
+//! replies.
 
 use super::Inputs;
 use crate::announce::desired::{DesiredLevels, Level};

@@ -4,6 +4,19 @@
 //! The announcer's desired routes are this director's *offers*. Directors exchange their offers and the addresses that
 //! they hold in heartbeats, and each of them computes the same [assignment](super::assign). In a move between two live
 //! directors, the old holder answers until the new holder has taken the address.
+//!
+//! A director with normal metrics takes the addresses of an isolated holder after 200 ms, even during an election. In
+//! other cases, only a director with a quorum takes a VIP from a holder that its store cannot reach.
+//!
+//! A director declares a silent peer dead only if other frames still arrive from the LAN. If nothing arrives for a
+//! second, the director releases all addresses. A leader that has lost the LAN publishes no health results, because its
+//! failed checks would mark all backends unhealthy everywhere.
+//!
+//! A director whose second interface fails raises its metrics, so that its addresses move to other directors. If the
+//! backends' whole network fails, all directors raise their metrics, and nothing moves.
+//!
+//! The daemon keeps a final heartbeat, the *farewell*, in the guard's shared page. The guard broadcasts the farewell if
+//! the daemon dies or hangs.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
