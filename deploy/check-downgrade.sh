@@ -19,7 +19,7 @@ for directory in "$root${data:-/var/lib/holdfast}" "$root/var/lib/private/holdfa
     cat >&2 <<END
 error: Holdfast $release could not start, because the data in $directory needs $oldest or later.
 To go back, run \`holdfast cluster backup', stop all directors, and move their data directories away. Then install $release,
-restore the backup on one director, and join the others again. See "Downgrade" in docs/how-to/upgrade.md.
+restore the backup on one director, and join the others again. See "Downgrade" in docs/how-to/maintenance.md.
 END
     exit 1
 done

@@ -14,17 +14,14 @@ mkdir "$work/src"
 cd "$root"
 cp -r --parents --no-preserve=mode ./*.md docs deploy/{bird,grafana,grafana-panels.toml,helm,prometheus,systemd,sysusers} "$work/src"
 cd "$work/src"
-chapter() { echo "$1- [$(sed -n '1s/^# //p' "$2")]($2)"; }
+chapter() { echo "- [$(sed -n '1s/^# //p' "$1")]($1)"; }
 {
     printf '%s\n' '[Holdfast](README.md)' '[Contents](docs/README.md)'
     grep -oP '^##+ .*|\]\(\K[^)#]+\.md' docs/README.md | awk '!seen[$0]++' | while read -r item; do
         case $item in
             '#'*) printf '\n# %s\n\n' "${item#* }" ;;
-            *) chapter '' "$(realpath --relative-to=. "docs/$item")" ;;
+            *) chapter "$(realpath --relative-to=. "docs/$item")" ;;
         esac
-    done
-    for page in docs/{internals,decisions}/*.md; do
-        grep -qF "(${page#docs/})" docs/README.md || chapter '  ' "$page"
     done
 } >SUMMARY.md
 cat >../book.toml <<END

@@ -46,11 +46,11 @@ pub enum Command {
     ///
     /// Detects the interface, its queues and its address, shows the changes, and asks for confirmation. Writes the node
     /// file and BIRD's configuration, and starts the services. Running it again resumes after a failure, and otherwise
-    /// changes nothing. See docs/how-to/setup.md.
+    /// changes nothing. See docs/how-to/install.md#set-up-a-director.
     Setup(crate::setup::SetupArgs),
     /// The programs beside a director in a container: bird, proxy
     ///
-    /// See docs/how-to/containers.md.
+    /// See docs/how-to/automation.md#docker-compose.
     #[command(subcommand)]
     Container(crate::setup::container::ContainerCommand),
     /// Print the configuration of a router in front of this cluster
@@ -60,7 +60,7 @@ pub enum Command {
     /// Check this machine and its cluster, and give a remedy for each fault
     ///
     /// Also works before the machine is set up. Changes nothing. Exits with 5 if it finds a problem. See
-    /// docs/how-to/doctor.md.
+    /// docs/how-to/install.md#check-a-machine.
     Doctor(crate::doctor::Options),
     /// Create, back up, recover and maintain a cluster
     #[command(subcommand)]
@@ -74,11 +74,11 @@ pub enum Command {
     /// Serve the web console
     ///
     /// Listens on loopback and prints a link that works once. With `--listen` and a certificate it serves a team, whose
-    /// members log in with their tokens. See docs/how-to/console.md.
+    /// members log in with their tokens. See docs/how-to/remote-access.md#web-console.
     Console(crate::console::ConsoleArgs),
     /// Collect what a bug report needs into one file, without secrets
     ///
-    /// Also works while the daemon is down. Lists the sources that could not be collected. See docs/how-to/support-bundle.md.
+    /// Also works while the daemon is down. Lists the sources that could not be collected. See docs/how-to/troubleshooting.md#support-bundle.
     SupportBundle(support_bundle::BundleArgs),
     /// Directors: list, add, drain, undrain, remove
     #[command(subcommand)]
@@ -130,12 +130,12 @@ pub enum Command {
     ///
     /// Shows the listener, its lists and limits, persistence, the eligible backends, the session on each director, next
     /// hops and the client's recent drops. It also works after a connection has closed. For a URL, it shows the rule,
-    /// the rewritten request and the backend. See docs/how-to/explain.md.
+    /// the rewritten request and the backend. See docs/how-to/troubleshooting.md#explain-a-connection.
     Explain(explain::ExplainArgs),
     /// Capture packets on the directors, before and after translation, in a file for Wireshark
     ///
     /// A filter that matches one side of a session captures both sides. Each packet has its session or its drop reason
-    /// as a comment. The file contains payload. See docs/how-to/capture.md.
+    /// as a comment. The file contains payload. See docs/how-to/troubleshooting.md#capture-packets.
     Capture(capture::CaptureArgs),
     /// Persistence entries, which keep clients on their backends: list, clear
     #[command(subcommand)]

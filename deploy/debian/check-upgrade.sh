@@ -4,7 +4,7 @@
 
 refuse_upgrade() {
     echo "error: the director could not serve after this upgrade, because $1" >&2
-    echo "$2 See \"Older clusters\" in docs/how-to/upgrade.md." >&2
+    echo "$2 See \"Older clusters\" in docs/how-to/maintenance.md." >&2
     exit 1
 }
 

@@ -28,7 +28,7 @@ fn service_outlives_configuration_changes_and_drains() -> Result<()> {
     let token = &d1.token("token add shop --role owner --owner shop --expires 2d")?;
     wait_for_status(&cluster, "the last token of owner shop expires", true)?;
 
-    let page = Page::read(&repository().join("docs/how-to/owners.md"))?;
+    let page = Page::read(&repository().join("docs/reference/kubernetes-reference.md"))?;
     let example = page
         .blocks
         .iter()

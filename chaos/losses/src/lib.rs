@@ -1,4 +1,4 @@
-//! The table of all losses that the lab and the simulation permit. `docs/concepts/limitations.md` is generated from it.
+//! The table of all losses that the lab and the simulation permit. `docs/concepts/protection.md` is generated from it.
 //!
 //! Every check that tolerates a loss (an *exemption*) refers to that loss's row in the table. After fixing a known
 //! fault, delete the row: the compiler then lists the exemptions to remove.

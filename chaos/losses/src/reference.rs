@@ -1,8 +1,8 @@
-//! Generates the tables of `docs/concepts/limitations.md`.
+//! Generates the tables of `docs/concepts/protection.md`.
 
 use crate::{Cause, Kind, Row};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/concepts/limitations.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/concepts/protection.md");
 const MARKER: &str = "<!-- `make generate` writes the rest from chaos/losses/src/table.rs. -->\n";
 
 fn limit(row: Row) -> String {
@@ -41,7 +41,7 @@ fn limitations_reference_is_current() {
     } else {
         assert!(
             generated == tables(),
-            "docs/concepts/limitations.md is out of date: run `make generate`"
+            "docs/concepts/protection.md is out of date: run `make generate`"
         );
     }
 }

@@ -1,5 +1,5 @@
 //! Sets up the return path of the forwarding mode `dnat`. In this mode a backend replies to the client's own address,
-//! so the router must divert the replies to the directors (docs/how-to/dnat.md). On a LAN, the backends route their
+//! so the router must divert the replies to the directors (docs/how-to/forwarding.md#dnat). On a LAN, the backends route their
 //! replies to the directors themselves.
 
 use std::net::IpAddr;

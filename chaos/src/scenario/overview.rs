@@ -44,7 +44,9 @@ pub fn render(report: &Report) -> String {
     let losses = losses(steps);
     let reason = match report.verdict {
         Verdict::Pass if losses.is_empty() => "no connection was lost, however new it was.",
-        Verdict::Pass => "these losses are within the limits in docs/concepts/limitations.md.",
+        Verdict::Pass => {
+            "these losses are within the limits in docs/concepts/protection.md#lost-connections."
+        }
         _ => &report.reason,
     };
     lines.extend(losses);

@@ -359,7 +359,7 @@ pub fn check_count(count: u32) -> u8 {
 pub const IDLE_REASON: &str = "became `idle-timeout`, after which an idle TCP connection is probed, \
     and is kept if both ends respond";
 pub const STATIC_REASON: &str = "proxies serve no files, store no responses and use only HTTP with servers; to keep this, \
-    let nginx listen on another port and make it a backend (docs/how-to/from-nginx.md#keeping-nginx-as-a-backend)";
+    let nginx listen on another port and make it a backend (docs/how-to/import.md#keeping-nginx-as-a-backend)";
 pub const CONNECT_REASON: &str =
     "directors forward the client's own SYN, so the client's connect timeout applies";
 pub const MONITORING_REASON: &str = "logging and monitoring; Holdfast has metrics, alerts and \

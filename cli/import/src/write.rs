@@ -74,7 +74,7 @@ pub fn cluster_file(program: Program, built: &Built) -> String {
     };
     let name = program.name();
     let mut out = format!(
-        "# Written by `holdfast import`. See docs/how-to/from-{name}.md.\nkind = \"cluster\"\n"
+        "# Written by `holdfast import` from {name}. See docs/how-to/import.md.\nkind = \"cluster\"\n"
     );
     out.extend(spec.lip_pool.last().map(|prefix| comment(prefix.address())));
     out += &format!("lip-pool = {}\n", prefixes(&spec.lip_pool));

@@ -50,7 +50,7 @@ pub fn check(facts: &Facts, subject: &Subject, report: &mut Report) {
         report.warning(
             Check::Firewall,
             "this machine's firewall rules do not apply to the VIPs, because Holdfast forwards before netfilter",
-            "restrict clients with the listeners' `allow` and `deny`; see docs/how-to/access-lists.md",
+            "restrict clients with the listeners' `allow` and `deny`; see docs/how-to/listeners.md#allow-and-deny-lists",
         );
     }
     if subject.mode == Some(AnnounceMode::Lan) {
@@ -240,7 +240,7 @@ fn bridge_filter(facts: &Facts, link: &Link, report: &mut Report) {
         report.warning(
             Check::Interface,
             format!("the firewall filters the bridge {}, so it may drop the connections of backends on that bridge as invalid when an address moves", link.name),
-            "set net.netfilter.nf_conntrack_tcp_be_liberal=1; see docs/how-to/shared-machines.md#bridges",
+            "set net.netfilter.nf_conntrack_tcp_be_liberal=1; see docs/how-to/interfaces.md#bridges",
         );
     }
 }

@@ -95,7 +95,7 @@ pub async fn run(context: &Context, args: RouterConfigArgs) -> Result<(), Failur
                 neighbours::cluster(&args, accepted, &nodes, machines.as_ref(), &mut notes)?;
             if spec.listeners.iter().any(|listener| listener.mode == ForwardingMode::Dnat) {
                 notes.push(
-                    "`dnat` listeners also need a policy route for replies; see docs/how-to/dnat.md"
+                    "`dnat` listeners also need a policy route for replies; see docs/how-to/forwarding.md#dnat"
                         .to_owned(),
                 );
             }

@@ -216,13 +216,13 @@ pub fn conclusion(settings: &Settings, status: &Status, added: Option<&NodeAdded
         next.push(format!("Configure the services:\n  holdfast apply -f cluster.toml{site}"));
     }
     if settings.declared().is_some_and(|peering| peering.peers[0].is_local()) {
-        next.push("Connect this machine's FRR, and give further directors the AS of their own FRR in --peer (docs/how-to/topologies.md):\n  holdfast router-config frr >holdfast.frr && vtysh -f holdfast.frr && vtysh -w".to_owned());
+        next.push("Connect this machine's FRR, and give further directors the AS of their own FRR in --peer (docs/how-to/routers.md#several-routers):\n  holdfast router-config frr >holdfast.frr && vtysh -f holdfast.frr && vtysh -w".to_owned());
     } else if let Some(peering) = settings.declared() {
         let command =
             |peer: &PeerSpec| format!("\n  holdfast router-config frr --peer {}", peer.label());
         next.push(format!(
             "Configure each router before further directors join, and adapt their --peer options to their own links \
-             (docs/how-to/topologies.md):{}",
+             (docs/how-to/routers.md#several-routers):{}",
             String::from_iter(peering.peers.iter().map(command))
         ));
     }

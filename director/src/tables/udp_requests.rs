@@ -1,4 +1,4 @@
-//! Decides which listeners have UDP requests that need no session (docs/internals/requests.md).
+//! Decides which listeners have UDP requests that need no session (director/bpf/requests.h).
 //!
 //! A request to such a listener still gets a session in these cases:
 //!

@@ -1,5 +1,5 @@
 //! Checks that the public names of earlier Holdfast releases still exist: commands, flags, configuration keys, metrics,
-//! alerts, the API's routes and fields, and the names in Kubernetes. docs/reference/compatibility.md promises that these names stay.
+//! alerts, the API's routes and fields, and the names in Kubernetes. docs/how-to/maintenance.md#compatibility promises that these names stay.
 //!
 //! Each file `promised/COMMIT.txt` lists the names that a release added to the reference pages (docs/cli.md,
 //! docs/configuration.md, docs/metrics.md, docs/proxy-metrics.md, docs/reference/kubernetes-reference.md), the admin
@@ -162,7 +162,7 @@ fn public_names_of_earlier_releases_still_exist() {
     let missing = lines(missing);
     assert!(
         missing.is_empty(),
-        "names promised in docs/reference/compatibility.md are missing:\n{missing}"
+        "names promised in docs/how-to/maintenance.md#compatibility are missing:\n{missing}"
     );
     if let Some(file) = new {
         std::fs::write(file, lines(&existing - &promised)).unwrap();

@@ -31,7 +31,7 @@ pub struct Event {
     pub failover: Option<Failover>,
 }
 
-/// What became of a lost director's sessions. See docs/how-to/events.md#the-account-of-a-failover.
+/// What became of a lost director's sessions. See docs/how-to/monitoring.md#the-account-of-a-failover.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Failover {

@@ -185,7 +185,7 @@ pub struct InitRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct HoldRequest {
-    /// Whether the director that receives the request blocks the upgrade. See docs/how-to/upgrade.md#downgrade.
+    /// Whether the director that receives the request blocks the upgrade. See docs/how-to/maintenance.md#downgrade.
     pub hold: bool,
 }
 

@@ -140,7 +140,7 @@ routes! {
     CheckConfig: POST "/v1/config/check", Editor, ReadOnly, body(ConfigChange) -> 200 EditResponse;
     /// Reports whether a configuration equals the current one, including the secrets that a viewer cannot read.
     CompareConfig: POST "/v1/config/compare", Viewer, ReadOnly, body(CompareRequest) -> 200 Comparison;
-    /// Lists the revisions of the configuration. See docs/how-to/history.md.
+    /// Lists the revisions of the configuration. See docs/how-to/remote-access.md#history-and-rollback.
     History: GET "/v1/config/history", Viewer, ReadOnly, -> 200 RevisionList;
     /// Returns an earlier revision of the configuration.
     Revision: GET "/v1/config/history/{revision}", Viewer, ReadOnly, -> 200 ConfigDocument;
@@ -191,7 +191,7 @@ routes! {
 
     "Owners":
     /// Lists the owners with their services. An owner's token may use this route, and receives only that owner. See
-    /// docs/how-to/owners.md.
+    /// docs/reference/kubernetes-reference.md#owners.
     Owners: GET "/v1/owners", Viewer, ReadOnly, -> 200 OwnerList;
     /// Returns an owner with its services. The owner's own token may also use this route.
     Owner: GET "/v1/owners/{owner}", Viewer, ReadOnly, -> 200 OwnerDocument;
@@ -208,9 +208,9 @@ routes! {
     CountSessions: GET "/v1/sessions/count", Viewer, ReadOnly, query(SessionQuery) -> 200 SessionCount;
     /// Lists the sessions of all live directors that match every given parameter.
     Sessions: GET "/v1/sessions", Editor, ReadOnly, query(SessionQuery) -> 200 SessionList;
-    /// Explains where a client's connections went or would go. See docs/how-to/explain.md.
+    /// Explains where a client's connections went or would go. See docs/how-to/troubleshooting.md#explain-a-connection.
     Explain: GET "/v1/explain", Editor, ReadOnly, query(ExplainQuery) -> 200 Explanation;
-    /// Explains how a proxy would handle an HTTP request. See docs/how-to/explain.md#http-requests.
+    /// Explains how a proxy would handle an HTTP request. See docs/how-to/troubleshooting.md#explain-a-connection.
     ExplainRequest: POST "/v1/explain/request", Editor, ReadOnly, body(RequestQuery) -> 200 RequestExplanation;
     /// Lists the persistence entries.
     Persistence: GET "/v1/persistence", Editor, ReadOnly, query(BindingFilter) -> 200 BindingList;

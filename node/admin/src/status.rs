@@ -207,7 +207,7 @@ impl ClusterStatus {
     }
 }
 
-/// The placement of the session groups. See docs/concepts/session-copies.md.
+/// The placement of the session groups. See docs/concepts/protection.md#copies-and-failure-domains.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct PlacementStatus {
@@ -386,7 +386,7 @@ pub struct BackendStatus {
     pub role: Option<DatabaseRole>,
     /// The reason why the backend is unhealthy or unusable, according to the responding director.
     pub reason: Option<String>,
-    /// The proxies that cannot use the backend, although it is healthy. See docs/how-to/proxies.md#unusable-backends.
+    /// The proxies that cannot use the backend, although it is healthy. See docs/how-to/sites.md#unusable-backends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unusable_by: Vec<String>,
 }

@@ -59,7 +59,7 @@ settings! {
         /// packet.
         "fast-lane" fast_lane: bool = true => Kind::Bool;
         /// Whether this machine's kernel translates the VIPs to local servers, as kube-proxy does. The machine can then be a
-        /// [`dsr-l2` backend](how-to/dsr.md#backends-on-directors).
+        /// [`dsr-l2` backend](how-to/forwarding.md#backends-on-directors).
         #[serde(default)]
         "translates-vips" translates_vips: bool = false => Kind::Bool;
         /// The unix socket of the admin API, to which `holdfast` connects. Any user who can open it has full control of
@@ -80,7 +80,7 @@ settings! {
         "discovery-dir" discovery_dir: PathBuf = "/etc/holdfast/discovery".into() => Kind::Path;
         /// The maximum number of sessions on this director, including those replicated from other directors. The
         /// session table and the fast lane are allocated for this number at startup, and each replicated session uses
-        /// additional memory; see [memory](concepts/performance.md#memory).
+        /// additional memory; see [memory](concepts/sizing.md#what-a-director-needs).
         "max-sessions" max_sessions: u32 = 1_000_000 => Kind::Integer(limits::MAX_SESSIONS);
         /// The maximum number of young (not yet replicated) sessions that this director holds as a witness for other
         /// directors. Each uses a slot of the session table. If live sessions reach the limit, the director rejects new

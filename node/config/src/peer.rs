@@ -38,7 +38,7 @@ pub struct PeerSpec {
 pub static PEER: Section = Section {
     title: "[[announce.peer]]",
     intro: "A BGP session with a router. `holdfast setup` generates BIRD's configuration from these tables, and \
-            `holdfast router-config` the router's. See [several routers](how-to/topologies.md).",
+            `holdfast router-config` the router's. See [several routers](how-to/routers.md#several-routers).",
     parts: &[&[
         Key::new(
             "name",
@@ -48,7 +48,7 @@ pub static PEER: Section = Section {
         Key::new(
             "address",
             Kind::Address,
-            "The router's address, or `127.0.0.1` for [FRR on this machine](how-to/topologies.md#a-machine-that-runs-frr).",
+            "The router's address, or `127.0.0.1` for [FRR on this machine](how-to/routers.md#a-machine-that-runs-frr).",
         ).absent("`interface` is required"),
         Key::new(
             "interface",

@@ -28,7 +28,7 @@ pub struct PolicySpec {
 pub static POLICY: Section = Section {
     title: "[[announce.policy]]",
     intro: "A policy for the VIPs and LIPs in some prefixes. Every matching policy applies. `holdfast setup` writes \
-            the policies into BIRD's configuration. See [policies](how-to/topologies.md#communities-and-limited-vips).",
+            the policies into BIRD's configuration. See [policies](how-to/routers.md#communities-and-limited-vips).",
     parts: &[&[
         Key::new("prefixes", Kind::Prefixes, "The addresses or prefixes, at most 64.").required(),
         Key::new(

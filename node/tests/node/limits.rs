@@ -1,4 +1,4 @@
-//! Checks that the table in docs/reference/limits.md matches the limits in the code.
+//! Checks that the table in docs/concepts/sizing.md#limits matches the limits in the code.
 
 use holdfast_config::parse_node;
 use holdfast_director::core::CoreConfig;
@@ -54,21 +54,21 @@ fn documented_limits_match_the_code() {
         ("a [backup](../how-to/recovery.md#backup)", vec![limits::BACKUP_BYTES as u64 >> 20]),
         ("listeners", vec![limits::LISTENERS as u64]),
         (
-            "[rules](http.md)",
+            "[rules](../reference/http.md)",
             [limits::RULES, limits::ALL_RULES, limits::TEXTS, limits::SPLIT_GROUPS]
                 .map(|limit| limit as u64)
                 .into(),
         ),
         (
-            "prefixes in [allow and deny lists](../how-to/access-lists.md#limits)",
+            "prefixes in [allow and deny lists](../how-to/listeners.md#allow-and-deny-lists)",
             vec![limits::LIST_PREFIXES as u64, limits::ALL_LIST_PREFIXES as u64],
         ),
         ("[sites](../how-to/sites.md)", vec![limits::SITES as u64]),
         ("groups", vec![limits::GROUPS as u64]),
         ("backends", vec![limits::BACKENDS as u64]),
-        ("[discovery](../how-to/discovery.md) sources", vec![limits::SOURCES as u64]),
+        ("[discovery](../how-to/groups.md#discovery) sources", vec![limits::SOURCES as u64]),
         (
-            "prefixes in the grants of [owners](../how-to/owners.md)",
+            "prefixes in the grants of [owners](../reference/kubernetes-reference.md#owners)",
             vec![limits::OWNER_PREFIXES as u64],
         ),
         ("ports of a listener", vec![(*limits::PORT.end()).into(), limits::RANGES as u64]),
@@ -112,9 +112,9 @@ fn documented_limits_match_the_code() {
                 .map(|n| n as u64)
                 .into(),
         ),
-        ("[captures](../how-to/capture.md#limits)", vec![]),
+        ("[captures](../how-to/troubleshooting.md#capture-packets)", vec![]),
         (
-            "[revisions in the history](../how-to/history.md#size)",
+            "[revisions in the history](../how-to/remote-access.md#history-and-rollback)",
             vec![history::MAX_REVISIONS as u64, history::MAX_DELTA_BYTES as u64 >> 20],
         ),
         ("certificates and CAs", vec![MAX_CERTIFICATES as u64, MAX_CERTIFICATE_BYTES as u64 >> 20]),
@@ -123,15 +123,15 @@ fn documented_limits_match_the_code() {
         ("join tokens", vec![MAX_SLOTS as u64, MAX_TOKEN_LIFETIME_S / 86_400]),
     ];
 
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/limits.md");
-    let text = std::fs::read_to_string(path).expect("docs/reference/limits.md can be read");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/concepts/sizing.md");
+    let text = std::fs::read_to_string(path).expect("docs/concepts/sizing.md can be read");
     let (_, table) = text
         .split_once("| what | limit |\n|---|---|\n")
-        .expect("docs/reference/limits.md has a table of limits");
+        .expect("docs/concepts/sizing.md has a table of limits");
     let documented: Vec<(&str, Vec<u64>)> = table
         .lines()
         .map_while(|line| line.strip_prefix("| ")?.strip_suffix(" |")?.split_once(" | "))
         .map(|(name, limit)| (name, numbers(limit)))
         .collect();
-    assert_eq!(documented, rows, "docs/reference/limits.md (left) and the code (right) differ");
+    assert_eq!(documented, rows, "docs/concepts/sizing.md (left) and the code (right) differ");
 }

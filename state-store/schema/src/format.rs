@@ -67,7 +67,7 @@ impl Format {
     pub const TENTH: Format = Format(10);
     /// Adds commits, which new sessions wait for, and authenticated PROXY headers.
     pub const ELEVENTH: Format = Format(11);
-    /// Adds the state that the safe defaults of release 0.7.0 need. See docs/reference/compatibility.md.
+    /// Adds the state that the safe defaults of release 0.7.0 need. See docs/how-to/maintenance.md#compatibility.
     pub const TWELFTH: Format = Format(12);
     /// The oldest format in which this release serves traffic. A daemon first switches an older cluster to it.
     pub const OLDEST_SERVED: Format = Format::ELEVENTH;

@@ -1,4 +1,4 @@
-//! Tests QUIC connection migration and the loss of a director, with both configurations in docs/how-to/quic.md.
+//! Tests QUIC connection migration and the loss of a director, with both configurations in docs/how-to/listeners.md#quic-and-http3.
 
 use std::net::{IpAddr, UdpSocket};
 use std::time::Duration;

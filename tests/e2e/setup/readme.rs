@@ -46,7 +46,7 @@ fn install(site: &Site) -> Result<([Machine; 3], Background)> {
     let host = site.on_lan("host", 21)?;
     let server = serve_http(&host)?;
     let [commands, files] =
-        ["sh", "toml"].map(|language| blocks(QUICK_START, "## Two directors", language));
+        ["sh", "toml"].map(|language| blocks(QUICK_START, "## A TCP service", language));
     d1.write("/run/cluster.toml", &files[0].replace(":80\"", ":8080\""))?;
     let output = run_block(&d1, commands[0], "")?;
     assert_contains(&output, "at most 100000");
@@ -82,6 +82,7 @@ fn readme_installs_a_site_whose_stolen_machine_is_replaced() -> Result<()> {
     lb1.write("/run/privkey.pem", &made.key)?;
     [&lb1, &host].iter().try_for_each(|machine| machine.write("/run/fullchain.pem", &made.pem))?;
     let commands = blocks(README, "## Install", "sh");
+    assert_eq!(commands[..2], blocks(QUICK_START, "## An HTTPS site", "sh")[..2]);
     assert_eq!(
         commands[..2].concat().lines().filter(|line| line.starts_with(char::is_alphabetic)).count(),
         5

@@ -1,4 +1,4 @@
-//! Follows the recipes of `docs/how-to/topologies.md`. Two directors are behind the routers r1 and r2, and those are behind a spine
+//! Follows the recipes of `docs/how-to/routers.md#several-routers`. Two directors are behind the routers r1 and r2, and those are behind a spine
 //! with the client and the backend.
 
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Sets up a proxy as described in docs/how-to/proxies.md, and sends a request through it.
+# Sets up a proxy as described in docs/how-to/sites.md, and sends a request through it.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR
 . "$HERE/functions.sh"

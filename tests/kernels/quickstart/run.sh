@@ -23,7 +23,7 @@ export PATH=$PATH:/usr/sbin:/sbin
 is_shared=
 [ "$mode" != shared ] || mode=lan is_shared=1
 case $mode in
-    lan) section='Two directors on a plain LAN' guests='lb1 lb2' client=192.0.2.50 ;;
+    lan) section='A TCP service on a plain LAN' guests='lb1 lb2' client=192.0.2.50 ;;
     frr) section='Three directors behind a router' guests='lb1 lb2 lb3' client=198.18.0.7 ;;
 esac
 

@@ -115,12 +115,18 @@ fn cited_source_files_exist() {
 }
 
 #[test]
-fn tests_named_on_the_invariants_page_exist() {
+fn tests_named_by_invariants_exist() {
     let sources: String = files_with_extension("rs")
         .iter()
         .map(|path| std::fs::read_to_string(path).unwrap())
         .collect();
-    let prose = Page::read(&repository().join("docs/internals/invariants.md")).unwrap().prose;
+    let mut prose = Page::read(&repository().join("docs/ARCHITECTURE.md")).unwrap().prose;
+    let comments = sources.lines().map(str::trim_start).map(|line| line.strip_prefix("//"));
+    let mut is_invariant = false;
+    for comment in comments {
+        is_invariant = comment.is_some_and(|text| is_invariant || text.contains("Invariant:"));
+        prose.extend(comment.filter(|_| is_invariant));
+    }
     let words = prose.split(|c: char| !c.is_alphanumeric() && c != '_');
     let cited: Vec<_> = words.filter(|word| word.matches('_').count() >= 3).collect();
     assert!(cited.len() > 20, "found only {cited:?}");

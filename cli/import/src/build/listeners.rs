@@ -200,13 +200,13 @@ fn apply_settings(
     let requirement = match service.mode {
         ForwardingMode::FullNat => return Ok(()),
         ForwardingMode::Dnat => {
-            "mode `dnat` needs routes that lead the servers' replies to the directors (docs/how-to/dnat.md)"
+            "mode `dnat` needs routes that lead the servers' replies to the directors (docs/how-to/forwarding.md#dnat)"
         }
         ForwardingMode::DsrL2 => {
-            "mode `dsr-l2` needs the servers on the directors' link, with the VIP (docs/how-to/dsr.md)"
+            "mode `dsr-l2` needs the servers on the directors' link, with the VIP (docs/how-to/forwarding.md#direct-server-return)"
         }
         ForwardingMode::DsrTunnel => {
-            "mode `dsr-tunnel` needs servers that accept tunnels from the LIPs (docs/how-to/dsr.md)"
+            "mode `dsr-tunnel` needs servers that accept tunnels from the LIPs (docs/how-to/forwarding.md#direct-server-return)"
         }
     };
     context.note(origin, Class::Network, requirement);

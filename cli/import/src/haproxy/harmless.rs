@@ -19,7 +19,7 @@ pub const SECTIONS: &[Explanation] = &[
     (
         "resolvers",
         Class::Network,
-        "directors resolve host names themselves (docs/how-to/discovery.md)",
+        "directors resolve host names themselves (docs/how-to/groups.md#discovery)",
     ),
     ("mailers", Class::LeftOut, MONITORING_REASON),
     ("ring log-forward log-profile traces", Class::NotNeeded, MONITORING_REASON),
@@ -39,7 +39,7 @@ pub const GLOBAL: &[Explanation] = &[
     (
         "maxconnrate maxsessrate maxsslconn maxsslrate",
         Class::LeftOut,
-        "only listeners have limits (docs/how-to/connection-limits.md)",
+        "only listeners have limits (docs/how-to/listeners.md#connection-limits)",
     ),
     (
         "tune.bufsize tune.http.maxhdr",

@@ -16,7 +16,7 @@ const BLOCKS: &str = "if for while until case";
 const HARMLESS: &[Explanation] = &[
     ("--start-daemon --stop-daemon", Class::NotNeeded, "directors always share their sessions"),
     ("-L* -l* --list -S* --save -Z --zero", Class::NotNeeded, NO_EFFECT),
-    ("ip ifconfig route sysctl arping modprobe", Class::Network, "see docs/how-to/from-ipvs.md"),
+    ("ip ifconfig route sysctl arping modprobe", Class::Network, "see docs/how-to/import.md#ipvs"),
     (
         "echo printf logger exit return set sleep touch rm mkdir cat grep [ [[ test true : then else elif fi do done \
          esac { } $0",

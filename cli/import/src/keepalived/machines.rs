@@ -12,7 +12,7 @@ use crate::{Class, Error, values};
 
 const ADDRESS_REASON: &str = "the programs on the machines must listen on the machines' own addresses, and see a LIP in \
     place of the client's address, so their rules on addresses stop working; move those to `allow` and `deny`, or set \
-    `client-address` (docs/how-to/from-keepalived.md#a-floating-address-without-virtual-servers)";
+    `client-address` (docs/how-to/import.md#a-floating-address-without-virtual-servers)";
 
 /// The addresses of an instance's machines, beginning with the master's.
 fn machines(context: &Context<'_>, instance: &Statement) -> Vec<IpAddr> {

@@ -121,7 +121,7 @@ pub fn read(
     if let Some(interface) = interfaces.first().filter(|name| is_plain_name(name)) {
         reason += &format!(" --interface {interface}");
     }
-    context.explain(instance, Class::Network, reason + "` (docs/how-to/from-keepalived.md)");
+    context.explain(instance, Class::Network, reason + "` (docs/how-to/import.md#keepalived)");
     note_services(context, &all, &lan, model);
     model.lan = Some(Lan { together: together.into_values().collect(), ..lan });
     Ok(())

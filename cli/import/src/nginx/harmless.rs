@@ -14,7 +14,8 @@ use crate::statement::{Statement, is_one_of};
 
 pub const HTTP2_REASON: &str =
     "an `https` listener offers HTTP/2 if any server of its address does";
-const RESOLVER_REASON: &str = "directors resolve host names themselves (docs/how-to/discovery.md)";
+const RESOLVER_REASON: &str =
+    "directors resolve host names themselves (docs/how-to/groups.md#discovery)";
 const RESTRICTION_REASON: &str = "has no equivalent, and may decide which clients reach a server";
 
 /// The kinds of block, each of which has its own directives.

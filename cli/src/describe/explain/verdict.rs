@@ -182,10 +182,10 @@ fn unanswered_hint(mode: ForwardingMode) -> &'static str {
     match mode {
         ForwardingMode::FullNat => "",
         ForwardingMode::Dnat => {
-            " With dnat, the backend must route its replies through a LIP; check its routes (docs/how-to/dnat.md)."
+            " With dnat, the backend must route its replies through a LIP; check its routes (docs/how-to/forwarding.md#dnat)."
         }
         ForwardingMode::DsrL2 | ForwardingMode::DsrTunnel => {
-            " With direct server return, the backend must accept packets for the VIP (docs/how-to/dsr.md)."
+            " With direct server return, the backend must accept packets for the VIP (docs/how-to/forwarding.md#direct-server-return)."
         }
     }
 }

@@ -20,7 +20,7 @@ const INTRODUCTION: &str = "\
 Every director serves this API on its Unix socket, and over TLS at its `admin-address` if it has one. An operation's \
 `x-role` is the lowest role that may use it. Later releases may add fields and keywords to responses, so clients must \
 ignore those that they do not know. The descriptions of the configuration's fields name other fields by their keys in \
-the cluster file, which `x-key` gives where the two differ. See docs/reference/admin-api.md.";
+the cluster file, which `x-key` gives where the two differ. See docs/how-to/remote-access.md#admin-api.";
 
 /// A row of the table of routes.
 pub(crate) struct Operation {

@@ -11,7 +11,7 @@ const HEADER: &str = "\
 
 <!-- Generated from openapi.json. Do not edit; regenerate both files with `make generate`. -->
 
-This page lists the routes and types of the [admin API](reference/admin-api.md). [openapi.json](openapi.json) has the same content
+This page lists the routes and types of the [admin API](how-to/remote-access.md#admin-api). [openapi.json](openapi.json) has the same content
 for programs. A route's [role](how-to/remote-access.md) is the lowest one that may use it. A question mark denotes a field,
 parameter or body that may be absent. Success has status 200 unless another status is given.
 ";

@@ -23,7 +23,7 @@ labels! {
         Stalled "stalled" "A request or a response made no progress for `idle-timeout`.";
         Denied "denied" "An `allow` or `deny` list, or `require-certificate`, refused the client.";
         RateLimited "rate_limited" "The client exceeded its rate of requests.";
-        BodyTooLarge "body_too_large" "The request's body exceeded `max-body` or `--buffer-limit`.";
+        BodyTooLarge "body_too_large" "The request's body exceeded `max-body`.";
         Unauthenticated "unauthenticated" "The password was missing or wrong, or the authentication server refused the request.";
         AuthUnavailable "auth_unavailable" "The password file or the authentication server could not be used.";
         QueueFull "queue_full" "The group had `max-queued` waiting requests.";

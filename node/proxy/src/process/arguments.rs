@@ -126,7 +126,7 @@ mod tests {
 
     #[test]
     fn manual_lists_every_option() {
-        let page = include_str!("../../../../docs/how-to/proxies.md");
+        let page = include_str!("../../../../docs/how-to/sites.md");
         let root = Arguments::command();
         let commands = root.get_subcommands().chain([&root]);
         for option in commands.flat_map(|command| command.get_arguments()) {

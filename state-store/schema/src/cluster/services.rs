@@ -18,7 +18,7 @@ use crate::config::{BackendSpec, GroupSpec, ListenerSpec};
 /// lists.
 pub const DEPARTED: &str = "departed";
 
-/// The listeners and groups that an owner creates, replaces and deletes together. See docs/how-to/owners.md.
+/// The listeners and groups that an owner creates, replaces and deletes together. See docs/reference/kubernetes-reference.md#owners.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Encode, Decode, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 #[cfg_attr(feature = "json-schema", derive(schemars::JsonSchema))]

@@ -46,7 +46,7 @@ settings! {
         /// The time after which a draining backend's TCP connections are reset and its UDP flows move. Only with `drain`.
         "drain-deadline" drain_deadline_ms: Option<u32> => Kind::Millis(limits::DRAIN_DEADLINE_MS),
             absent("sessions continue until they end");
-        /// The ID that the server encodes in its QUIC connection IDs, as hexadecimal digits. See docs/how-to/quic.md.
+        /// The ID that the server encodes in its QUIC connection IDs, as hexadecimal digits. See docs/how-to/listeners.md#quic-and-http3.
         "server-id" server_id: Option<String> => Kind::Text, absent("an error with `scheduler = \"quic-lb\"`");
     }
     since 9 {

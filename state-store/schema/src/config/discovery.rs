@@ -13,7 +13,7 @@ use super::{Fields, Keys, Setting, Settings, Value, limits};
 /// The keys of a `[[group.discovery]]` in a cluster file.
 pub static DISCOVERY: Section = Section {
     title: "[[group.discovery]]",
-    intro: "A source of backends for the preceding `[[group]]`. See docs/how-to/discovery.md.",
+    intro: "A source of backends for the preceding `[[group]]`. See docs/how-to/groups.md#discovery.",
     parts: &[DiscoverySpec::KEYS],
     unsupported: &[],
 };

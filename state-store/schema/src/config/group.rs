@@ -60,7 +60,7 @@ settings! {
     }
     since 6 {
         /// Whether only one backend at a time has sessions. When another backend becomes the active one, all directors
-        /// first stop forwarding to the former one, and its connections are reset. See docs/how-to/single-active.md.
+        /// first stop forwarding to the former one, and its connections are reset. See docs/how-to/databases.md#one-active-backend.
         "single-active" single_active: bool => Kind::Bool;
         /// The server name of a group without `backend-server-name`. `host`: proxies send the request's host, and
         /// `backend-ca` must have signed for that host. `none`: proxies send no name, and `backend-ca` must have signed

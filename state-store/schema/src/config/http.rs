@@ -94,7 +94,7 @@ settings! {
     }
     since 6 {
         /// The addresses of the proxies in front of this listener, such as a CDN, that may name the real client. See
-        /// docs/how-to/http-access.md.
+        /// docs/how-to/http-rules.md#restrict-access.
         "trusted-proxies" trusted_proxies: PrefixList => Kind::Prefixes, only(&[PROXIED]), absent("none");
         /// The header in which trusted proxies name the client. `"PROXY"` stands for the PROXY protocol.
         "trusted-header" trusted_header: Option<String> => Kind::Text, only(&[Only::With("trusted-proxies")]),

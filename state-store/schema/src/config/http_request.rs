@@ -32,7 +32,7 @@ settings! {
         /// The header whose value identifies a client in the rate limit, such as an API key.
         "rate-header" rate_header: Option<String> => Kind::Text, absent("the client's address, or its /64 in IPv6");
         /// The name of a file of password hashes on the proxies. Clients must log in as one of its users. See
-        /// docs/how-to/http-access.md.
+        /// docs/how-to/http-rules.md#restrict-access.
         "basic-auth" basic_auth: Option<String> => Kind::Name, absent("no login; for a rule, the listener's file");
         /// The realm in the request for a password.
         "basic-auth-realm" basic_auth_realm: Option<String> => Kind::Text, only(&[Only::With("basic-auth")]),

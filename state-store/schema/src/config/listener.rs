@@ -67,7 +67,7 @@ settings! {
         /// How packets reach the backends. `full-nat`: the source is rewritten to a LIP and the destination to the
         /// backend. `dnat`: only the destination is rewritten, and replies must return through a director. `dsr-l2`:
         /// only the destination MAC address is rewritten. `dsr-tunnel`: the whole packet is sent through a tunnel. In
-        /// both `dsr` modes, backends reply directly to clients. See docs/concepts/forwarding.md.
+        /// both `dsr` modes, backends reply directly to clients. See docs/how-to/forwarding.md.
         "mode" mode: ForwardingMode = ForwardingMode::FullNat => Kind::OneOf(ForwardingMode::WORDS);
         /// The age at which an established session is replicated in the store. 0 replicates
         /// immediately. `"never"` disables replication, which suits DNS-like UDP; such sessions end when their director
@@ -144,9 +144,9 @@ settings! {
         /// hash of the client's address and port. `source-hash`: by a consistent hash of the address alone.
         /// `round-robin`: in turn. `least-connections`: the backend with the fewest open sessions in the whole cluster.
         /// `first`: the first backend of the group that is below its `max-connections`. `quic-lb`: the backend whose
-        /// `server-id` is in the QUIC connection ID. See docs/concepts/scheduling.md.
+        /// `server-id` is in the QUIC connection ID. See docs/how-to/groups.md#schedulers.
         "scheduler" scheduler: Scheduler => Kind::OneOf(Scheduler::WORDS);
-        /// How long a client keeps its backend after its last connection. See docs/how-to/persistence.md.
+        /// How long a client keeps its backend after its last connection. See docs/how-to/groups.md#persistence.
         "persistence" persistence_ms: Option<u32> => Kind::Millis(limits::PERSISTENCE_MS),
             only(&[Only::Is("protocol", &["tcp", "udp"])]), absent("each connection is scheduled separately");
         /// The length of the prefix whose IPv4 clients share a backend.
@@ -186,7 +186,7 @@ settings! {
         /// The action for a new connection when no backend is available. `drop`: the client retries until it times
         /// out. `reject`: the client receives a TCP reset or an ICMP port unreachable error. `withdraw`: as
         /// `drop`, and with BGP the VIP is withdrawn while none of its listeners has an available backend. See
-        /// docs/how-to/anycast.md.
+        /// docs/how-to/routers.md#anycast.
         "no-backend" no_backend: NoBackend => Kind::OneOf(NoBackend::WORDS);
     }
     since 6 {
@@ -200,7 +200,7 @@ settings! {
             absent("the VIPs of all listeners with this listener's `group`");
         /// In LAN mode, whether the VIP may lie outside the directors' subnets. It is then answered on `interface`.
         "outside-subnet" outside_subnet: bool => Kind::Bool;
-        /// The number in the first three bits of the servers' QUIC connection IDs. See docs/how-to/quic.md.
+        /// The number in the first three bits of the servers' QUIC connection IDs. See docs/how-to/listeners.md#quic-and-http3.
         "quic-config-id" quic_config_id: u8 => Kind::Integer(limits::QUIC_CONFIG_ID), only(&[QUIC_LB]);
         /// The AES-128 key with which the servers encrypt their connection IDs, as 32 hexadecimal digits.
         "quic-key" quic_key: Option<String> => Kind::Text, only(&[QUIC_LB]), absent("the IDs are not encrypted");

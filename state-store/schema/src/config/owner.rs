@@ -12,7 +12,7 @@ use crate::prefix::{Prefix, PrefixList};
 /// The keys of an `[[owner]]` in a cluster file.
 pub static OWNER: Section = Section {
     title: "[[owner]]",
-    intro: "A program, such as the Kubernetes controller, that creates services of its own. See docs/how-to/owners.md.",
+    intro: "A program, such as the Kubernetes controller, that creates services of its own. See docs/reference/kubernetes-reference.md#owners.",
     parts: &[OwnerSpec::KEYS],
     unsupported: &[],
 };

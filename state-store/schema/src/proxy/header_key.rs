@@ -34,8 +34,8 @@ const TLV_TYPE: u8 = 0xe0;
 pub struct HeaderKey(pub [u8; 16]);
 
 impl HeaderKey {
-    /// Derives a cluster's key, which does not reveal the bucket key. The bucket key never changes, so directors and
-    /// proxies agree however old their saved states are.
+    /// Derives a cluster's key, which does not reveal the secret. Only the removal of a stolen machine replaces that
+    /// secret, so directors and proxies otherwise agree however old their saved states are.
     pub fn derive(bucket_key: &BucketKey) -> HeaderKey {
         let hash = Sha256::digest([b"holdfast PROXY header".as_slice(), &bucket_key.0].concat());
         let hash: [u8; 32] = hash.into();

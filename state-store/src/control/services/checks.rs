@@ -59,7 +59,11 @@ pub fn check_service(
 ) -> Result<(), Refusal> {
     let (grant, spec, owner) = (grant(cluster, &name.owner)?, &change.spec, &name.owner);
     if let Some(problem) = shape_problem(name, spec) {
-        return refuse(RefusalCode::Invalid, problem, "see docs/how-to/owners.md");
+        return refuse(
+            RefusalCode::Invalid,
+            problem,
+            "see docs/reference/kubernetes-reference.md#owners",
+        );
     }
     let before = cluster.services.get(name).map_or(0, |old| old.spec.listeners.len());
     let (after, max) = (spec.listeners.len(), grant.max_listeners);

@@ -205,8 +205,9 @@ fn manual_explains_every_departure_from_both_peers() {
             }
         }
     }
-    let manual = read("../../../../../docs/reference/http-comparison.md");
-    let explained = manual.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+    let manual = read("../../../../../docs/reference/http.md");
+    let (_, table) = manual.split_once("## Differences from nginx and haproxy").unwrap();
+    let explained = table.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
     assert_eq!(exceptions, explained.collect());
 }
 

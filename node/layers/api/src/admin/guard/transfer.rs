@@ -76,7 +76,7 @@ pub async fn receive(
 /// Estimates the memory for handling a request. Fails if the body has too many items or values.
 pub fn estimate(api: &Api, route: Route, body: &[u8]) -> Result<usize, ApiError> {
     let values = count::values(body, limits::CONFIG_VALUES + OTHER_VALUES).map_err(|excess| {
-        let hint = "nothing was changed; docs/reference/limits.md lists the limits";
+        let hint = "nothing was changed; docs/concepts/sizing.md#limits lists the limits";
         ApiError::new(ErrorCode::Invalid, format!("the request has {excess}"), hint)
     })?;
     Ok(values * VALUE_BYTES + 3 * body.len() + for_response(api, route))

@@ -60,7 +60,7 @@ impl Reason {
 
 const STATEFUL_REMEDY: &str = "switch off connection tracking for the directors' ports (Proxmox: `nf_conntrack_allow_invalid: 1`; \
     OpenStack: stateless security groups; NSX: the exclusion list; EC2: rules that are open to all addresses in both \
-    directions); see docs/how-to/shared-machines.md#stateful-filters";
+    directions); see docs/how-to/interfaces.md#stateful-filters";
 
 /// The subject, the cause and the remedy.
 type Texts = (String, String, &'static str);
