@@ -146,6 +146,9 @@ fn quick_start_installs_two_equal_directors() -> Result<()> {
     let site = Site::new("readme", Sysctls::Debian)?;
     let ([d1, d2, host], _server) = install(&site)?;
     assert_contains(&d2.expect(6, "holdfast cluster take-over")?, "d1 is running");
+    run_block(&d1, blocks(QUICK_START, "## Serve metrics", "sh")[0], "")?;
+    wait_for(&host, "curl -fsS --max-time 5 http://192.0.2.11:9600/metrics", "holdfast_")?;
+    wait_until_settled(&d1)?;
 
     // Enable notifications on d2. This requires a restart of d2, after which d1 is the voter.
     d2.write("/run/keys", "check-programs = \"/run/checks\"\nnotify-program = \"log\"\n")?;
