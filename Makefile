@@ -29,7 +29,7 @@ crates = $(patsubst holdfast,holdfast-cli,$(patsubst %-director,%-node,$(filter-
 optimise = $(if $(filter %-node,$(1)),rocksdb=$$(deploy/rocksdb.sh "$(TARGET_DIR)" --release) && eval "$$rocksdb" &&) \
     $(if $(1),$(CARGO) build --release --locked $(addprefix -p ,$(1)))
 # make test-release
-RELEASE_STAGES ?= e2e upgrade ignored openapi kubernetes models seeds controls docs fuzz
+RELEASE_STAGES ?= e2e upgrade ignored openapi kubernetes models seeds schedules docs fuzz
 # make demo, make chaos: additional options for holdfast-chaos
 ARGS ?=
 # make demo

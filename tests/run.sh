@@ -217,17 +217,17 @@ simulate() {
 }
 
 test_simulation() {
-    HOLDFAST_SUDO='' tests/cargo.sh test -p holdfast-simulation --tests --no-fail-fast -- "${TIMED[@]}" "$@" |
+    HOLDFAST_SUDO='' tests/cargo.sh test -p holdfast-simulation "$@" -- "${TIMED[@]}" |
         record_times | hide_passed
 }
 
 stage_simulation() {
-    test_simulation --skip controls:: || fail_later
+    test_simulation --lib --bins || fail_later
     simulate 100 --marks
 }
 
-# Shows that the simulation notices the absence of each protection.
-stage_controls() { test_simulation controls::; }
+# The simulation's fault schedules: the regression tests and the negative controls.
+stage_schedules() { test_simulation --test simulation; }
 
 # These seeds must reach all but the rarest coverage points. `make soak` runs more.
 stage_seeds() { simulate 300 --marks; }

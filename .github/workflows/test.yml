@@ -32,7 +32,7 @@ jobs:
           - test test-upgrade
           - test-release RELEASE_STAGES="e2e upgrade"
           - test-release RELEASE_STAGES=ignored
-          - test-release RELEASE_STAGES="openapi kubernetes models seeds controls docs fuzz"
+          - test-release RELEASE_STAGES="openapi kubernetes models seeds schedules docs fuzz"
           - build chaos HOLDFAST_BIN_DIR=target/release
           - test-kernels RUNS=cards KERNELS=bullseye
           - test-kernels RUNS=cards KERNELS=bookworm
