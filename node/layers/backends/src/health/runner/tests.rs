@@ -213,7 +213,8 @@ async fn missing_program_withdraws_report_but_not_readiness() {
 #[tokio::test]
 async fn delayed_mysql_logins_do_not_fill_the_server() {
     for (user, healthy) in [(None, true), (Some("probe".to_owned()), false)] {
-        let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        // Other tests keep checking ports of 127.0.0.1 that they have closed, and would add to the count.
+        let server = TcpListener::bind("127.0.7.1:0").await.unwrap();
         let mut database = group(WEB, 1, server.local_addr().unwrap(), 200);
         (database.spec.health.check.kind, database.spec.health.check.user) =
             (CheckType::Mysql, user);
