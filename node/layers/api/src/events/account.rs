@@ -10,8 +10,9 @@
 //! - the sessions without a second copy of a director that has returned, because it may have kept them. Idle ones can
 //!   survive a longer pause too.
 //!
-//! Without a majority, a director cannot tell another's failure from a partition, and the account says so. If only this
-//! director turns out to have been cut off, it withdraws the account, except in a pair without a tie-breaker.
+//! Without a majority, a director cannot distinguish a peer's failure from a partition, which the account states.
+//! If only this director turns out to have been cut off, it withdraws the account, except in a pair without a
+//! tie-breaker.
 
 use holdfast_admin::{Event, Failover};
 use holdfast_node_cluster::summary::Summary;
