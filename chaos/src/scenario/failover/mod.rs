@@ -2,7 +2,8 @@
 //! lab with two balancer machines and the same traffic. The fault hits the machine that answers for the VIP.
 //!
 //! The lab has three backends and one VIP. A client on the LAN and a client behind the gateway open 280 TCP connections
-//! (`traffic.rs`), and each cell sums three rounds. A connection is lost if it is reset, or silent for ten seconds. Its
+//! that are at least 4 s old at the fault, and 200 *young* ones a second, which count if they are established at the
+//! fault (`traffic.rs`). Each cell sums three rounds. A connection is lost if it is reset, or silent for ten seconds. Its
 //! *stall* is the longest delay of its data. TCP retransmits after about 210, 420, 860 and 1,700 ms, so stalls cluster
 //! at these values. A hang has nearly the same results as a kill. The link of a lost machine stays up.
 //!
@@ -50,10 +51,11 @@ use crate::pauses::{self, Pauses};
 use crate::router::monitor::Monitor;
 use crate::router::neighbours;
 use crate::wait::until;
+use crate::workload::record::{Cohort, Record};
 use crate::{doctor, files};
 pub use failure::Failure;
 use site::{Site, sole_holder};
-use traffic::{Results, SPREAD_MS, exchange, open_traffic};
+use traffic::{Results, SPREAD_MS, YOUNG_RATE, exchange, finish_young, open_traffic};
 
 /// The line that is printed after a failing verdict if the machine's pauses may explain the failure.
 pub const FAILED_IN_PAUSES: &str = "The machine paused during every failed measurement.";
@@ -223,17 +225,28 @@ async fn in_labs(
 }
 
 async fn measure_all(args: &Failover, runner: &Runner) -> Result<()> {
-    let head =
-        ["fault", "balancer", "survived", "stall p99", "max", "VIP moved", "paused", "limit"];
+    let head = [
+        "fault",
+        "balancer",
+        "survived",
+        "stall p99",
+        "max",
+        "young",
+        "VIP moved",
+        "paused",
+        "limit",
+    ];
     let mut rows = vec![head.map(String::from).to_vec()];
     for &fault in &args.faults {
         for &balancer in &args.balancers {
-            let (mut results, mut moves) = (Results::default(), Vec::new());
+            let mut results = Results::default();
+            let mut young = Results::default();
+            let mut moves = Vec::new();
             for round in 1..=args.rounds {
                 let title = format!("{}, {}, round {round}", name(fault), name(balancer));
                 println!("{title}");
                 let site = Site::create(runner, args.bin_dir.clone(), balancer, None).await?;
-                moves.push(measure(&site, fault, &mut results).await.context(title)?);
+                moves.push(measure(&site, fault, &mut results, &mut young).await.context(title)?);
             }
             let (moves, limit) = (Stalls::from_values(moves), fault.stall_bound_ms());
             let is_late = results.net_stalls().p99 > limit
@@ -241,6 +254,7 @@ async fn measure_all(args: &Failover, runner: &Runner) -> Result<()> {
             let mark = runner.check(balancer, &results, is_late);
             let mut row = vec![name(fault), name(balancer)];
             row.extend(results.cells());
+            row.push(young.survivors() + runner.check(balancer, &young, false));
             row.extend([moves.p50, results.paused_ms].map(|ms| format!("{ms} ms")));
             row.extend((balancer == Balancer::Holdfast).then(|| format!("{limit} ms{mark}")));
             rows.push(row);
@@ -255,11 +269,16 @@ async fn measure_all(args: &Failover, runner: &Runner) -> Result<()> {
 }
 
 /// Measures one fault. Returns the time until the gateway switched to the other machine, excluding the host's pauses.
-async fn measure(site: &Site, fault: Fault, results: &mut Results) -> Result<u64> {
+async fn measure(
+    site: &Site,
+    fault: Fault,
+    results: &mut Results,
+    young: &mut Results,
+) -> Result<u64> {
     let (plan, vip) = (&site.plan, site.vip);
     neighbours::track(&plan.router(), &[vip]).await?;
     let monitor = Monitor::start(&plan.observed_router()).await?;
-    let mut clients = open_traffic(plan).await?;
+    let mut clients = open_traffic(plan, YOUNG_RATE).await?;
     if site.is_holdfast {
         // The bounds apply to a single failure, and a stall of the machine may have isolated a director meanwhile.
         protection::wait(plan).await?;
@@ -274,9 +293,14 @@ async fn measure(site: &Site, fault: Fault, results: &mut Results) -> Result<u64
         Ok(away.next().context("the gateway has received no announcement")?.at_ms)
     })
     .await?;
-    let (end_ms, records) = exchange(&mut clients, SPREAD_MS, |_| true).await?;
+    clients.set_young_rate(0).await?;
+    let is_lasting = |record: &Record| record.cohort != Cohort::Young;
+    let (end_ms, mut records) = exchange(&mut clients, SPREAD_MS, is_lasting).await?;
+    records.retain(is_lasting);
+    let (young_end_ms, young_records) = finish_young(&mut clients, failed_ms).await?;
     let pauses = Pauses::measured();
     results.add(&records, begin_ms..end_ms, &pauses);
+    young.add(&young_records, begin_ms..young_end_ms, &pauses);
     Ok(net_time(failed_ms..moved_ms, &pauses))
 }
 

@@ -71,7 +71,7 @@ async fn measure_all(args: &SingleFailures, runner: &Runner) -> Result<()> {
             let create = async || -> Result<(Site, Clients)> {
                 let site =
                     Site::create(runner, args.bin_dir.clone(), balancer, Some(interfaces)).await?;
-                let clients = open_traffic(&site.plan).await?;
+                let clients = open_traffic(&site.plan, 0).await?;
                 Ok((site, clients))
             };
             head.push(format!("{}, {interfaces}", name(balancer)));

@@ -21,6 +21,8 @@ const COHORTS: [(Cohort, u32); 3] = [(Cohort::Echo, 160), (Cohort::Drip, 60), (C
 pub(super) const SPREAD_MS: u64 = 2_000;
 /// The minimum age of the connections at the fault, in milliseconds.
 const AGE_MS: u64 = 4_000;
+/// The number of young connections per second. Each lives for 0.4 to 3.2 s.
+pub(super) const YOUNG_RATE: u32 = 200;
 
 /// The results of one or more measurements.
 #[derive(Default, Debug)]
@@ -56,12 +58,16 @@ impl Results {
         Stalls::from_values(self.net_stalls.clone())
     }
 
+    pub fn survivors(&self) -> String {
+        format!("{} of {}", self.stalls.len(), self.stalls.len() + self.lost)
+    }
+
     /// Formats three table cells: the number of surviving connections, their 99th percentile stall, and their longest
     /// stall.
     pub fn cells(&self) -> [String; 3] {
-        let (survived, stalls) = (self.stalls.len(), self.stalls());
-        let stall = |ms| if survived == 0 { "-".into() } else { format!("{ms} ms") };
-        [format!("{survived} of {}", survived + self.lost), stall(stalls.p99), stall(stalls.max)]
+        let stalls = self.stalls();
+        let stall = |ms| if self.stalls.is_empty() { "-".into() } else { format!("{ms} ms") };
+        [self.survivors(), stall(stalls.p99), stall(stalls.max)]
     }
 }
 
@@ -69,8 +75,8 @@ pub(super) fn is_lost(record: &Record, now_ms: u64) -> bool {
     record.lost_ms(now_ms).is_some() || !record.moved_ms.is_empty() || !record.corrupt_ms.is_empty()
 }
 
-/// Opens the connections, and waits until all of them have reached [`AGE_MS`].
-pub(super) async fn open_traffic(plan: &Plan) -> Result<Clients> {
+/// Opens the lasting connections, and waits until all of them have reached [`AGE_MS`]. Young connections keep opening.
+pub(super) async fn open_traffic(plan: &Plan, young_rate: u32) -> Result<Clients> {
     let mut clients = Clients::start(&describe::describe(plan).await?.clients, plan)?;
     for (cohort, count) in COHORTS {
         clients.open(cohort, count, SPREAD_MS, None).await?;
@@ -82,6 +88,7 @@ pub(super) async fn open_traffic(plan: &Plan) -> Result<Clients> {
         Ok(())
     })
     .await?;
+    clients.set_young_rate(young_rate).await?;
     // The random part keeps the fault from being in phase with the advertisements.
     tokio::time::sleep(Duration::from_millis(AGE_MS + rand::random_range(0..1_000))).await;
     let open = clients.counts(0, 0, LOST_AFTER_MS).await?.open;
@@ -109,6 +116,23 @@ pub(super) async fn exchange(
             records.iter().filter(is_pending).filter(|r| is_selected(r) && !is_lost(r, taken_ms));
         let pending = pending.count();
         ensure!(pending == 0, "{pending} are pending");
+        Ok((taken_ms, records))
+    })
+    .await
+}
+
+/// Waits until the young connections that were established at `at_ms` have ended or are lost, and returns the time and
+/// their records.
+pub(super) async fn finish_young(clients: &mut Clients, at_ms: u64) -> Result<(u64, Vec<Record>)> {
+    until("the young connections have ended", DEFAULT_TIMEOUT, async || {
+        let (taken_ms, mut records) = clients.records().await?;
+        records.retain(|r| {
+            r.cohort == Cohort::Young
+                && r.connected_ms.is_some_and(|ms| ms <= at_ms)
+                && r.ended_ms().is_none_or(|ms| ms >= at_ms)
+        });
+        let open = records.iter().filter(|r| r.ended.is_none() && !is_lost(r, taken_ms)).count();
+        ensure!(open == 0, "{open} are open");
         Ok((taken_ms, records))
     })
     .await
