@@ -26,7 +26,7 @@ try {
   await sleep(BEFORE_MS);
   lab("kill", "d3");
   await sleep(AFTER_MS);
-  await browser.waitFor("document.body.innerText.includes('Since then')");
+  await browser.waitFor("document.querySelector('.account') !== null");
   await browser.screenshot(file);
 } finally {
   await browser?.close();
