@@ -9,12 +9,12 @@
 #   lan, frr   the quick start, with one guest for each director
 #   shared     the run `lan` beside firewalld and Docker
 #   kubelet    the Kubernetes controller from its chart and from its unit, with a real node
-#   nodes      the chart's directors on two real nodes
+#   nodes      the chart's directors on two nodes with real kubelets, in containers on this machine's kernel
 #   compose    the compose file under the Docker engines of Debian 12 and 13
 #
 # The guests' disks stay in CACHE, and their logs in CACHE/logs. LIMIT is how long a run may take.
 #
-# All runs but `cards` use the kernel of Debian 12. In `cards`, one guest at a time runs a single director. Downloads
+# All other runs but `cards` use the kernel of Debian 12. In `cards`, one guest at a time runs a single director. Downloads
 # must survive a restart of the daemon, a `kill -9`, and the failure of a bond's active member. The run also fails if
 # the kernel rejects the fast lane. Such a guest takes several minutes on a dedicated processor. Its clock advances by
 # instruction count, so its timings do not indicate real performance.
@@ -98,6 +98,7 @@ for name in $RUNS; do
     elif [ "$name" = kubelet ]; then
         check kubelet timeout --kill-after=20 "$LIMIT" kubelet/run.sh "$packages" "$cache"
     elif [ "$name" = nodes ]; then
+        version=$(uname -r)
         check nodes timeout --kill-after=20 "$LIMIT" kubelet/nodes.sh "$packages" "$cache"
     else
         check "quickstart-$name" timeout --kill-after=20 "$LIMIT" \

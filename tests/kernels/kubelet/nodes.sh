@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the directors on two real nodes with one command. Connections must survive an upgrade, and those to the other
+# Installs the directors on two nodes with real kubelets. Connections must survive an upgrade, and those to the other
 # node's pod also the power loss of the VIP's node. An uninstall must then leave nothing on the remaining node.
 #
 #   nodes.sh PACKAGES CACHE LOGS
@@ -8,13 +8,13 @@ set -euo pipefail
 packages=$1 image=$2/bookworm logs=$3
 here=$(cd "$(dirname "$0")" && pwd)
 root=$here/../../..
-. "$here/../quickstart/guests.sh"
+. "$here/containers.sh"
 . "$here/../quickstart/network.sh"
 . "$here/../quickstart/steps.sh"
 . "$here/../quickstart/download.sh"
 . "$here/plane.sh" "$2/.."
 mode=lan guests='lb1 lb2' vip=192.0.2.120
-status_command='tail -n 25 /var/log/pods/holdfast_*/*/*.log; top -b -n 1 | head -n 15'
+status_command='tail -n 25 /var/log/{kubelet,containerd}.log /var/log/pods/holdfast_*/*/*.log; top -b -n 1 | head -n 15'
 cd "$work"
 
 greeting() { inside client timeout 20 bash -c "head -n 1 </dev/tcp/$vip/7"; }
@@ -48,9 +48,7 @@ build_network 192.0.2.50 192.0.2.51
 add_machine plane $api
 start_control_plane
 "$here/payload.sh" "$packages" "$payload" holdfastd
-"$here/../minimal-initrd.sh" "$image" initrd.img
 for guest in $guests; do power_on "$guest"; done
-for guest in $guests; do await "$guest"; done
 on "$guests" /test/node.sh
 # shellcheck disable=SC2016 # the guest expands this
 on "$guests" 'echo '\''exec nsenter -t "$(pgrep -x holdfastd)" -m -r holdfast "$@"'\'' >/test/holdfast; chmod +x /test/holdfast'

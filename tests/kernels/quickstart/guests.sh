@@ -78,3 +78,15 @@ on() { # "GUEST ..." COMMAND
         await "$guest" || fail "\`$2' failed on $guest: $(output_of "$guest" | grep . | tail -n 4 | paste -sd ' ')"
     done
 }
+
+# Each running guest adds its view to its log.
+log_states() {
+    local guest end=$((SECONDS + 20))
+    for guest in "${!qemu_pid[@]}"; do type_at "$guest" "$status_command"; done
+    for guest in "${!qemu_pid[@]}"; do
+        until output_of "$guest" | grep -q '^== exit' || [ "$SECONDS" -ge "$end" ]; do sleep 1; done
+    done
+}
+
+# A guest leaves nothing outside the run's folder.
+remove_machines() { :; }

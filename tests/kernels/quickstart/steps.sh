@@ -16,6 +16,7 @@ cleanup() {
     done
     touch "$work/hurry"
     wait
+    remove_machines
     rm -rf "$work"
 }
 trap cleanup EXIT
@@ -25,12 +26,7 @@ trap 'exit 143' TERM
 step() { echo "$SECONDS s: $*" >&3; }
 fail() {
     echo "result $*" >&3
-    # Each running guest adds its view to its log.
-    for guest in "${!qemu_pid[@]}"; do type_at "$guest" "$status_command"; done
-    local end=$((SECONDS + 20))
-    for guest in "${!qemu_pid[@]}"; do
-        until output_of "$guest" | grep -q '^== exit' || [ "$SECONDS" -ge "$end" ]; do sleep 1; done
-    done
+    log_states
     exit 1
 }
 eventually() { # SECONDS COMMAND...
