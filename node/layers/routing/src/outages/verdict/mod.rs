@@ -23,10 +23,10 @@ const LONG_ROUNDS: usize = 30;
 const MAX_ROUNDS: usize = 60;
 const ENOUGH_ATTEMPTS: i64 = 100;
 
-/// Failures must occur in this many rounds, and the first must precede the last by `LASTING_ROUNDS`. A failover and a
-/// scanner's visit are shorter.
+/// Failures must occur in this many rounds.
 const FAILING_ROUNDS: usize = 3;
-const LASTING_ROUNDS: usize = 5;
+/// A failover and a scanner's visit end within this many rounds.
+const BURST_ROUNDS: usize = 5;
 
 /// The failures of unknown clients are evidence from this number on. A scanner has few addresses, but each director
 /// counts them.
@@ -187,7 +187,7 @@ impl History {
         let is_failing = failed(&all) * 20 > all.attempts
             && failed(&sum(self.rounds.range(1..rounds))) * 20
                 > all.attempts - self.rounds[0].attempts
-            && self.has_lasting_failures(rounds, is_unusual);
+            && self.has_lasting_failures(all.attempts, rounds, is_unusual);
         let state = if !is_failing {
             Served::Served
         } else if is_down(recent, MIN_ROUNDS) || is_down(&all, rounds) {
@@ -222,18 +222,26 @@ impl History {
         })
     }
 
-    /// Whether failures have occurred for several seconds, and have not ended. They have ended if the time since the
-    /// last one is three times as long as the time between them.
-    fn has_lasting_failures(&self, rounds: usize, is_unusual: bool) -> bool {
-        let is_failure = |(cause, count): &(Cause, i64)| {
-            *count > 0 && (is_unusual || !DOUBTFUL.contains(&&*cause.0))
+    /// Whether failures have outlasted a burst, and have not ended. They have ended if the time since the last one is
+    /// three times as long as the time between them.
+    ///
+    /// Outside the worst burst, over 1 % of the attempts must fail. Nearly every round of a busy listener has a few
+    /// failures or handshakes in progress, which must not prolong a burst.
+    fn has_lasting_failures(&self, attempts: i64, rounds: usize, is_unusual: bool) -> bool {
+        let counts = |age: usize| {
+            let causes = self.rounds[age].causes.iter();
+            causes
+                .filter(|(cause, _)| is_unusual || !DOUBTFUL.contains(&&*cause.0))
+                .map(|(_, n)| *n)
         };
-        let ages = (0..rounds).filter(|age| self.rounds[*age].causes.iter().any(is_failure));
-        let ages = Vec::from_iter(ages);
+        let failed = Vec::from_iter((0..rounds).map(|age| counts(age).sum::<i64>()));
+        let bursts = failed.windows(BURST_ROUNDS).map(|burst| burst.iter().sum::<i64>());
+        let Some(worst_burst) = bursts.max() else { return false };
+        let ages = Vec::from_iter((0..rounds).filter(|age| counts(*age).any(|count| count > 0)));
         let [newest, .., oldest] = ages[..] else { return false };
         let gap = (oldest - newest).div_ceil(ages.len() - 1);
         ages.len() >= FAILING_ROUNDS
-            && oldest - newest >= LASTING_ROUNDS
+            && (failed.iter().sum::<i64>() - worst_burst) * 100 > attempts
             && newest < MIN_ROUNDS.max(3 * gap)
     }
 }

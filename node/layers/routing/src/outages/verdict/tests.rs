@@ -69,6 +69,21 @@ fn brief_failures_and_handshakes_in_progress_are_served() {
     assert_eq!(run(&mut healthy(1), 90, bursts), [Served::Served; 90]);
 }
 
+/// A director that dies takes its last counts with it, so the answers that it forwarded are missing from the sum.
+#[test]
+fn background_does_not_make_one_burst_last() {
+    for rate in [400, 50_000] {
+        let burst = |s| if s == 12 { rate } else { 0 };
+        let in_progress = |s| {
+            let unanswered = burst(s) + if s % 2 == 0 { 2 } else { -2 };
+            round(rate, unanswered, &[(UNANSWERED, unanswered)])
+        };
+        assert_eq!(run(&mut healthy(rate), 60, in_progress), [Served::Served; 60], "{rate}");
+        let trickle = |s| round(rate, 0, &[("refused", burst(s).max(1))]);
+        assert_eq!(run(&mut healthy(rate), 60, trickle), [Served::Served; 60], "{rate}");
+    }
+}
+
 #[test]
 fn lost_answers_fail_only_the_clients_that_repeat_their_syn() {
     let scan = |_| round(1_000, 999, &[]);
