@@ -86,7 +86,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ or $labels.subject "The cluster" }} has a finding of the kind {{ $labels.kind }}; `holdfast status` gives the cause and the remedy.'
+          summary: '{{ or $labels.subject "The cluster" }} needs attention ({{ $labels.kind }}); `holdfast status` gives the cause and the remedy.'
           runbook_url: file:///usr/share/doc/holdfast/docs/reference/alerts.md#holdfastproblem
       - alert: HoldfastNoVerdict
         expr: |

@@ -104,8 +104,12 @@ fn check(status: &Status, args: &StatusArgs) -> Result<(), Failure> {
     }
     if let Some(cluster) = status.cluster.as_ref().filter(|_| args.check_services) {
         causes.extend(cluster.outages.iter().flatten().map(Outage::to_string));
-        let failing = cluster.verdicts.iter().filter(|verdict| verdict.state != Served::Served);
-        causes.extend(failing.map(problems::verdict_text));
+        for verdict in cluster.verdicts.iter().filter(|verdict| verdict.state != Served::Served) {
+            let as_outage = format!("listener {} (", verdict.name);
+            if verdict.is_site || !causes.iter().any(|cause| cause.starts_with(&as_outage)) {
+                causes.push(problems::verdict_text(verdict));
+            }
+        }
         // One of a listener's groups may lack backends before any client has asked for it.
         for listener in cluster.listeners.iter().flatten() {
             let problem =

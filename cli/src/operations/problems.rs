@@ -6,6 +6,7 @@ use std::collections::HashMap;
 use holdfast_admin::FindingKind::Other;
 use holdfast_admin::{Announcement, ClusterStatus, Finding, Served, Status, Verdict};
 use holdfast_schema::cluster::MemberState;
+use holdfast_schema::config::{Fronts, SiteSpec};
 
 /// The remedy for a fault that an older daemon reports without one.
 const REMEDY: &str = "see `journalctl -u holdfastd` and docs/how-to/troubleshooting.md";
@@ -79,9 +80,23 @@ pub fn listener_verdicts(cluster: &ClusterStatus) -> HashMap<&str, &Verdict> {
     cluster.verdicts.iter().filter(|v| !v.is_site).map(|v| (v.name.as_str(), v)).collect()
 }
 
-/// The verdicts on the sites, by name.
-pub fn site_verdicts(cluster: &ClusterStatus) -> HashMap<&str, &Verdict> {
-    cluster.verdicts.iter().filter(|v| v.is_site).map(|v| (v.name.as_str(), v)).collect()
+/// Looks up the verdicts on sites.
+pub struct SiteVerdicts<'c> {
+    of_sites: HashMap<&'c str, &'c Verdict>,
+    of_listeners: HashMap<&'c str, &'c Verdict>,
+}
+
+impl<'c> SiteVerdicts<'c> {
+    pub fn new(cluster: &'c ClusterStatus) -> Self {
+        let of_sites = cluster.verdicts.iter().filter(|v| v.is_site).map(|v| (v.name.as_str(), v));
+        SiteVerdicts { of_sites: of_sites.collect(), of_listeners: listener_verdicts(cluster) }
+    }
+
+    /// A site that release 0.6.0 stored is a part of its listener, and has that listener's verdict.
+    pub fn get(&self, site: &SiteSpec, fronts: &Fronts<'_>) -> Option<&'c Verdict> {
+        let inherited = fronts.serving(site).filter_map(|l| self.of_listeners.get(l.name.as_str()));
+        self.of_sites.get(site.name.as_str()).or(inherited.min_by_key(|v| v.state)).copied()
+    }
 }
 
 /// States a verdict as a sentence.

@@ -552,6 +552,19 @@ fn failing_site_is_named_beside_a_served_listener() {
 }
 
 #[test]
+fn site_of_the_previous_release_has_its_listeners_verdict() {
+    if !holdfast_test_support::installed(&["curl"]) {
+        return;
+    }
+    let mut status = serving(None);
+    status.cluster.as_mut().unwrap().verdicts = vec![verdict("web", Served::Degraded)];
+    let director = reporting(status, site());
+    has(&director.run(&["site", "list"]).ok(), " DEGRADED ");
+    let sites = Console::logged_in(&director).get("/sites");
+    has(between(&sites, "id=\"site-web\"", "</tr>"), "badge bad\">degraded");
+}
+
+#[test]
 fn overview_summarises_many_verdicts_and_findings() {
     if !holdfast_test_support::installed(&["curl"]) {
         return;

@@ -156,6 +156,17 @@ fn group_without_backends_fails_the_service_check_before_clients_fail() {
     assert!(result.code == 5 && result.err.contains("listener web: no backend"), "{result:?}");
 }
 
+#[test]
+fn service_check_names_a_failing_listener_once() {
+    let mut status = serving(None);
+    let cluster = status.cluster.as_mut().unwrap();
+    cluster.verdicts = vec![verdict("web", Served::Down)];
+    let message = "listener web (tcp 203.0.113.10:443) is down: the cause".to_owned();
+    cluster.outages = Some(vec![Outage { message, ..bgp_outage() }]);
+    let result = with_status(status).run(&["status", "--check-services"]);
+    assert!(result.code == 5 && result.err.matches("the cause").count() == 1, "{result:?}");
+}
+
 fn bgp_outage() -> Outage {
     Outage {
         kind: "bgp_down".into(),

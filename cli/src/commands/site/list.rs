@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use holdfast_admin::{ConfigDocument, Status, Verdict};
 use holdfast_schema::cluster::name_list;
+use holdfast_schema::config::Fronts;
 use serde_json::json;
 
 use crate::commands::Context;
@@ -29,10 +30,10 @@ pub async fn run(context: &Context) -> Result<(), Failure> {
         format!("{usable} of {all}")
     };
     let cluster = status.cluster.as_ref();
-    let of_sites = cluster.map(problems::site_verdicts).unwrap_or_default();
+    let of_sites = cluster.map(problems::SiteVerdicts::new);
+    let fronts = Fronts::of(&spec);
     let of_listeners = cluster.map(problems::listener_verdicts).unwrap_or_default();
-    let state =
-        |verdict: Option<&&Verdict>| verdict.map_or("", |v| served_text(v.state)).to_owned();
+    let state = |verdict: Option<&Verdict>| verdict.map_or("", |v| served_text(v.state)).to_owned();
     let verdicts = cluster.map_or(&[][..], |cluster| &cluster.verdicts);
     let json = json!({ "revision": revision, "sites": spec.sites, "services": services, "verdicts": verdicts });
     context.output.result(&json, || {
@@ -56,7 +57,7 @@ pub async fn run(context: &Context) -> Result<(), Failure> {
                 site.protocol().to_string(),
                 Vec::from_iter(site.fronts().map(|front| front.to_string())).join(" "),
                 if hosts.is_empty() { "(all others)".to_owned() } else { hosts },
-                state(of_sites.get(site.name.as_str())),
+                state(of_sites.as_ref().and_then(|verdicts| verdicts.get(site, &fronts))),
                 site.group.as_deref().map(serving).unwrap_or_default(),
                 site.http.certificates.join(" "),
                 site.http.rules.len().to_string(),
@@ -70,7 +71,7 @@ pub async fn run(context: &Context) -> Result<(), Failure> {
                 protocol,
                 service.front(),
                 none(),
-                state(of_listeners.get(service.name.as_str())),
+                state(of_listeners.get(service.name.as_str()).copied()),
                 serving(&service.group),
                 none(),
                 none(),

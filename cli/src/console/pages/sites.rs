@@ -21,7 +21,7 @@ use crate::console::html::{
 use crate::console::problem::Problem;
 use crate::console::view::{SiteRequests, site_requests, verdict_state};
 use crate::console::visit::{Visit, child, url};
-use crate::operations::problems::{listener_verdicts, site_verdicts};
+use crate::operations::problems::{SiteVerdicts, listener_verdicts};
 use crate::operations::rates::{self, Numbers};
 use crate::operations::site::services;
 
@@ -42,7 +42,7 @@ fn total(labels: &[String], requests: &SiteRequests) -> HttpCounts {
 
 /// The data from which the states of sites are derived.
 struct Facts<'v> {
-    verdicts: HashMap<&'v str, &'v Verdict>,
+    verdicts: SiteVerdicts<'v>,
     fronts: Fronts<'v>,
     tallies: HashMap<&'v str, Tally>,
     requests: SiteRequests,
@@ -59,7 +59,7 @@ impl<'v> Facts<'v> {
         }
         let tallies = groups::tallies(visit, spec)?;
         let requests = site_requests(visit.cluster()?);
-        let verdicts = site_verdicts(visit.cluster()?);
+        let verdicts = SiteVerdicts::new(visit.cluster()?);
         Ok(Facts { verdicts, fronts: Fronts::of(spec), tallies, requests, certificates })
     }
 
@@ -82,7 +82,7 @@ impl<'v> Facts<'v> {
     }
 
     fn verdict(&self, site: &SiteSpec) -> Option<&'v Verdict> {
-        self.verdicts.get(site.name.as_str()).copied()
+        self.verdicts.get(site, &self.fronts)
     }
 
     /// A site's verdict, followed by the states of its servers and of its faulty certificates.

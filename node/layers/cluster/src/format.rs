@@ -190,8 +190,10 @@ pub async fn pass_gate(node: &Node, hold: &FormatHold, report: impl Fn(&str)) {
 }
 
 /// What a cluster lacks until it has switched to each format.
-const POSTPONED: [(Format, &str); 1] =
-    [(Format::TWELFTH, "tie-breakers that store neither the CA's key nor secrets")];
+const POSTPONED: [(Format, &str); 2] = [
+    (Format::TWELFTH, "`site add`, `site set`, imported files and the keys that this release adds"),
+    (Format::TWELFTH, "tie-breakers that store neither the CA's key nor secrets"),
+];
 
 /// The format information for `holdfast status`.
 pub fn status(node: &Node, hold: &FormatHold, cluster: &ClusterState) -> FormatStatus {

@@ -359,7 +359,7 @@ fn summaries(api: &Api, cluster: &ClusterState) -> BTreeMap<DirectorId, Arc<Summ
 }
 
 /// The reasons why a server that accepts writes receives no clients.
-const FENCED: &str = "it is a former writer, and may lack confirmed writes: make it a standby, or drain and undrain it to permit its use";
+const FENCED: &str = "it is a former writer, and may lack confirmed writes: make it a standby; only if no other writer is left, drain and undrain it to permit its use";
 const SECOND_WRITER: &str = "another server is the writer: make this server a standby, or set `multi-writer` if they replicate to each other";
 
 /// Builds the status of every backend. Without a Raft leader, no new health version is produced. A backend is then
