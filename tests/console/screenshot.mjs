@@ -9,7 +9,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { startBrowser } from "./browser.mjs";
 
 /** How long traffic runs for the graphs, before and after a director is killed. */
-const [BEFORE_MS, AFTER_MS] = [20_000, 8_000];
+const [BEFORE_MS, AFTER_MS] = [48_000, 12_000];
 
 const [programs, file] = process.argv.slice(2);
 const folder = mkdtempSync(`/tmp/hf-test-${process.pid}-`);
@@ -20,7 +20,7 @@ let browser;
 try {
   lab("up", "--console", "--bin-dir", programs, "--owner", String(process.pid));
   browser = await startBrowser(folder);
-  await browser.call("Emulation.setDeviceMetricsOverride", { width: 1360, height: 912, deviceScaleFactor: 1.5, mobile: false });
+  await browser.call("Emulation.setDeviceMetricsOverride", { width: 1360, height: 772, deviceScaleFactor: 1.5, mobile: false });
   await browser.call("Page.navigate", { url: lab("console").trim() });
   await browser.waitFor("document.querySelector('#state .good') !== null");
   await sleep(BEFORE_MS);
