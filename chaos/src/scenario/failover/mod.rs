@@ -3,9 +3,12 @@
 //!
 //! The lab has three backends and one VIP. A client on the LAN and a client behind the gateway open 280 TCP connections
 //! that are at least 4 s old at the fault, and 200 *young* ones a second, which count if they are established at the
-//! fault (`traffic.rs`). Each cell sums three rounds. A connection is lost if it is reset, or silent for ten seconds. Its
-//! *stall* is the longest delay of its data. TCP retransmits after about 210, 420, 860 and 1,700 ms, so stalls cluster
-//! at these values. A hang has nearly the same results as a kill. The link of a lost machine stays up.
+//! fault (`traffic.rs`). The young ones do not affect the verdict, because this measurement does not know which of them
+//! were opened while a pause of the machine had ended the protection.
+//!
+//! Each cell sums three rounds. A connection is lost if it is reset, or silent for ten seconds. Its *stall* is the
+//! longest delay of its data. TCP retransmits after about 210, 420, 860 and 1,700 ms, so stalls cluster at these values.
+//! A hang has nearly the same results as a kill. The link of a lost machine stays up.
 //!
 //! Holdfast uses full NAT and its default timeouts. keepalived moves the VIP together with the source address of its
 //! NAT rule, so backends see the same peer after a failover. Its priorities are 250 and 249, which minimizes the
@@ -254,7 +257,7 @@ async fn measure_all(args: &Failover, runner: &Runner) -> Result<()> {
             let mark = runner.check(balancer, &results, is_late);
             let mut row = vec![name(fault), name(balancer)];
             row.extend(results.cells());
-            row.push(young.survivors() + runner.check(balancer, &young, false));
+            row.push(young.survivors());
             row.extend([moves.p50, results.paused_ms].map(|ms| format!("{ms} ms")));
             row.extend((balancer == Balancer::Holdfast).then(|| format!("{limit} ms{mark}")));
             rows.push(row);
