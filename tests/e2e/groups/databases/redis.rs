@@ -94,6 +94,10 @@ fn sentinel_failover_fences_the_former_primary() -> Result<()> {
     load.wait_for_writes(20)?;
     let lost = load.count_lost("Redis, switchover", || call(second, "SMEMBERS numbers"))?;
     ensure!(lost.holdfast < lost.haproxy, "clients stayed with the former primary");
+    let switch = format!("backend db/b{} is active", second + 1);
+    wait_for_text(&["backend db/b1 is fenced", &switch], TIMEOUT, || {
+        cluster.holdfast("events --since 30m")
+    })?;
 
     wait_for_role(&cluster, 0, "standby", true)?;
     servers[second].signal("KILL")?;

@@ -8,6 +8,7 @@ mod account;
 pub mod failovers;
 mod findings;
 mod states;
+mod writers;
 
 use super::features::Api;
 

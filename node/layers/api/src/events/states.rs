@@ -12,6 +12,7 @@ use holdfast_node_os::clock::unix_ms;
 use holdfast_schema::cluster::{ClusterState, Member, MemberState, PROXY_GROUP, name_list};
 use holdfast_state_store::PeerStatus;
 
+use super::writers::Writers;
 use crate::features::Api;
 use crate::notifications::{Event, Receivers};
 
@@ -167,6 +168,7 @@ pub(super) async fn observe(api: &Api) {
     let (mut others, mut backends, mut reclaims) = (States::new(), States::new(), BTreeMap::new());
     let mut last_health = Arc::<HealthVersion>::default();
     let mut last_cluster = api.node.cluster();
+    let mut writers = Writers::default();
     let update = |old: &mut States, new| {
         events(&std::mem::replace(old, new), old, &api.node.spec.id, unix_ms() / 1_000)
     };
@@ -194,6 +196,9 @@ pub(super) async fn observe(api: &Api) {
             // recompute the states even if `health` is unchanged, until `backends` has as many entries as `health`.
             if !Arc::ptr_eq(&health, &last_health) || backends.len() < health.healthy.len() {
                 new.extend(update(&mut backends, backend_states(&cluster, &health)));
+                for event in writers.observe(&cluster, &health.transitions) {
+                    api.events.record(&api.node.spec.id, event);
+                }
                 last_health = health;
             }
             for event in &new {
