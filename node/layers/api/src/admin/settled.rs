@@ -180,7 +180,7 @@ fn describe_planned_changes(nodes: &[NodeStatus], planned: &[PlannedStatus]) -> 
     let is_down = |name: &str| nodes.iter().any(|n| n.name == name && !n.up);
     for change in planned.iter().filter(|change| !is_down(&change.director)) {
         let kind = match change.kind {
-            PlannedKind::Join => "join",
+            PlannedKind::Join => "start",
             PlannedKind::Drain => "drain",
             PlannedKind::Undrain => "undrain",
         };
