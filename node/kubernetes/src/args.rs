@@ -75,7 +75,7 @@ pub enum Command {
         #[arg(long, value_name = "N", default_value_t = 5, value_parser = value_parser!(u8).range(1..=5))]
         directors: u8,
     },
-    /// Stop the selectors and the directors of --release, and remove the nodes' labels
+    /// Stop the selectors and the directors of --release, remove the nodes' labels, and report the Services as not served
     Uninstall {
         /// The value of the nodes' labels
         installation: String,

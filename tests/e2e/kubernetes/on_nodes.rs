@@ -376,5 +376,9 @@ fn uninstall_leaves_nothing(bed: &Testbed) -> Result<()> {
         check_clean(bed, text(&node["metadata"]["name"])[1..].parse()?)?;
     }
     ensure!(!service.has_finalizer()?, "the Service cannot be deleted");
+    let condition = &service.object()?["status"]["conditions"][0];
+    ensure!(condition["status"] == "False", "{condition}");
+    ensure_contains(service.condition_message()?, &["uninstalled"])?;
+    service.address()?;
     Ok(())
 }

@@ -1,7 +1,8 @@
 {{- /* Only Helm itself can look an object up. Tools that apply a rendered chart would run this Job at once. */}}
 {{- if and (include "holdfast-kubernetes.onNodes" .) (lookup "v1" "Namespace" "" "kube-system") }}
 {{- $name := include "holdfast-kubernetes.name" . -}}
-# The directors clean their nodes without this Job. It waits for them, and removes the Nodes' labels.
+# The directors clean their nodes without this Job. It waits for them, removes the Nodes' labels, and reports the Services
+# as not served.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -23,7 +24,11 @@ spec:
         - name: uninstall
           {{- include "holdfast-kubernetes.image" . | nindent 10 }}
           command: [/usr/bin/holdfast-kubernetes]
-          args: ["--release={{ .Release.Name }}", uninstall, {{ include "holdfast-kubernetes.installation" . | quote }}]
+          args:
+            - "--release={{ .Release.Name }}"
+            - {{ printf "--class=%s" .Values.class | quote }}
+            - uninstall
+            - {{ include "holdfast-kubernetes.installation" . | quote }}
           {{- include "holdfast-kubernetes.confined" list | nindent 10 }}
       {{- range $key, $value := pick .Values "imagePullSecrets" "nodeSelector" "tolerations" }}
       {{- if $value }}

@@ -41,17 +41,14 @@ pub struct Scope {
 impl Scope {
     /// `cluster` is the UID of the namespace kube-system.
     pub fn new(cluster: &str, class: &str, is_default: bool) -> Scope {
-        let suffix =
-            if class == DEFAULT_CLASS { String::new() } else { format!("-{}", digest(class)) };
-        let [finalizer, condition] = [FINALIZER, CONDITION].map(|name| format!("{name}{suffix}"));
         let mark = format!(" cluster={cluster} class={}", shorten(class));
         Scope {
             class: class.to_owned(),
             is_default,
             mark,
-            finalizer,
+            finalizer: for_class(FINALIZER, class),
             uses_finalizer: true,
-            condition,
+            condition: condition_type(class),
         }
     }
 
@@ -88,6 +85,15 @@ impl Scope {
     pub fn owns(&self, service: &ServiceDocument) -> bool {
         service.spec.origin.ends_with(&self.mark)
     }
+}
+
+/// The type of the condition that the controllers of a class set.
+pub fn condition_type(class: &str) -> String {
+    for_class(CONDITION, class)
+}
+
+fn for_class(name: &str, class: &str) -> String {
+    if class == DEFAULT_CLASS { name.to_owned() } else { format!("{name}-{}", digest(class)) }
 }
 
 /// The name of the Holdfast service for a Kubernetes Service. It is unambiguous, because neither `namespace` nor `name`

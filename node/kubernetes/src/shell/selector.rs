@@ -21,7 +21,9 @@ use crate::core::members::presence::Absences;
 use crate::core::members::ranges::Pools;
 use crate::core::members::selection::{Candidate, Candidates, DIRECTOR, Label};
 use crate::core::objects::{Kind, Node, Object};
-use crate::core::reconcile::action::Update;
+use crate::core::reconcile::action::{Outcome, Update};
+use crate::core::reconcile::condition;
+use crate::core::scope::condition_type;
 
 const QUEUED_UPDATES: usize = 256;
 
@@ -162,8 +164,8 @@ impl Selector<'_> {
         self.api.send(Method::PATCH, &path, Some(&json!({ "metadata": metadata }))).await.map(drop)
     }
 
-    /// Deletes the selectors and the directors, and fails until their pods have ended. Then removes the nodes' labels.
-    /// Installing the chart again undoes all of this.
+    /// Deletes the selectors and the directors, and fails until their pods have ended. Then removes the nodes' labels, and
+    /// reports the Services as not served. Installing the chart again undoes all of this.
     async fn uninstall(&self, installation: &str) -> Result<(), Error> {
         let release = &self.arguments.release;
         let namespace = self.api.default_namespace();
@@ -196,6 +198,21 @@ impl Selector<'_> {
         }
         for (name, _) in nodes.iter().filter(|(_, node)| node.label == Label::Director) {
             self.label(name, None, None).await?;
+        }
+        self.report_unserved().await
+    }
+
+    async fn report_unserved(&self) -> Result<(), Error> {
+        let kind = condition_type(&self.arguments.class);
+        for object in Watch::list_all(&self.api, Kind::Service).await?.0 {
+            let Object::Service(service) = object else { continue };
+            let Some(write) = condition::uninstalled(&service, &kind) else { continue };
+            match self.api.write(&service.metadata, &write).await {
+                Outcome::Done(_) => {}
+                Outcome::Refused(message) => tracing::warn!(message, "a condition is out of date"),
+                Outcome::Conflict => return Err(Error::other("a Service has changed meanwhile")),
+                Outcome::Failed(message) => return Err(Error::other(message)),
+            }
         }
         Ok(())
     }

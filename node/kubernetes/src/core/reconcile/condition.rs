@@ -110,3 +110,11 @@ pub fn write(
     (ingress.is_some() || service.condition(kind) != condition.as_ref())
         .then(|| Write::Status(ingress, others.chain(condition).collect()))
 }
+
+/// Builds the status update for a Service whose directors were uninstalled. The Service keeps its addresses and its
+/// condition, by which a later installation recognises it.
+pub fn uninstalled(service: &Service, kind: &str) -> Option<Write> {
+    service.condition(kind)?;
+    let obstacle = Notice::new(Reason::Pending, "Holdfast was uninstalled");
+    write(service, None, kind, Some(build(service, kind, Some(&obstacle), Remarks::default())))
+}

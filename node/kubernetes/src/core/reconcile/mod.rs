@@ -4,7 +4,7 @@
 //! including that of a former leader, is therefore refused.
 
 pub mod action;
-mod condition;
+pub mod condition;
 mod entry;
 mod events;
 mod pace;
