@@ -84,6 +84,7 @@ for value in directors.count=6 directors.range=all token=hfa1-secret external=tr
 done
 
 refused data-dir "${on_nodes[@]}" --set directors.settings.data-dir=/
+refused max-sesions "${on_nodes[@]}" --set directors.settings.max-sesions=1
 refused 'make image' --set-file token=token
 refused 'holdfast token add' "${valid[@]::2}"
 refused 'holdfast token add' "${valid[@]::2}" --set token=hfj1-secret

@@ -1,5 +1,6 @@
 //! Tests the configuration files and their reference page.
 
+mod chart;
 mod config_errors;
 mod config_round_trip;
 mod defaults;
