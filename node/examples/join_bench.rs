@@ -6,7 +6,7 @@
 //! Pauses are measured with no-op entries. The sender's pause is the time to commit a no-op entry in every shard. The
 //! recipient's pause is the additional time to apply those entries in the shards that it already follows.
 //!
-//! In the manual's run, each further session took 484 bytes: 256 in the session table, 152 in its group, and the rest
+//! With five million sessions, each further one took 484 bytes: 256 in the session table, 152 in its group, and the rest
 //! in indexes and buffers. Idle session groups used 0.4 % of a core with two and with five million sessions.
 
 use std::net::UdpSocket;

@@ -16,7 +16,7 @@
 //!
 //! The benchmark links Holdfast's packet path instead of running the daemon. It also pairs the bare XDP program with
 //! itself to show the noise. The bare `AF_XDP` forwarder only swaps the MAC addresses too, on the same rings as a
-//! worker. The manual's figures are from five pairs of 0.5 s. With many flows, a flow entry is rarely in the
+//! worker. The manual's figures are from 5 to 20 pairs of 0.5 s. With many flows, a flow entry is rarely in the
 //! processor's cache, so the lookup takes longer.
 
 mod bench;

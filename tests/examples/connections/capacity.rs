@@ -9,8 +9,8 @@
 //! connections that receive their reply in a second. The overload follows for three seconds, of which the first is not
 //! counted.
 //!
-//! In the manual's run, kernel NAT with conntrackd completed 5,600 connections a second. In three of the six rounds,
-//! the endpoints offered only 3.4 to 3.7 times the capacity as the overload, because they share their core with the
+//! In the manual's run, kernel NAT with conntrackd completed 10,000 connections a second. In two of the six rounds,
+//! the endpoints offered only 3.1 and 3.6 times the capacity as the overload, because they share their core with the
 //! standby.
 
 use std::process::Command;

@@ -11,7 +11,7 @@
 //! - `cost` compares the time above plain routing with that of haproxy in TCP mode. The difference between two
 //!   identical kernel NATs shows the error.
 //! - In `http`, each director's machine also runs a proxy. The proxies and nginx have one thread each, reuse their
-//!   connections to the backends, and set three `X-Forwarded` fields. In the manual's run, a connection took 450 µs in
+//!   connections to the backends, and set three `X-Forwarded` fields. In the manual's run, a connection took 500 µs in
 //!   all, including its client and its backend.
 
 use std::collections::BTreeMap;

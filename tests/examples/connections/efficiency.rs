@@ -20,8 +20,8 @@
 //! - In `log`, the 70 ms after each slice count too, because the lines are written in batches. The kernel's later
 //!   writing of the file to the disk does not count.
 //!
-//! The manual's ratios are from 16 to 61 rounds each. In that run, a DNS query took 5.3 µs on the holder's machine, a
-//! TCP connection 26 µs, and a connection with `dsr-l2` 21 µs. The standby's programs took another 0.6, 12 and 11 µs.
+//! The manual's ratios are from 15 to 21 rounds each. In that run, a DNS query took 5.3 µs on the holder's machine, a
+//! TCP connection 36 µs, and a connection with `dsr-l2` 26 µs. The standby's programs took another 0.7, 16 and 16 µs.
 
 use std::time::Duration;
 

@@ -18,7 +18,7 @@
 //! After an interrupted run, `holdfast-chaos lab down --stale` removes the lab.
 //!
 //! The machines are network namespaces with veth devices, and with the default offloads Holdfast forwards at tc. The
-//! manual's figures are from five rounds of three seconds.
+//! manual's figures are from nine rounds of three seconds.
 
 mod balancer;
 mod setups;

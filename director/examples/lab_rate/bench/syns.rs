@@ -1,7 +1,6 @@
 //! Compares the CPU time for answering a forged SYN: Holdfast, the kernel's SYNPROXY and a bare XDP program.
 //!
-//! In three rounds with 100,000 sources, release 0.5.0 took 1.26 (1.20 to 1.49) times as much as the bare XDP program,
-//! and 0.48 (0.31 to 0.49) times as much as SYNPROXY (Intel Xeon at 2.0 GHz).
+//! The manual's figures are from three rounds with 100,000 sources.
 
 use std::net::IpAddr;
 use std::sync::Arc;

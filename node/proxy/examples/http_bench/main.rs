@@ -12,8 +12,8 @@
 //! - nginx has eight buffers of 64 KiB for a response and no temporary files. haproxy has its default buffers.
 //!
 //! The CPU time includes the time in the kernel, and is the median of five rounds. In the order of the manual's rows,
-//! nginx needed 26, 39, 30, 523, 1,359 and 713 µs. With 1,000 rules, an HTTP/1.1 request took 1.04 (0.94 to 1.13) of
-//! the time with one rule. Link-time optimisation makes no difference beyond the noise, so the build omits it.
+//! nginx needed 19, 23, 21, 575, 1,219 and 2,182 µs. Link-time optimisation makes no difference beyond the noise, so the
+//! build omits it.
 //!
 //! The memory is the growth of `VmRSS` for 5,000 HTTP/1.1 connections that have each completed one request. They open
 //! in a burst, whose buffers Holdfast keeps for 200 ms. The figures exclude the kernel's socket buffers, and the tables
