@@ -16,9 +16,8 @@ use holdfast_schema::cluster::BackendId;
 use holdfast_schema::config::CheckType;
 use holdfast_schema::flow::{FlowKey, Protocol};
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
 
-use super::{Answer, POLL_INTERVAL, PendingCheck, Sender, Service};
+use super::{Answer, PendingCheck, Sender, Service, poll};
 use crate::health::failure::Failure;
 use crate::health::target::Target;
 
@@ -99,18 +98,15 @@ async fn check_datagram(
     // Send the request a second time after half of the timeout, in case a datagram is lost.
     for _ in 0..2 {
         forwarder.check_reach(check).then_some(())?;
-        let until = Instant::now() + target.timeout() / 2;
-        let mut reply = None;
-        while reply.is_none() && Instant::now() < until {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if table.reach().result(&check) == Some(ReachResult::Unsent) {
-                return None;
-            }
-            reply = request.take_reply(forwarder);
-        }
-        if reply.is_none() {
-            reply = remote_reply(sender, &request, target.timeout() / 4).await?;
-        }
+        let local = || match table.reach().result(&check) {
+            Some(unsent @ ReachResult::Unsent) => Some(Err(unsent)),
+            _ => request.take_reply(forwarder).map(Ok),
+        };
+        let reply = match poll(target.timeout() / 2, local).await {
+            Some(Ok(reply)) => Some(reply),
+            Some(Err(_unsent)) => return None,
+            None => remote_reply(sender, &request, target.timeout() / 4).await?,
+        };
         match reply {
             // The expected bytes may have been cut off.
             Some(reply) if reply.len() == MAX_DATAGRAM => return Some(Ok(())),

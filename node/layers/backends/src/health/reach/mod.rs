@@ -44,8 +44,22 @@ use tokio::time::Instant;
 
 use super::failure::Failure;
 
-/// Polling interval while waiting for the reply.
+/// The shortest pause of [`poll`].
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Calls `result` until it has a value, or `limit` has passed. The pauses grow with the wait, because thousands of
+/// silent backends would otherwise saturate a processor.
+async fn poll<T>(limit: Duration, mut result: impl FnMut() -> Option<T>) -> Option<T> {
+    let started = Instant::now();
+    loop {
+        let value = result();
+        let waited = started.elapsed();
+        if value.is_some() || waited >= limit {
+            return value;
+        }
+        tokio::time::sleep(POLL_INTERVAL.max(waited / 8).min(limit - waited)).await;
+    }
+}
 
 /// The VIP and port of a listener whose packets reach the backend unmodified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -319,10 +333,7 @@ async fn handshake(
     for until in [timeout / 2, timeout] {
         forwarder.check_reach(check);
         let local = || pending.table.reach().result(&check);
-        while local().is_none() && started.elapsed() < until {
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-        let result = match local() {
+        let result = match poll(until.saturating_sub(started.elapsed()), local).await {
             None => sender.remote_result(check, timeout / 4).await,
             result => result,
         };
@@ -340,6 +351,20 @@ async fn handshake(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn silent_backend_is_polled_rarely() {
+        let limit = Duration::from_secs(1);
+        let started = Instant::now();
+        let mut calls = 0;
+        let silent = || {
+            calls += 1;
+            None::<()>
+        };
+        assert_eq!(poll(limit, silent).await, None);
+        assert!(started.elapsed() >= limit);
+        assert!(calls < 40, "{calls}");
+    }
 
     #[test]
     fn backend_reachable_at_one_vip_is_healthy() {

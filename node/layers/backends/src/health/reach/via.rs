@@ -4,9 +4,8 @@ use std::net::IpAddr;
 
 use holdfast_director::tables::Route;
 use holdfast_schema::cluster::BackendId;
-use tokio::time::Instant;
 
-use super::{Answer, POLL_INTERVAL, Sender, handshake};
+use super::{Answer, Sender, handshake, poll};
 use crate::health::failure::Failure;
 use crate::health::target::Target;
 
@@ -20,13 +19,8 @@ pub async fn check(
 ) -> Result<(), Failure> {
     let forwarder = sender.forwarder.get().ok_or(Failure::Unverifiable)?;
     // A new backend gets its route with the next tables.
-    let deadline = Instant::now() + target.timeout();
-    while forwarder.tables().backend(id).is_none() {
-        if Instant::now() >= deadline {
-            return Err(Failure::Unverifiable);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+    let is_known = || forwarder.tables().backend(id).map(drop);
+    poll(target.timeout(), is_known).await.ok_or(Failure::Unverifiable)?;
     if forwarder.tables().routes().route_to(&target.backend.ip().into()) == Route::Unusable {
         return Err(Failure::Backend(format!("its next hop {via} cannot be reached")));
     }
