@@ -64,6 +64,7 @@ mod prometheus;
 mod protection;
 mod proxy_management;
 mod quickstart;
+mod read_only_disk;
 mod real_clients;
 mod recipes;
 mod recovery;

@@ -25,6 +25,8 @@ pub const METRIC_OTHERS: u32 = 200;
 pub const METRIC_WORSE: u32 = 300;
 /// Metric of the routes of a draining director.
 pub const METRIC_DRAINING: u32 = 900;
+/// The lowest metric of a director whose store cannot run. Such a director has none of the others' sessions.
+pub const METRIC_OFFLINE: u32 = 950;
 
 /// The desired routes, as a map from address to metric.
 pub type DesiredRoutes = BTreeMap<IpAddr, u32>;

@@ -10,16 +10,17 @@
 //!   its AS path is one hop longer. The two routers therefore cannot send the packets to each other in a loop.
 //! - 200: a serving director's routes to the LIPs of other directors, and an unused address that tests these routes.
 //! - 300: the VIPs of a director that is isolated, has had no leader for 4 s (10 s after starting), or rejoins after a
-//!   pause. Also its own LIPs, if it is isolated or rejoins, has no store, or has neither a majority nor the lease for
-//!   a `single-active` group.
+//!   pause. Also its own LIPs, if it is isolated or rejoins, or has neither a majority nor the lease for a
+//!   `single-active` group.
 //! - 900: all routes of a draining or stopping director, and a degraded director's routes to the LIPs of other
 //!   directors.
+//! - 950 to 959: all routes of a director whose store cannot run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use holdfast_admin::Announcement;
-use holdfast_node_os::netlink::routes::{DesiredRoutes, METRIC_YIELDING};
+use holdfast_node_os::netlink::routes::{DesiredRoutes, METRIC_OFFLINE, METRIC_YIELDING};
 pub use holdfast_node_os::netlink::routes::{
     METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
 };
@@ -141,6 +142,14 @@ pub fn demoted(mut routes: DesiredRoutes, lacking: usize) -> DesiredRoutes {
         *metric = METRIC_DRAINING.min(*metric + penalty);
     }
     routes
+}
+
+/// Ranks all routes below those of any director that has a store, and keeps their order. A director without a store
+/// cannot look up sessions, and its partner may be degraded too, because it has lost its majority.
+pub fn demote_offline(routes: &mut DesiredRoutes) {
+    for metric in routes.values_mut() {
+        *metric = METRIC_OFFLINE + *metric / 100;
+    }
 }
 
 #[cfg(test)]

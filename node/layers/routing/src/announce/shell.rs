@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use super::desired::{
     DesiredLevels, Level, METRIC_BEST, METRIC_DRAINING, METRIC_OTHERS, METRIC_WORSE,
-    demote_standby, demoted, yield_lips,
+    demote_offline, demote_standby, demoted, yield_lips,
 };
 use super::machine::{ClusterRequest, Inputs, Machine, Stage};
 use super::needs::{Backends, Needs};
@@ -477,6 +477,19 @@ impl Shell {
         if desired.vips == Level::Worse && self.lacks_lease() {
             yield_lips(&mut routes, cluster, me);
         }
+        if self.shared.lan.is_none() {
+            if desired.lips == Level::Normal {
+                let standby = standby::addresses(cluster, &self.node.spec);
+                routes.extend(standby.into_iter().map(|ip| (ip, METRIC_OTHERS)));
+            }
+            if *self.machine.stage() == Stage::Serving && desired.vips == Level::Worse {
+                demote_standby(&mut routes);
+            }
+        }
+        let mut routes = demoted(routes, self.lacking);
+        if self.node.store.offline_cause().is_some() {
+            demote_offline(&mut routes);
+        }
         routes
     }
 
@@ -484,7 +497,7 @@ impl Shell {
         if let Some(lan) = &self.shared.lan {
             let mut routes = DesiredRoutes::new();
             if let (Some(cluster), Some(me)) = (self.node.cluster(), self.node.me()) {
-                routes = demoted(self.routes(desired, &cluster, me, withheld), self.lacking);
+                routes = self.routes(desired, &cluster, me, withheld);
                 lan.demote_unusable(&mut routes, &cluster, me);
                 if !self.address_groups.as_ref().is_some_and(|(of, _)| Arc::ptr_eq(of, &cluster)) {
                     self.address_groups =
@@ -517,17 +530,7 @@ impl Shell {
         }
         let ifindex = guard.page().ifindex.load(Ordering::Relaxed) as u32;
         let routes = match (self.node.cluster(), self.node.me()) {
-            (Some(cluster), Some(me)) => {
-                let mut routes = self.routes(desired, &cluster, me, withheld);
-                if desired.lips == Level::Normal {
-                    let standby = standby::addresses(&cluster, &self.node.spec);
-                    routes.extend(standby.into_iter().map(|ip| (ip, METRIC_OTHERS)));
-                }
-                if *self.machine.stage() == Stage::Serving && desired.vips == Level::Worse {
-                    demote_standby(&mut routes);
-                }
-                demoted(routes, self.lacking)
-            }
+            (Some(cluster), Some(me)) => self.routes(desired, &cluster, me, withheld),
             _ => DesiredRoutes::new(),
         };
         let due = Instant::now() >= self.next_reconcile;

@@ -22,7 +22,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 
 use holdfast_admin::AddressKind;
-use holdfast_node_os::netlink::routes::{DesiredRoutes, METRIC_DRAINING, METRIC_WORSE};
+use holdfast_node_os::netlink::routes::{
+    DesiredRoutes, METRIC_DRAINING, METRIC_OFFLINE, METRIC_WORSE,
+};
 use holdfast_schema::cluster::DirectorId;
 use holdfast_schema::config::limits;
 
@@ -86,6 +88,12 @@ const MAX_LIMITED_ADDRESSES: usize = 6;
 /// The penalty added to a director's metrics while its second data interface gets no replies. As a candidate to hold an
 /// address, the director then ranks below even a draining director.
 const METRIC_SILENT: u16 = 1_000;
+
+/// Whether an offer shows that its director has no store, or cannot forward. A move then need not wait until the
+/// directors can exchange sessions.
+fn has_no_usable_sessions(offer: Option<u16>) -> bool {
+    offer.is_some_and(|metric| u32::from(metric) >= METRIC_OFFLINE)
+}
 
 /// The inputs that change rarely.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -486,7 +494,7 @@ impl Machine {
                         self.relieving_since_ms = Some(relieving_since_ms);
                         return self.stepped_ms >= relieving_since_ms + ISOLATION_SKEW_MS;
                     }
-                    offer > Some(METRIC_SILENT)
+                    has_no_usable_sessions(offer)
                         || self.movable.contains(id)
                             && (linked.contains(id)
                                 || *has_quorum
@@ -496,7 +504,8 @@ impl Machine {
                     address.take();
                 }
             } else if wanted.is_some_and(|id| {
-                rivals.contains(&id) && (self.movable.contains(&id) || self.second_link_silent)
+                rivals.contains(&id)
+                    && (self.movable.contains(&id) || has_no_usable_sessions(entry.offer))
             }) {
                 address.release();
             }

@@ -372,6 +372,25 @@ fn healed_partition_keeps_both_holders_until_sessions_can_move() {
 }
 
 #[test]
+fn director_without_store_returns_the_addresses_after_a_pause_of_its_partner() {
+    for pause_ms in [150, 600] {
+        let mut lan = Lan::new(2, 2, 0);
+        for (n, metric) in [(0, METRIC_OFFLINE), (1, METRIC_WORSE)] {
+            lan.reconfigure(n, |config| (config.linked, config.has_quorum) = Default::default());
+            lan.offer(n, metric);
+        }
+        lan.run(2_000);
+        lan.directors[1].frozen = true;
+        lan.run(pause_ms);
+        assert_eq!(lan.all_holders(), [[0], [0]]);
+        lan.directors[1].frozen = false;
+        lan.run(LISTEN_MS + 100);
+        assert_eq!(lan.all_holders(), [[1], [1]], "{pause_ms} ms");
+        assert!(lan.caches.values().all(|holder| *holder == 1));
+    }
+}
+
+#[test]
 fn vip_leaves_isolated_holder_during_an_election() {
     let mut lan = Lan::new(2, 2, 0);
     lan.run(UNLINKED_MS / 2);
