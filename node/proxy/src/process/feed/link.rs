@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use holdfast_proxy::Handle;
 use holdfast_schema::proxy::{
-    CHARGE_INTERVAL, DirectorContact, DirectorMessage, ProxyMessage, ProxyReport, REPORT_INTERVAL,
-    SILENCE_LIMIT,
+    CHARGE_INTERVAL, DirectorContact, DirectorMessage, HttpTraffic, ProxyMessage, ProxyReport,
+    REPORT_INTERVAL, SILENCE_LIMIT,
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
@@ -92,7 +92,7 @@ impl Link {
             report.wants_config = is_source;
             send(&mut writer, &ProxyMessage::Report(report)).await?;
             let traffic = self.server.traffic();
-            if reported.replace(traffic.clone()).as_ref() != Some(&traffic) {
+            if reported.replace(traffic.clone()).is_none_or(|last| is_news(&last, &traffic)) {
                 send(&mut writer, &ProxyMessage::Traffic(Arc::unwrap_or_clone(traffic))).await?;
             }
             let next_report = Instant::now() + REPORT_INTERVAL;
@@ -160,5 +160,24 @@ impl Link {
                 }
             }
         }
+    }
+}
+
+/// Whether a director needs this reading. It sums the outcomes, so equal outcomes of a later reading are news too.
+fn is_news(last: &Arc<HttpTraffic>, traffic: &Arc<HttpTraffic>) -> bool {
+    last != traffic || !traffic.outcomes.is_empty() && !Arc::ptr_eq(last, traffic)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn steady_failures_are_reported_once_for_each_reading() {
+        assert!(!is_news(&Arc::default(), &Arc::default()));
+        let outcomes = [("web/".to_owned(), Default::default())].into();
+        let reading = Arc::new(HttpTraffic { outcomes, ..Default::default() });
+        assert!(!is_news(&reading, &reading));
+        assert!(is_news(&reading, &Arc::new(HttpTraffic::clone(&reading))));
     }
 }

@@ -8,7 +8,8 @@
 //! Scanners and protocols without replies, such as syslog, must not change the verdict. `no_reply` and `reset`
 //! therefore count only if they hit client addresses that the listener has served before or, with TCP, at least 15 new
 //! ones. They and `untrusted_certificate` must also be twice as frequent as in the last minutes. While at least half of
-//! the usual rate is still served, these three reasons make a listener `degraded` but not `down`.
+//! the usual rate is still served, these three reasons make a listener `degraded` but not `down`. A certificate that
+//! nearly all clients reject counts at once, because a new listener has no better past to compare with.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -72,6 +73,12 @@ fn doubtful(tally: &Tally) -> i64 {
     causes.map(|(_, count)| count).sum::<i64>() - tally.suspects
 }
 
+/// Whether nearly all clients reject the certificate, and they are too many for scanners.
+fn rejects_certificate(sum: &Tally) -> bool {
+    let rejected = sum.total(UNTRUSTED);
+    rejected >= MIN_STRANGERS && rejected * 10 >= sum.attempts * 9
+}
+
 /// The attempts of an average round, while clients are served.
 #[derive(Default)]
 struct Usual {
@@ -87,8 +94,12 @@ impl Usual {
         self.doubtful += (doubtful(round) as f64 - self.doubtful) / self.rounds;
     }
 
-    /// Whether the doubtful failures of these rounds are over 5 %, and both their share and their rate have doubled.
+    /// Whether the doubtful failures of these rounds count: they are over 5 %, and both their share and their rate have
+    /// doubled, or they cannot be usual.
     fn is_exceeded(&self, sum: &Tally, rounds: usize) -> bool {
+        if rejects_certificate(sum) {
+            return true;
+        }
         let ignored = if sum.strangers < MIN_STRANGERS { sum.strangers } else { 0 };
         let failed = (doubtful(sum) - ignored) as f64;
         let attempts = (sum.attempts - sum.suspects - ignored) as f64;

@@ -58,6 +58,18 @@ fn total_outage_appears_and_ends_within_ten_seconds() {
 }
 
 #[test]
+fn certificate_that_was_never_trusted_is_an_outage() {
+    for rate in [1, 4, 50_000] {
+        let mut history = History::default();
+        let states = run(&mut history, 900, |_| round(rate, 0, &[(UNTRUSTED, rate)]));
+        assert_eq!(states[20..], [Served::Down; 880], "{rate}");
+        assert_eq!(run(&mut history, 60, |_| round(rate, 0, &[]))[59], Served::Served);
+    }
+    let scanners = |s| round(i64::from(s % 6 == 0), 0, &[(UNTRUSTED, i64::from(s % 6 == 0))]);
+    assert_eq!(run(&mut History::default(), 300, scanners), [Served::Served; 300]);
+}
+
+#[test]
 fn brief_failures_and_handshakes_in_progress_are_served() {
     let burst = |s| round(100, 0, &[("refused", if s < 4 { 100 } else { 0 })]);
     assert_eq!(run(&mut healthy(100), 30, burst), [Served::Served; 30]);
