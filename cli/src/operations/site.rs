@@ -45,26 +45,30 @@ pub fn set_pool(spec: &mut ClusterSpec, pool: Vec<Prefix>, directors: usize) {
     }
 }
 
-/// Sets the pool of the option `--lip-pool`, unless the configuration has one. Fails if there is none then, or another.
+/// Sets the pool of the option `--lip-pool`, unless another pool is in use. Fails if there is none then, or another.
 pub fn offer_pool(
     spec: &mut ClusterSpec,
     pool: &[Prefix],
     directors: usize,
 ) -> Result<(), Failure> {
-    match (spec.lip_pool.is_empty(), pool) {
-        (true, []) => Err(Failure::usage(
+    if spec.lip_pool.is_empty() && pool.is_empty() {
+        return Err(Failure::usage(
             "the cluster has no addresses from which to reach the servers",
             "pass --lip-pool with an unused address for each director, such as 192.0.2.104/31",
-        )),
-        (true, _) => {
-            set_pool(spec, pool.to_vec(), directors);
-            Ok(())
-        }
-        (false, _) if pool.is_empty() || spec.lip_pool == pool => Ok(()),
-        (false, _) => {
-            Err(Failure::precondition("the cluster has another LIP pool", "omit --lip-pool"))
-        }
+        ));
     }
+    if pool.is_empty() || spec.lip_pool == pool {
+        return Ok(());
+    }
+    let has_users = !spec.listeners.is_empty() || !spec.sites.is_empty() || !spec.owners.is_empty();
+    if has_users && !spec.lip_pool.is_empty() {
+        return Err(Failure::precondition(
+            "the cluster has another LIP pool",
+            "omit --lip-pool, or edit `lip-pool` in the output of `holdfast config show`, and `holdfast apply` it",
+        ));
+    }
+    set_pool(spec, pool.to_vec(), directors);
+    Ok(())
 }
 
 /// What an operator enters for a site.
@@ -217,6 +221,20 @@ pub fn remove(spec: &mut ClusterSpec, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pool_is_replaced_only_while_nothing_uses_it() {
+        let [first, second] = ["192.0.2.104/31", "192.0.2.108/31"].map(|p| [p.parse().unwrap()]);
+        let mut spec = ClusterSpec::default();
+        for pool in [&first, &second] {
+            assert!(offer_pool(&mut spec, pool, 2).is_ok());
+            assert_eq!(spec.lip_pool, pool);
+        }
+        let vip = [192, 0, 2, 100].into();
+        spec.listeners.push(ListenerSpec::new("web", vip, 80, ListenerProtocol::Tcp, "web"));
+        assert!(offer_pool(&mut spec, &first, 2).is_err());
+        assert_eq!(spec.lip_pool, second);
+    }
 
     #[test]
     fn tcp_listener_on_port_80_is_converted_only_if_permitted() {
