@@ -48,7 +48,7 @@ impl Members<'_> {
                 found.step(format!("{name} has not responded yet"));
             } else {
                 let remedy = format!(
-                    "check the service `holdfastd` or its container; if the machine is lost, run `holdfast node remove {name} --force REASON`, or delete its Kubernetes Node"
+                    "check the service `holdfastd` or its container; if the machine is lost and a majority is up, run `holdfast node remove {name} --force REASON`, or delete its Kubernetes Node"
                 );
                 found.fault(FindingKind::DirectorDown.problem(
                     name,

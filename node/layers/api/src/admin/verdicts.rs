@@ -124,6 +124,11 @@ fn remedy(failures: &Failures, mode: ForwardingMode) -> &'static str {
         (NO_REPLY | RESET, _) if is_at_proxy => {
             "check the proxy's log and load, and whether it reaches the servers"
         }
+        // Only requests fail without naming a backend.
+        (NO_REPLY, _) if failures.backend.is_none() => {
+            "check the servers' logs and load; a server that hangs passes a `tcp` check, so use an HTTP check \
+             (`holdfast site set NAME --check PATH`)"
+        }
         (NO_REPLY | RESET, _) => {
             "check the servers' logs and load, and the MTU and the loss on the directors' links"
         }

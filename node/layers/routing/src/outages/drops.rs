@@ -64,7 +64,8 @@ const HARMFUL: [(&[&str], &str); 7] = [
     (&["cookie_handshake"], "check the backends of the listeners that use SYN cookies"),
     (
         &["no_backend"],
-        "repair, undrain or add a backend; `holdfast backend list` shows the state of each",
+        "repair, undrain or add a backend, or a proxy for an HTTP listener; see `holdfast backend list` and `holdfast \
+         proxy list`",
     ),
     (
         &["half_open_full"],

@@ -111,8 +111,8 @@ fn conflicts(view: &View) -> Vec<Fault> {
         } else {
             format!("host {mac} answers for {addresses}, so no director takes over")
         };
-        let remedy = "remove the address from that host, or choose a free address; a backend with direct server \
-                      return needs `holdfast-backend`, which stops it from answering";
+        let remedy = "remove the address from that host, or put a free address into the output of `holdfast config \
+                      show`, and `holdfast apply` it; a backend with direct server return needs `holdfast-backend`, which stops it from answering";
         Fault::new(FindingKind::AddressConflict, message, remedy)
     };
     hosts.into_iter().take(MAX_FOREIGN_HOSTS).map(finding).collect()

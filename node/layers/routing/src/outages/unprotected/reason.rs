@@ -81,7 +81,7 @@ fn shortfall_texts(coverage: Coverage, shortfall: Shortfall, directors: &str) ->
         ),
         Shortfall::SoleDirector => (
             "the cluster has only one director".to_owned(),
-            "add a director with `holdfast node add NAME`",
+            "add a director with `holdfast setup --invite` or `holdfast node add NAME`",
         ),
         Shortfall::SoleDomain => (
             "all directors are in that domain".to_owned(),
