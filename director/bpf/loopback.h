@@ -6,7 +6,7 @@
  * The machine resolves a VIP or LIP like any other host, and gets its own MAC address if its director is the holder.
  * `holdfast_loop` at tc egress moves the frames for that address to the interface's ingress. It also copies ARP and
  * neighbour discovery for VIPs and LIPs to the ingress, in both directions. No route changes when an address moves, and
- * the program keeps no state.
+ * the program keeps no state. If the egress has other programs, worker/relay.rs does the same work after them.
  *
  * Packets for the machine, or for a destination that only its kernel can reach, enter at a data interface's ingress.
  * Their next hop has the port's number plus 64. With native XDP, they use the fast lane only if they are for the
@@ -18,6 +18,7 @@
 #include "classify.h"
 
 #define ETHERTYPE_ARP 0x0806
+#define PACKET_OUTGOING 4
 #define NEIGHBOUR_ADVERTISEMENT 136
 
 /* The offsets of addresses in frames. */
@@ -42,11 +43,14 @@ static __always_inline int is_steered(struct context *ctx, __u64 at, const int l
 	return kind && *kind != OWN;
 }
 
-/* Whether a frame requests or announces the MAC address of a VIP or a LIP. */
-static __always_inline int resolves_steered(struct context *ctx, __u16 ether_type)
+/* Whether a frame is a broadcast or multicast that requests or announces the MAC address of a VIP or a LIP. */
+static __always_inline int resolves_steered(struct context *ctx, const struct link_fields *link)
 {
+	__u16 ether_type = link->type;
 	__u8 protocol, type;
 
+	if (!(read_mac(link->macs) & 1))
+		return 0;
 	if (ether_type == hf_htons(ETHERTYPE_ARP))
 		return is_steered(ctx, ARP_TARGET, 4) || is_steered(ctx, ARP_SENDER, 4);
 	return ether_type == hf_htons(ETHERTYPE_IPV6) && read_at(ctx, LINK_LEN + 6, &protocol, 1) && protocol == ICMPV6 &&

@@ -306,9 +306,25 @@ int holdfast_loop(struct __sk_buff *skb)
 		skb->mark = 0; /* as in a packet from another machine */
 		return bpf_redirect(FIELD(skb, ifindex), BPF_F_INGRESS);
 	}
-	if (read_mac(link->macs) & 1 && resolves_steered(ctx, link->type))
+	if (resolves_steered(ctx, link))
 		bpf_clone_redirect(skb, FIELD(skb, ifindex), BPF_F_INGRESS);
 	return TC_ACT_UNSPEC;
+}
+
+/* Selects the frames of `holdfast_loop` for a packet socket (worker/relay.rs). Returns how many bytes to keep. */
+SEC("socket")
+int holdfast_tap(struct __sk_buff *skb)
+{
+	struct context *ctx = &(struct context){ AT_TC, .skb = skb };
+	struct link_fields link;
+
+	if (FIELD(skb, pkt_type) != PACKET_OUTGOING || belongs_to_vlan(skb) || !find_port(ctx) ||
+	    !read_at(ctx, 0, &link, sizeof(link)))
+		return 0;
+	/* At this point, the tag of a VLAN's interface may be in the frame. */
+	if (link.type == hf_htons(ETHERTYPE_CTAG) || link.type == hf_htons(ETHERTYPE_STAG))
+		return 0;
+	return is_own_mac(ctx, link.macs) || resolves_steered(ctx, &link) ? FIELD(skb, len) : 0;
 }
 
 /*

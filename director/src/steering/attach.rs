@@ -11,9 +11,14 @@ use aya::programs::tc::{self, NlOptions, TcAttach, TcHandle};
 use aya::programs::{Program, ProgramError, ProgramFd, SchedClassifier, TcAttachType};
 
 use super::{error_chain, take};
-use crate::xdp::sys::link::{link_interface, replace_program, tcx_link, xdp_link};
+use crate::xdp::sys::link::{
+    link_interface, replace_program, tcx_egress_programs, tcx_link, xdp_link,
+};
 use crate::xdp::sys::monotonic_ns;
-use crate::xdp::{Interface, PrivatePair, Socket, XdpError, has_filter, remove_unused_clsact};
+use crate::xdp::{
+    Interface, PrivatePair, Socket, XdpError, egress_filter_handles, has_filter,
+    remove_unused_clsact,
+};
 
 /// How long to wait for another program to be detached.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,6 +34,7 @@ const DROP_PRIORITY: u16 = 1_001;
 pub(crate) const AT_XDP: &str = "holdfast_xdp";
 pub(crate) const AT_TC: &str = "holdfast_tc";
 pub(crate) const BEHIND_PAIR: &str = "holdfast_pair";
+pub(crate) const TAP_FILTER: &str = "holdfast_tap";
 
 /// A program at tc.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -118,6 +124,7 @@ impl Programs {
         match program {
             Program::Xdp(program) if program.fd().is_err() => program.load()?,
             Program::SchedClassifier(program) if program.fd().is_err() => program.load()?,
+            Program::SocketFilter(program) if program.fd().is_err() => program.load()?,
             _ => {}
         }
         Ok(program)
@@ -244,12 +251,20 @@ impl Programs {
     }
 }
 
+/// Whether an interface's egress has programs or filters besides [`LOOP`], which has a tcx link if `has_link` is set.
+pub(crate) fn is_egress_shared(interface: &Interface, has_link: bool) -> io::Result<bool> {
+    let programs = tcx_egress_programs(interface.index()).unwrap_or(0);
+    let handles = egress_filter_handles(interface.index())?;
+    Ok(programs > u32::from(has_link)
+        || handles.iter().any(|handle| *handle != u32::from(FILTER_HANDLE)))
+}
+
 /// Removes the classic filters that serve a running director from an interface, if there are any.
 pub(crate) fn remove_filters(interface: &Interface) {
     remove(interface, &[STEER, STEER_OWN, LOOP]);
 }
 
-fn remove(interface: &Interface, programs: &[TcProgram]) {
+pub(crate) fn remove(interface: &Interface, programs: &[TcProgram]) {
     if programs.iter().filter(|program| program.remove_filter(interface.index())).count() > 0 {
         // Ignore errors. The removal fails if the interface has an `ingress` qdisc instead of `clsact`. Such a qdisc
         // should stay, because the director did not create it.

@@ -97,6 +97,8 @@ pub struct SteerCounters {
     pub unsent: u64,
     /// Frames that the director's private veth pair has dropped.
     pub dropped_in_pair: u64,
+    /// The machine's own frames that could not be returned after other programs at tc egress.
+    pub lost_in_relays: u64,
 }
 
 /// The facts about the director's interfaces that the BPF programs need at load time.
@@ -374,6 +376,7 @@ impl Steering {
             unsent: sum(6)?,
             dropped_overload: sum(7)?,
             dropped_in_pair: 0,
+            lost_in_relays: 0,
         })
     }
 }

@@ -5,7 +5,7 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use holdfast_schema::config::XdpMode;
@@ -13,16 +13,18 @@ use parking_lot::Mutex;
 
 use super::channel::{Channel, Endpoint};
 use super::control::Control;
+use super::relay::Relay;
 use super::unsent::{UNSENT_REASON, UnsentTracker};
 use crate::fast_lane::{FastLane, PortEntry};
 use crate::port;
 use crate::steering::AttachedMode;
 use crate::steering::attach::{
-    DROP, LOOP, PairLinks, Programs, STEER, STEER_OWN, TcProgram, remove_filters,
+    DROP, LOOP, PairLinks, Programs, STEER, STEER_OWN, TAP_FILTER, TcProgram, is_egress_shared,
+    remove, remove_filters,
 };
 use crate::xdp::{
     DisabledFeatures, Interface, Keeper, MAX_QUEUES, PrivatePair, Queues, RedirectPath,
-    SocketConfig, XdpError, native_obstacle,
+    SocketConfig, Tap, XdpError, native_obstacle,
 };
 
 /// The minimum number of UMEM chunks per socket when a worker serves several queues of a card.
@@ -49,6 +51,8 @@ struct Attachment {
     link: Option<OwnedFd>,
     /// The further programs at tc, with their links.
     others: Vec<(TcProgram, Option<OwnedFd>)>,
+    /// Takes the place of [`LOOP`] while the egress has other programs.
+    relay: Option<Relay>,
     /// When the offloads were last disabled.
     prepared: Instant,
 }
@@ -95,6 +99,8 @@ impl Port {
 pub(super) struct Interfaces {
     pub(super) mode: XdpMode,
     pub(super) loops_back: bool,
+    /// The number of frames that the relays have lost.
+    pub(super) lost_in_relays: Arc<AtomicU64>,
     pub(super) translates_vips: bool,
     pub(super) size: SocketConfig,
     pub(super) workers: Vec<Arc<Control>>,
@@ -199,11 +205,12 @@ impl Interfaces {
                 mode,
                 link,
                 others,
+                relay: None,
                 prepared: Instant::now(),
             });
         }
         if let Some(attachment) = &mut port.attachment {
-            self.maintain(attachment)?;
+            self.maintain(attachment, port.number)?;
         }
         if port.is_native() {
             // Match the sockets to the queues again, because attaching can add queues, as it does with virtio_net.
@@ -216,8 +223,8 @@ impl Interfaces {
     }
 
     /// Restores the further programs at tc, and the settings of the offloads.
-    fn maintain(&mut self, attachment: &mut Attachment) -> Result<(), XdpError> {
-        let Attachment { interface, mode, others, prepared, .. } = attachment;
+    fn maintain(&mut self, attachment: &mut Attachment, port: u8) -> Result<(), XdpError> {
+        let Attachment { interface, mode, others, relay, prepared, .. } = attachment;
         let is_native = *mode == AttachedMode::Native;
         if prepared.elapsed() >= OFFLOAD_INTERVAL {
             *prepared = Instant::now();
@@ -231,9 +238,17 @@ impl Interfaces {
         if self.translates_vips {
             self.programs.lock().extend_drop()?;
         }
+        let has_link = others.iter().any(|(program, link)| *program == LOOP && link.is_some());
+        let needs_relay =
+            self.loops_back && is_egress_shared(interface, has_link).unwrap_or(relay.is_some());
+        if needs_relay && relay.is_none() {
+            *relay = Some(self.start_relay(interface, port)?);
+            others.retain(|(program, _)| *program != LOOP);
+            remove(interface, &[LOOP]);
+        }
         let programs = [
             (STEER_OWN, is_native && (self.loops_back || self.translates_vips)),
-            (LOOP, self.loops_back),
+            (LOOP, self.loops_back && !needs_relay),
             (DROP, self.translates_vips),
         ];
         for (program, is_needed) in programs {
@@ -241,7 +256,19 @@ impl Interfaces {
                 others.push((program, self.programs.lock().attach_tc(interface, program)?));
             }
         }
+        relay.take_if(|_| !needs_relay);
         Ok(())
+    }
+
+    fn start_relay(&self, interface: &Interface, port: u8) -> Result<Relay, XdpError> {
+        let filter = self.programs.lock().load(TAP_FILTER)?;
+        Tap::open(interface, filter.as_fd(), &self.pair.worker_end)
+            .and_then(|tap| Relay::start(tap, port, self.lost_in_relays.clone()))
+            .map_err(|source| XdpError::Query {
+                interface: interface.name().to_owned(),
+                operation: "opening a packet socket",
+                source,
+            })
     }
 
     fn attach(

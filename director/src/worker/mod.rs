@@ -17,6 +17,7 @@ mod monitor;
 mod observer;
 mod pool;
 pub(crate) mod queue_pair;
+mod relay;
 mod run;
 mod unsent;
 

@@ -21,6 +21,7 @@ pub(super) struct Observations {
     pub(super) interfaces: ArcSwap<Vec<InterfaceState>>,
     pub(super) unsent: AtomicU64,
     pub(super) dropped_in_pair: AtomicU64,
+    pub(super) lost_in_relays: AtomicU64,
     /// Set when the thread must end. If the value is true, the thread detaches the BPF programs before it ends.
     detaches: OnceLock<bool>,
 }
@@ -35,6 +36,8 @@ impl Observations {
             tracing::warn!("{fault}");
         }
         self.unsent.store(ports.iter().map(|port| port.unsent.total).sum(), Ordering::Relaxed);
+        self.lost_in_relays
+            .store(interfaces.lost_in_relays.load(Ordering::Relaxed), Ordering::Relaxed);
         let dropped = interfaces.pair.dropped().unwrap_or(0);
         let before = self.dropped_in_pair.fetch_max(dropped, Ordering::Relaxed);
         interfaces.fast_lane.count_lost(dropped.saturating_sub(before));

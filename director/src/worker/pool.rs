@@ -215,6 +215,7 @@ impl Pool {
         let interfaces = Interfaces {
             mode: config.mode,
             loops_back: config.loops_back,
+            lost_in_relays: Arc::default(),
             translates_vips: config.translates_vips,
             size,
             workers: workers.clone(),
@@ -373,6 +374,7 @@ impl Pool {
         let mut steer = self.steering.lock().counters()?;
         steer.unsent += self.monitor.observations.unsent.load(Ordering::Relaxed);
         steer.dropped_in_pair = self.monitor.observations.dropped_in_pair.load(Ordering::Relaxed);
+        steer.lost_in_relays = self.monitor.observations.lost_in_relays.load(Ordering::Relaxed);
         let queues = (0..).zip(&self.workers).map(|(queue, worker)| {
             let operation = "reading its statistics (XDP_STATISTICS)";
             let kernel = worker.statistics().map_err(|source| XdpError::Socket {

@@ -21,6 +21,11 @@ impl Netlink {
     /// Sends a request, and returns the first reply without its header. The result is empty if that reply is an
     /// acknowledgement or the end of a dump.
     pub(super) fn request(&self, kind: u16, flags: i32, body: &[u8]) -> io::Result<Vec<u8>> {
+        Ok(self.exchange(kind, flags, body)?.into_iter().skip(HEADER_LEN).collect())
+    }
+
+    /// Like [`Netlink::request`], but keeps the header.
+    fn exchange(&self, kind: u16, flags: i32, body: &[u8]) -> io::Result<Vec<u8>> {
         let length = ((HEADER_LEN + body.len()) as u32).to_ne_bytes();
         let flags = ((libc::NLM_F_REQUEST | flags) as u16).to_ne_bytes();
         (&self.0).write_all(&[&length[..], &kind.to_ne_bytes(), &flags, &[0; 8], body].concat())?;
@@ -30,7 +35,7 @@ impl Netlink {
         match i32::from(u16::from_ne_bytes([reply[4], reply[5]])) {
             libc::NLMSG_ERROR | libc::NLMSG_DONE if code == 0 => Ok(Vec::new()),
             libc::NLMSG_ERROR | libc::NLMSG_DONE => Err(io::Error::from_raw_os_error(-code)),
-            _ => Ok(reply.get(HEADER_LEN..received).unwrap_or_default().to_vec()),
+            _ => Ok(reply[..received].to_vec()),
         }
     }
 }
@@ -71,7 +76,7 @@ fn tc_request(
     attributes: &[u8],
 ) -> io::Result<Vec<u8>> {
     let message = [0, index, 0, parent, 0].map(u32::to_ne_bytes);
-    Netlink::open(SockProtocol::NetlinkRoute)?.request(
+    Netlink::open(SockProtocol::NetlinkRoute)?.exchange(
         kind,
         flags,
         &[message.as_flattened(), attributes].concat(),
@@ -88,6 +93,24 @@ pub(crate) fn has_filter(index: u32, name: &str, is_egress: bool) -> io::Result<
     Ok(filters(index, if is_egress { EGRESS } else { INGRESS })?
         .windows(name.len())
         .any(|bytes| bytes == name.as_bytes()))
+}
+
+/// The handles of the filters at the start of an interface's egress list.
+pub(crate) fn egress_filter_handles(index: u32) -> io::Result<Vec<u32>> {
+    const HANDLE_OFFSET: usize = HEADER_LEN + 8;
+    let dump = filters(index, EGRESS)?;
+    let word = |at: usize| dump.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes);
+    let mut handles = Vec::new();
+    let mut at = 0;
+    while let Some(length) = word(at)
+        && let Some(handle) = word(at + HANDLE_OFFSET)
+    {
+        handles.push(handle);
+        at += (length as usize).max(HEADER_LEN).next_multiple_of(4);
+    }
+    // A message with the handle 0 describes a priority, and not a filter.
+    handles.retain(|handle| *handle != 0);
+    Ok(handles)
 }
 
 /// Removes an interface's qdisc `clsact` unless it has filters.

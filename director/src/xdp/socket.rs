@@ -157,42 +157,7 @@ impl Socket {
     }
 
     fn set<T>(&self, level: libc::c_int, option: libc::c_int, value: &T) -> io::Result<()> {
-        // SAFETY: `value` is valid for reads of its size for the duration of the call.
-        sys::check(unsafe {
-            libc::setsockopt(
-                self.fd.as_raw_fd(),
-                level,
-                option,
-                std::ptr::from_ref(value).cast(),
-                size_of::<T>() as libc::socklen_t,
-            )
-        })
-        .map(drop)
-    }
-
-    /// Reads a socket option of type `T`.
-    ///
-    /// # Safety
-    /// `T` must be plain old data for which all zeroes is a valid value.
-    unsafe fn get<T>(&self, level: libc::c_int, option: libc::c_int) -> io::Result<T> {
-        // SAFETY: the caller guarantees that all zeroes is a valid `T`.
-        let mut value: T = unsafe { std::mem::zeroed() };
-        let mut length = size_of::<T>() as libc::socklen_t;
-        // SAFETY: `value` and `length` are valid for writes for the duration of the call.
-        sys::check(unsafe {
-            libc::getsockopt(
-                self.fd.as_raw_fd(),
-                level,
-                option,
-                (&raw mut value).cast(),
-                &raw mut length,
-            )
-        })?;
-        if length as usize == size_of::<T>() {
-            Ok(value)
-        } else {
-            Err(io::Error::other("the kernel is too old: it returned a shorter structure"))
-        }
+        sys::set_option(self.fd.as_fd(), level, option, value)
     }
 
     /// Raises the send buffer size and the number of packets sent per wake-up. A failure only reduces speed.
@@ -212,7 +177,7 @@ impl Socket {
     fn map_rings(&self, config: SocketConfig, umem: Umem, chunks: Vec<Chunk>) -> io::Result<Rings> {
         // SAFETY: xdp_mmap_offsets consists of integers.
         let offsets: libc::xdp_mmap_offsets =
-            unsafe { self.get(libc::SOL_XDP, libc::XDP_MMAP_OFFSETS) }?;
+            unsafe { sys::option(self.fd.as_fd(), libc::SOL_XDP, libc::XDP_MMAP_OFFSETS) }?;
         let map = |ring_offsets: &libc::xdp_ring_offset, entries: u32, entry: usize, page: i64| {
             let layout = Layout {
                 producer: ring_offsets.producer as usize,
@@ -261,15 +226,7 @@ impl Socket {
             sxdp_queue_id: self.queue,
             sxdp_shared_umem_fd: 0,
         };
-        // SAFETY: `address` is a valid sockaddr_xdp for the duration of the call.
-        sys::check(unsafe {
-            libc::bind(
-                self.fd.as_raw_fd(),
-                (&raw const address).cast(),
-                size_of::<libc::sockaddr_xdp>() as libc::socklen_t,
-            )
-        })
-        .map(drop)
+        sys::bind(self.fd.as_fd(), &address)
     }
 
     /// Wakes the kernel to send the frames in the transmit ring. Does not block.
@@ -291,7 +248,9 @@ impl Socket {
     /// Takes the socket's pending error, if it has one.
     pub(crate) fn take_error(&self) -> Option<io::Error> {
         // SAFETY: the option's type is an integer, for which all zeroes is a valid value.
-        match unsafe { self.get::<libc::c_int>(libc::SOL_SOCKET, libc::SO_ERROR) } {
+        match unsafe {
+            sys::option::<libc::c_int>(self.fd.as_fd(), libc::SOL_SOCKET, libc::SO_ERROR)
+        } {
             Ok(0) => None,
             Ok(number) => Some(io::Error::from_raw_os_error(number)),
             Err(e) => Some(e),
@@ -302,7 +261,7 @@ impl Socket {
     pub fn statistics(&self) -> io::Result<KernelStatistics> {
         // SAFETY: xdp_statistics consists of integers.
         let kernel: libc::xdp_statistics =
-            unsafe { self.get(libc::SOL_XDP, libc::XDP_STATISTICS) }?;
+            unsafe { sys::option(self.fd.as_fd(), libc::SOL_XDP, libc::XDP_STATISTICS) }?;
         Ok(KernelStatistics {
             rx_dropped: kernel.rx_dropped,
             rx_invalid: kernel.rx_invalid_descs,

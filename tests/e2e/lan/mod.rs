@@ -2,6 +2,7 @@
 //! wire, by ARP requests and neighbour solicitations.
 
 mod addresses;
+mod egress_programs;
 mod extra_interfaces;
 mod failover;
 mod filters;

@@ -5,6 +5,9 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
 use super::{check, owned};
 
+const BPF_TCX_INGRESS: u32 = 46;
+const BPF_TCX_EGRESS: u32 = 47;
+
 /// Attaches an XDP program to an interface in native (driver) mode.
 pub(crate) fn xdp_link(program: BorrowedFd<'_>, interface: u32) -> io::Result<OwnedFd> {
     const BPF_XDP: u32 = 37;
@@ -19,8 +22,6 @@ pub(crate) fn tcx_link(
     interface: u32,
     is_egress: bool,
 ) -> io::Result<OwnedFd> {
-    const BPF_TCX_INGRESS: u32 = 46;
-    const BPF_TCX_EGRESS: u32 = 47;
     const BPF_F_BEFORE: u32 = 1 << 3;
     create(
         program,
@@ -28,6 +29,24 @@ pub(crate) fn tcx_link(
         if is_egress { BPF_TCX_EGRESS } else { BPF_TCX_INGRESS },
         BPF_F_BEFORE,
     )
+}
+
+/// The number of tcx programs at an interface's egress. Fails with `EINVAL` before Linux 6.6.
+pub(crate) fn tcx_egress_programs(interface: u32) -> io::Result<u32> {
+    const BPF_PROG_QUERY: libc::c_int = 16;
+    const COUNT: usize = 6;
+    let mut attributes = [0; 16];
+    attributes[..2].copy_from_slice(&[interface, BPF_TCX_EGRESS]);
+    // SAFETY: the attributes have the layout that this command expects, and the kernel writes only within them.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_bpf,
+            BPF_PROG_QUERY,
+            attributes.as_mut_ptr(),
+            size_of_val(&attributes),
+        )
+    };
+    check(result as libc::c_int).map(|_| attributes[COUNT])
 }
 
 /// The program stays attached as long as the returned descriptor, or a duplicate of it, is open.

@@ -24,6 +24,55 @@ pub(crate) fn owned(result: libc::c_int) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
+pub(crate) fn set_option<T>(
+    socket: BorrowedFd<'_>,
+    level: libc::c_int,
+    option: libc::c_int,
+    value: &T,
+) -> io::Result<()> {
+    let value = std::ptr::from_ref(value).cast();
+    let length = size_of::<T>() as libc::socklen_t;
+    // SAFETY: `value` is valid for reads of its size for the duration of the call.
+    check(unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, value, length) }).map(drop)
+}
+
+/// Reads a socket option of type `T`.
+///
+/// # Safety
+/// `T` must be plain old data for which all zeroes is a valid value.
+pub(crate) unsafe fn option<T>(
+    socket: BorrowedFd<'_>,
+    level: libc::c_int,
+    option: libc::c_int,
+) -> io::Result<T> {
+    // SAFETY: the caller guarantees that all zeroes is a valid `T`.
+    let mut value: T = unsafe { std::mem::zeroed() };
+    let mut length = size_of::<T>() as libc::socklen_t;
+    // SAFETY: `value` and `length` are valid for writes for the duration of the call.
+    check(unsafe {
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            level,
+            option,
+            (&raw mut value).cast(),
+            &raw mut length,
+        )
+    })?;
+    if length as usize == size_of::<T>() {
+        Ok(value)
+    } else {
+        Err(io::Error::other("the kernel is too old: it returned a shorter structure"))
+    }
+}
+
+/// Binds a socket to `address`, a `struct sockaddr` of the socket's family.
+pub(crate) fn bind<T>(socket: BorrowedFd<'_>, address: &T) -> io::Result<()> {
+    let address = std::ptr::from_ref(address).cast();
+    // SAFETY: `address` is valid for reads of its size for the duration of the call.
+    check(unsafe { libc::bind(socket.as_raw_fd(), address, size_of::<T>() as libc::socklen_t) })
+        .map(drop)
+}
+
 /// CLOCK_MONOTONIC in nanoseconds.
 #[must_use]
 pub fn monotonic_ns() -> u64 {

@@ -71,6 +71,7 @@ holdfast_schema::labels! {
             "The outgoing interface is missing, or its driver failed to send a packet that native XDP had forwarded. \
              Only failures that the driver counts are included.";
         PairFull "pair_full" "The veth pair between the tc hook and the workers had no room for a packet.";
+        RelayFull "relay_full" "A packet of the director's own machine was lost after it had passed other programs at tc egress.";
         Malformed "xdp_malformed" "A frame was too short for its own headers.";
         Vlan "xdp_vlan" "A packet for a VIP or LIP had a VLAN tag.";
         Denied "xdp_client_denied" "The listener's `allow` and `deny` lists deny the client.";
@@ -88,6 +89,7 @@ pub fn dropped_outside_the_core(counted: &CounterSnapshot) -> Vec<(&'static str,
         KernelDrop::NoSocket => steer.dropped_no_socket,
         KernelDrop::Unsent => steer.unsent,
         KernelDrop::PairFull => steer.dropped_in_pair,
+        KernelDrop::RelayFull => steer.lost_in_relays,
         KernelDrop::Malformed => steer.dropped_malformed,
         KernelDrop::Vlan => steer.dropped_vlan,
         KernelDrop::Denied => steer.dropped_denied,

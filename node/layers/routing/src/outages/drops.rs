@@ -84,6 +84,7 @@ const HARMFUL: [(&[&str], &str); 7] = [
             "no_free_chunk",
             "stale",
             "pair_full",
+            "relay_full",
             "xsk_rx_ring_full",
             "xsk_rx_dropped",
         ],
