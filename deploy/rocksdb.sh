@@ -9,7 +9,11 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 target=${1:?usage: deploy/rocksdb.sh TARGET_DIR [--release | --locate]}
 cxx=${CXX:-clang++}
-cold_level=$([ "${2:-}" = --release ] && echo O2 || echo O0)
+if [ "${2:-}" = --release ]; then
+    hot_level=O2 hot_files=20 cold_level=O2 cold_files=45
+else
+    hot_level=Os hot_files=30 cold_level=O0 cold_files=90
+fi
 
 # Patterns of source files. If the linker reports undefined symbols of RocksDB, `unused` matches too many files.
 unused=(tools/ test_util/ util/build_version 'db/(repair|experimental)' 'table/sst_file_(dumper|reader)'
@@ -65,8 +69,8 @@ units() { # NAME COUNT
     sed 's/.*/#include "&"/' | split --numeric-suffixes --lines "$2" --additional-suffix .cc - "$work/$1-"
 }
 sources=$(sed 's/^ *//' "$crate/rocksdb_lib_sources.txt" | grep -vE "^($(any_of "${unused[@]}"))")
-grep -xE "($(any_of "${hot[@]}"))\.cc" <<<"$sources" | units O2-hot 20
-{ grep -vxE "($(any_of "${hot[@]}"))\.cc" <<<"$sources" && echo build_version.cc; } | units "$cold_level-cold" 45
+grep -xE "($(any_of "${hot[@]}"))\.cc" <<<"$sources" | units "$hot_level-hot" $hot_files
+{ grep -vxE "($(any_of "${hot[@]}"))\.cc" <<<"$sources" && echo build_version.cc; } | units "$cold_level-cold" $cold_files
 # The linker reads cargo's copy of LZ4 before this library, which is too early for GNU ld.
 printf '%s\n' lz4.c lz4hc.c | units O2-lz4 1
 # Debian's libstdc++.a calls arc4random, which glibc has only from version 2.36.

@@ -12,6 +12,8 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 fail() { echo "error: $*" >&2; exit 1; }
 
+# xz would need minutes for the large programs of the profile `lab`.
+export DPKG_DEB_COMPRESSOR_TYPE=gzip DPKG_DEB_COMPRESSOR_LEVEL=1
 "$root/deploy/deb.sh" "${1:?usage: tests/deb.sh BINARIES}" "$work" >/dev/null
 selected=$("$root/deploy/deb.sh" "$1" "$work/selected" holdfast-backend | sed 's|.*/||; s/_.*//' | xargs)
 [ "$selected" = "holdfast-backend holdfast-dbg" ] || fail "the selection of one package built $selected"

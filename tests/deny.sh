@@ -24,7 +24,7 @@ if ! installed; then
         skipped "all checks of cargo-deny, which is not installed and cannot be fetched (offline)"
         exit 0
     fi
-    $CARGO install --quiet --locked --debug "cargo-deny@$version" --root "$tools"
+    CARGO_PROFILE_DEV_DEBUG=false $CARGO install --quiet --locked --debug "cargo-deny@$version" --root "$tools"
 fi
 
 $CARGO deny --locked check bans licenses sources

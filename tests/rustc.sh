@@ -3,8 +3,8 @@
 #
 # The profile `lab` (Cargo.toml) compiles with overflow checks, and each dependency as one codegen unit, which
 # duplicates no inline functions. All tests share one variant of each crate. It includes the simulation's switches,
-# which are off by default. The daemon, the proxy and the lab use optimisation level 2, because at lower levels rustc
-# reuses generic functions from unoptimised dependencies.
+# which are off by default. Most busy crates use optimisation level 2, because at lower levels rustc reuses generic
+# functions from unoptimised dependencies.
 
 # Programs that link RocksDB wait while it is compiled in the background.
 if [[ "$*" = *"$ROCKSDB_LIB_DIR"* && ( -n "${CARGO_BIN_NAME:-}" || " $* " = *" --test "* ) ]]; then
@@ -16,5 +16,8 @@ case "${CARGO_CRATE_NAME:-} $* " in
     # Debug assertions also enable the standard library's pointer checks, which would slow these tests down severely.
     holdfast_state_store*" --test "* | holdfast_simulation*" --test "*) set -- "$@" -C opt-level=0 -C debug-assertions=off ;;
     *" --test "*) set -- "$@" -C opt-level=0 -C debug-assertions=on ;;
+    holdfast_director\ *) ;;
+    # Less inlining saves over a quarter of the time. Functions with the attribute `inline` keep their threshold.
+    *" opt-level=2 "*) set -- "$@" -C llvm-args=-inline-threshold=50 -C llvm-args=-inlinehint-threshold=325 ;;
 esac
 exec ${HOLDFAST_RUSTC_WRAPPER:+"$HOLDFAST_RUSTC_WRAPPER"} "$@"
