@@ -17,7 +17,7 @@ case "${CARGO_CRATE_NAME:-} $* " in
     holdfast_state_store*" --test "* | holdfast_simulation*" --test "*) set -- "$@" -C opt-level=0 -C debug-assertions=off ;;
     *" --test "*) set -- "$@" -C opt-level=0 -C debug-assertions=on ;;
     holdfast_director\ *) ;;
-    # Less inlining saves over a quarter of the time. Functions with the attribute `inline` keep their threshold.
+    # Less inlining saves about a sixth of the time. Functions with the attribute `inline` keep their threshold.
     *" opt-level=2 "*) set -- "$@" -C llvm-args=-inline-threshold=50 -C llvm-args=-inlinehint-threshold=325 ;;
 esac
 exec ${HOLDFAST_RUSTC_WRAPPER:+"$HOLDFAST_RUSTC_WRAPPER"} "$@"

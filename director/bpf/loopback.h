@@ -18,6 +18,7 @@
 #include "classify.h"
 
 #define ETHERTYPE_ARP 0x0806
+#define ETHERTYPE_PROBE 0x88b6 /* director/src/xdp/tap.rs */
 #define PACKET_OUTGOING 4
 #define NEIGHBOUR_ADVERTISEMENT 136
 
@@ -25,6 +26,17 @@
 #define ARP_SENDER (LINK_LEN + 14)
 #define ARP_TARGET (LINK_LEN + 24)
 #define DISCOVERY_TARGET (LINK_LEN + 48)
+
+/* How long a returned probe counts. The daemon sends one every second. */
+#define REFLECTION_NS 3500000000ULL
+
+/* For each port, the time until which its network is known to return the frames for the port's own MAC address. */
+struct {
+	__uint(type, BPF_MAP_TYPE_ARRAY);
+	__uint(max_entries, PORTS);
+	__type(key, __u32);
+	__type(value, __u64);
+} reflects_until SEC(".maps");
 
 static __always_inline int is_own_mac(struct context *ctx, const __u16 *mac)
 {

@@ -317,14 +317,24 @@ int holdfast_tap(struct __sk_buff *skb)
 {
 	struct context *ctx = &(struct context){ AT_TC, .skb = skb };
 	struct link_fields link;
+	__u64 *until;
 
-	if (FIELD(skb, pkt_type) != PACKET_OUTGOING || belongs_to_vlan(skb) || !find_port(ctx) ||
-	    !read_at(ctx, 0, &link, sizeof(link)))
+	if (belongs_to_vlan(skb) || !find_port(ctx) || !read_at(ctx, 0, &link, sizeof(link)))
 		return 0;
 	/* At this point, the tag of a VLAN's interface may be in the frame. */
 	if (link.type == hf_htons(ETHERTYPE_CTAG) || link.type == hf_htons(ETHERTYPE_STAG))
 		return 0;
-	return is_own_mac(ctx, link.macs) || resolves_steered(ctx, &link) ? FIELD(skb, len) : 0;
+	until = bpf_map_lookup_elem(&reflects_until, &(__u32){ port_number(ctx) });
+	if (!until)
+		return 0;
+	if (FIELD(skb, pkt_type) != PACKET_OUTGOING) {
+		if (link.type == hf_htons(ETHERTYPE_PROBE) && is_own_mac(ctx, link.macs + 3))
+			ONCE(*until) = bpf_ktime_get_ns() + REFLECTION_NS;
+		return 0;
+	}
+	if (is_own_mac(ctx, link.macs))
+		return bpf_ktime_get_ns() < ONCE(*until) ? 0 : FIELD(skb, len);
+	return resolves_steered(ctx, &link) ? FIELD(skb, len) : 0;
 }
 
 /*

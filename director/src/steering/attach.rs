@@ -11,9 +11,7 @@ use aya::programs::tc::{self, NlOptions, TcAttach, TcHandle};
 use aya::programs::{Program, ProgramError, ProgramFd, SchedClassifier, TcAttachType};
 
 use super::{error_chain, take};
-use crate::xdp::sys::link::{
-    link_interface, replace_program, tcx_egress_programs, tcx_link, xdp_link,
-};
+use crate::xdp::sys::link::{link_interface, replace_program, tcx_link, tcx_programs, xdp_link};
 use crate::xdp::sys::monotonic_ns;
 use crate::xdp::{
     Interface, PrivatePair, Socket, XdpError, egress_filter_handles, has_filter,
@@ -253,9 +251,9 @@ impl Programs {
 
 /// Whether an interface's egress has programs or filters besides [`LOOP`], which has a tcx link if `has_link` is set.
 pub(crate) fn is_egress_shared(interface: &Interface, has_link: bool) -> io::Result<bool> {
-    let programs = tcx_egress_programs(interface.index()).unwrap_or(0);
+    let programs = tcx_programs(interface.index(), true).map_or(0, |ids| ids.len());
     let handles = egress_filter_handles(interface.index())?;
-    Ok(programs > u32::from(has_link)
+    Ok(programs > usize::from(has_link)
         || handles.iter().any(|handle| *handle != u32::from(FILTER_HANDLE)))
 }
 

@@ -22,6 +22,7 @@ use crate::steering::attach::{
     DROP, LOOP, PairLinks, Programs, STEER, STEER_OWN, TAP_FILTER, TcProgram, is_egress_shared,
     remove, remove_filters,
 };
+use crate::xdp::sys::link::detach_if_overtaken;
 use crate::xdp::{
     DisabledFeatures, Interface, Keeper, MAX_QUEUES, PrivatePair, Queues, RedirectPath,
     SocketConfig, Tap, XdpError, native_obstacle,
@@ -190,6 +191,15 @@ impl Interfaces {
                 reason,
             });
         }
+        for link in port.attachment.iter().flat_map(Attachment::links).flatten() {
+            // The steps below attach the program again, ahead of the others.
+            if detach_if_overtaken(link.as_fd()).unwrap_or(false) {
+                tracing::warn!(
+                    interface = port.name,
+                    "another program was attached ahead at tc ingress"
+                );
+            }
+        }
         if port
             .attachment
             .as_ref()
@@ -245,6 +255,13 @@ impl Interfaces {
             *relay = Some(self.start_relay(interface, port)?);
             others.retain(|(program, _)| *program != LOOP);
             remove(interface, &[LOOP]);
+            tracing::info!(
+                interface = interface.name(),
+                "tc egress has other programs, so the daemon copies this machine's own packets"
+            );
+        }
+        if let Some(relay) = relay {
+            relay.tap.probe(self.fast_lane.port(port).mac);
         }
         let programs = [
             (STEER_OWN, is_native && (self.loops_back || self.translates_vips)),

@@ -38,4 +38,4 @@ pub use socket::{KernelStatistics, MAX_QUEUES, Socket, SocketConfig};
 pub use statistics::UnsentFrames;
 pub(crate) use sys::lift_memlock_limit;
 pub use sys::monotonic_ns;
-pub(crate) use tap::Tap;
+pub(crate) use tap::{Slots, Tap};

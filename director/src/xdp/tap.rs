@@ -5,7 +5,7 @@
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, send, socket};
 
 use super::{Interface, sys};
 
@@ -22,12 +22,23 @@ const SLOT_LEN: usize = HEADER_LEN + (512 << 10);
 /// The size of each socket's queue, in bytes.
 const QUEUE_LEN: libc::c_int = 4 << 20;
 
+/// An EtherType for local experiments. Must match `bpf/loopback.h`.
+const PROBE_TYPE: u16 = 0x88b6;
+
 #[derive(Debug)]
 pub(crate) struct Tap {
     receiver: OwnedFd,
     /// A socket does not see what it has sent itself, even after a program has turned that into a reply.
     sender: OwnedFd,
-    slots: Vec<u8>,
+}
+
+/// The memory for one batch.
+pub(crate) struct Slots(Vec<u8>);
+
+impl Slots {
+    pub(crate) fn new() -> Slots {
+        Slots(vec![0; BATCH * SLOT_LEN])
+    }
 }
 
 /// Opens a packet socket, which receives nothing until it is bound.
@@ -66,12 +77,20 @@ impl Tap {
         bind(&receiver, from, libc::ETH_P_ALL)?;
         let sender = open(libc::SO_SNDBUFFORCE)?;
         bind(&sender, to, 0)?;
-        Ok(Tap { receiver, sender, slots: vec![0; BATCH * SLOT_LEN] })
+        Ok(Tap { receiver, sender })
+    }
+
+    /// Sends a frame from `mac` to `mac` on the tapped interface. The filter notices if the frame returns.
+    pub(crate) fn probe(&self, mac: [u8; 6]) {
+        let frame =
+            [&[0; HEADER_LEN][..], &mac, &mac, &PROBE_TYPE.to_be_bytes(), &[0; 46]].concat();
+        // An interface that cannot send returns no frames either.
+        let _ = send(self.receiver.as_raw_fd(), &frame, MsgFlags::empty());
     }
 
     /// Sends a batch of the waiting frames with a new source MAC address. Returns how many frames were lost.
-    pub(crate) fn copy_batch(&mut self, source_mac: [u8; 6]) -> u64 {
-        let (slots, _) = self.slots.as_chunks_mut::<SLOT_LEN>();
+    pub(crate) fn copy_batch(&self, Slots(slots): &mut Slots, source_mac: [u8; 6]) -> u64 {
+        let (slots, _) = slots.as_chunks_mut::<SLOT_LEN>();
         let mut parts = [libc::iovec { iov_base: std::ptr::null_mut(), iov_len: SLOT_LEN }; BATCH];
         for (part, slot) in parts.iter_mut().zip(slots) {
             part.iov_base = slot.as_mut_ptr().cast();

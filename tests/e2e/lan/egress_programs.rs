@@ -6,9 +6,13 @@ use std::process::Command;
 
 use aya::Ebpf;
 use aya::programs::tc::{self, NlOptions, TcAttach};
-use aya::programs::{SchedClassifier, TcAttachType};
+use aya::programs::{LinkOrder, SchedClassifier, TcAttachType};
+use aya::util::KernelVersion;
 use holdfast_chaos::DATA_INTERFACE;
+use holdfast_test_support::skipped;
 use holdfast_tests::prelude::*;
+
+use super::on_switch;
 
 /// Attaches the programs of `translation.bpf.c` in this thread's namespace, until the result is dropped there.
 fn translate(attach: fn(TcAttachType) -> TcAttach) -> Result<Ebpf> {
@@ -28,6 +32,12 @@ fn translate(attach: fn(TcAttachType) -> TcAttach) -> Result<Ebpf> {
         program.attach(interface, attach(side))?;
     }
     Ok(programs)
+}
+
+fn is_relaying(director: &Director) -> Result<bool> {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", director.daemon))?.flatten();
+    let mut names = threads.flat_map(|thread| std::fs::read_to_string(thread.path().join("comm")));
+    Ok(names.any(|name| name == "hf-relay\n"))
 }
 
 fn serve_translated_port(hooks: &str, attach: fn(TcAttachType) -> TcAttach) -> Result<()> {
@@ -56,19 +66,24 @@ fn serve_translated_port(hooks: &str, attach: fn(TcAttachType) -> TcAttach) -> R
         Ok(())
     })?;
 
-    until("the kernel returns the frames again", TIMEOUT, || {
-        let threads = run_in(&d1.netns, &format!("ps -Lo comm= -p {}", d1.daemon))?;
-        Ok(!threads.contains("hf-relay"))
-    })?;
+    until("the kernel returns the frames again", TIMEOUT, || Ok(!is_relaying(d1)?))?;
     wait_for_rounds(&plain, 20)?;
     plain.into_iter().try_for_each(Exchange::finish)?;
     assert_eq!(d1.metric("holdfast_dropped_packets_total", &["relay_full"])?, 0.0);
     lab.down()
 }
 
+/// The translation is attached ahead of the director's programs.
 #[test]
 fn own_port_is_served_behind_a_tcx_translation() -> Result<()> {
-    serve_translated_port("--hooks=tc", TcAttach::Auto)
+    if KernelVersion::current()? < KernelVersion::new(6, 6, 0) {
+        skipped("other programs at tcx, which needs Linux 6.6");
+        return Ok(());
+    }
+    serve_translated_port("--hooks=tc", |attach_type| TcAttach::Tcx {
+        attach_type,
+        order: LinkOrder::first(),
+    })
 }
 
 #[test]
@@ -77,4 +92,29 @@ fn own_port_is_served_behind_a_classic_translation() -> Result<()> {
         parent: side.into(),
         options: NlOptions::default(),
     })
+}
+
+#[test]
+fn hairpin_port_duplicates_no_datagram() -> Result<()> {
+    let lab = Lab::serving(1, 1, 1, &["--lan"])?;
+    let d1 = &lab.directors[0];
+    let front = lab.front(9000);
+    lab.add_group("datagrams", FAST_CHECKS, &[lab.echo(0, 9000)?])?;
+    lab.add_listener("datagrams", front, "--protocol udp")?;
+    on_switch(&lab, "link set d1 type bridge_slave hairpin on")?;
+    run_in(&d1.netns, &format!("tc qdisc replace dev {DATA_INTERFACE} clsact"))?;
+    run_in(
+        &d1.netns,
+        &format!("tc filter add dev {DATA_INTERFACE} egress bpf bytecode '1,6 0 0 0'"),
+    )?;
+    until("the relay runs", TIMEOUT, || is_relaying(d1))?;
+    eventually("the listener serves", TIMEOUT, || Exchange::udp(&d1.netns, front))?.finish()?;
+    let socket = net::udp(&d1.netns, front, TIMEOUT)?;
+    for number in 0..100 {
+        socket.send(&[number])?;
+        let mut reply = [0];
+        net::receive(&socket, &mut reply)?;
+        assert_eq!(reply, [number]);
+    }
+    lab.down()
 }
